@@ -107,6 +107,27 @@ async def test_no_append_is_missed_while_one_process_notifies_for_all(
         await steady
 
 
+async def test_a_forged_notification_does_not_replace_a_record(log: PostgresLog, postgres_dsn: str) -> None:
+    """Every role of the database may notify, even one without rights on the log."""
+    await log.create_topics([TopicSpec(TP.topic, 1)])
+    channel = session.channel_of((await log.find_topic(TP.topic)).partition_id(0))
+    reader = await log.reader({TP: 0})
+    heard: asyncio.Queue[str] = asyncio.Queue()
+    log.session.subscribe([channel], heard.put_nowait)
+    await heard.get()
+    await append(log, record(TP.topic, "old"))
+    await heard.get()
+    assert values(await read_count(reader, 1)) == ["old"]
+    stranger = await asyncpg.connect(postgres_dsn)
+    for forged in ("1 1 1", "1 1 99999999999", "nonsense"):
+        await stranger.execute("SELECT pg_notify($1, $2)", channel, forged)
+        assert await heard.get() == forged
+        assert await reader.read(max_records=9, timeout=0) == []
+    await stranger.close()
+    await append(log, record(TP.topic, "new"))
+    assert values(await read_count(reader, 1)) == ["new"]
+
+
 async def test_the_log_works_behind_a_pooler_and_says_once_that_it_is_slower(
     log: PostgresLog, postgres_dsn: str, pgbouncer: str, caplog: pytest.LogCaptureFixture
 ) -> None:

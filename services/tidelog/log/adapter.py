@@ -186,8 +186,8 @@ class SignalledReader(Reader):
             raise ValueError(f"max_records must be at least 1, not {max_records}")
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
+        await asyncio.sleep(0)  # lets other tasks run, also if `_take` always succeeds or fails at once
         while True:
-            await asyncio.sleep(0)  # lets other tasks run, also if `_take` always succeeds or fails at once
             self._signal.clear()  # before `_take`: records that come after it set the signal again
             records = await self._take(max_records)
             if records:

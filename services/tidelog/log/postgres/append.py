@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from tidelog.log.adapter import check_sizes, missing_key
@@ -23,7 +25,6 @@ from tidelog.log.postgres.topics import Topics
 
 _APPEND: Final = "CALL tidelog_log.append_and_notify($1, $2, $3, $4, $5, $6, $7, $8, $9, NULL)"
 _APPEND_ONE: Final = "CALL tidelog_log.append_one_and_notify($1, $2, $3, $4, $5)"
-_CLOSE_SECONDS: Final = 2.0
 
 
 def encode_headers(headers: tuple[tuple[str, bytes], ...]) -> bytes | None:
@@ -62,21 +63,22 @@ class _Appender:
         partition_ids: list[int] = []
         notified_ids: set[int] = set()
         are_compacted: list[bool] = []
-        for record in records:
-            topic = await self._topics.find(record.topic)
-            partition_ids.append(topic.partition_id(record.partition))
-            is_compacted = topic.cleanup is Cleanup.COMPACT
-            if is_compacted and record.key is None:
-                raise missing_key(topic.name)
-            are_compacted.append(is_compacted)
+        for (name, partition), neighbours in groupby(records, itemgetter(0, 1)):
+            topic = await self._topics.find(name)
+            partition_id, is_compacted = topic.partition_id(partition), topic.cleanup is Cleanup.COMPACT
+            keys = [record.key for record in neighbours]
+            if is_compacted and None in keys:
+                raise missing_key(name)
+            partition_ids += [partition_id] * len(keys)
+            are_compacted += [is_compacted] * len(keys)
             if not is_compacted:  # no reader waits for new records of compacted topics
-                notified_ids.add(partition_ids[-1])
+                notified_ids.add(partition_id)
         if len(records) == 1 and writer is None and not are_compacted[0]:
             _, _, key, value, headers = records[0]
             one = (_APPEND_ONE, partition_ids[0], key, value, encode_headers(headers), is_durable)
             await self._session.run_once(lambda connection: connection.fetchval(*one), timeout=timeout)
             return True
-        encoded = [encode_headers(record.headers) for record in records]
+        headers_of = [record.headers for record in records]
         arguments = (
             writer,
             epoch,
@@ -84,7 +86,7 @@ class _Appender:
             are_compacted,
             [record.key for record in records],
             [record.value for record in records],
-            encoded if any(encoded) else [],  # `unnest` fills it up with null
+            [*map(encode_headers, headers_of)] if any(headers_of) else [],  # `unnest` fills it up with null
             list(notified_ids),
             is_durable,
         )
@@ -118,7 +120,6 @@ class PostgresWriter(Writer):
         self._appender = _Appender(session, topics)
         self._transactional_id = transactional_id
         self._epoch = epoch
-        self._appending: asyncio.Task[bool] | None = None
         self._end: LogError | None = None
 
     async def append(self, records: Sequence[NewRecord], *, timeout: float) -> None:
@@ -126,12 +127,10 @@ class PostgresWriter(Writer):
             raise type(self._end)(*self._end.args)  # a new one, without the old traceback
         if not records:
             return
-        # If this call is cancelled, `close` waits until the append has ended.
-        self._appending = asyncio.create_task(
-            self._appender.append(records, timeout=timeout, writer=self._transactional_id, epoch=self._epoch)
-        )
         try:
-            is_appended = await asyncio.shield(self._appending)
+            is_appended = await self._appender.append(
+                records, timeout=timeout, writer=self._transactional_id, epoch=self._epoch
+            )
         except asyncio.CancelledError:
             self._end = OutcomeUnknown(
                 f"An append of the writer {self._transactional_id!r} was cancelled. The log may have it. Open"
@@ -152,10 +151,3 @@ class PostgresWriter(Writer):
         self._end = self._end or LogUnavailable(
             f"This writer of {self._transactional_id!r} is closed. Open another one."
         )
-        if self._appending is not None:
-            await asyncio.wait([self._appending], timeout=_CLOSE_SECONDS)
-            self._appending.cancel()
-            await asyncio.wait([self._appending])
-            if not self._appending.cancelled():
-                self._appending.exception()  # marks it as handled; asyncio logs other errors
-            self._appending = None

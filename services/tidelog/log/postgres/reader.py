@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial
@@ -25,10 +26,9 @@ _MANY_SECONDS: Final = 0.02
 """If a partition notifies more often, one process does it for all."""
 _PUBLISH: Final = "SELECT * FROM tidelog_log.publish($1)"
 _READ: Final = "SELECT * FROM tidelog_log.publish_and_read($1, $2, $3, $4)"
-_READ_NEWEST: Final = """
-SELECT id, key, value, headers FROM tidelog_log.records
-WHERE partition_id = $1 AND id >= $2 AND id < $2 + $3 ORDER BY id
-"""
+_READ_NEWEST: Final = "SELECT * FROM tidelog_log.read_newest($1, $2, $3)"
+_NEWEST: Final = re.compile(r"([0-9]{1,18}) [0-9]+ ([1-9])")
+"""A notification of `publish_newest`: the first offset, the first id and the number of records."""
 
 Bounds = Mapping[int, tuple[int, int]]
 """By partition id: the start offset and the end offset."""
@@ -52,8 +52,8 @@ class PostgresReader(SignalledReader):
         self._tps = {partition_id: tp for tp, partition_id in ids.items()}
         self._unread = set(offsets)
         """The partitions that may have new records."""
-        self._newest: tuple[TopicPartition, int, int, int] | None = None
-        """If only one partition has new records: the partition, the first offset and id, and how many."""
+        self._newest: tuple[TopicPartition, int, int] | None = None
+        """If only one partition has new records: the partition, the first offset, and how many."""
         self._looked_at_all = -inf
         self._notifications: Counter[TopicPartition] = Counter()
         self._counted_since = -inf
@@ -68,9 +68,8 @@ class PostgresReader(SignalledReader):
         return self._session.poll_seconds
 
     def _receive(self, tp: TopicPartition, news: str) -> None:
-        if news and self._newest is None and not self._unread:
-            offset, first_id, length = map(int, news.split())
-            self._newest = tp, offset, first_id, length
+        if self._newest is None and not self._unread and (found := _NEWEST.fullmatch(news)):
+            self._newest = tp, int(found[1]), int(found[2])
         else:
             self._unread.add(tp)
         self._signal.set()
@@ -119,14 +118,14 @@ class PostgresReader(SignalledReader):
             raise
 
     async def _take_newest(
-        self, tp: TopicPartition, offset: int, first_id: int, length: int, max_records: int
+        self, tp: TopicPartition, offset: int, length: int, max_records: int
     ) -> list[Record]:
-        """Read the newest records by their ids. If there are others to read, leave it to the next query."""
+        """Read the records that a notification names. If there may be others, the next query reads all."""
         if self._unread or length > max_records or self._positions.get(tp) != offset:
             self._unread.add(tp)
             return []
         try:
-            rows = await self._session.fetch(_READ_NEWEST, self._ids[tp], first_id, length, is_short=True)
+            rows = await self._session.fetch(_READ_NEWEST, self._ids[tp], offset, length, is_short=True)
         except BaseException:
             self._unread.add(tp)
             raise
@@ -135,8 +134,8 @@ class PostgresReader(SignalledReader):
             return []
         self._positions[tp] = offset + length
         return [
-            Record(*tp, offset + record_id - first_id, key, value, decode_headers(headers))
-            for record_id, key, value, headers in rows
+            Record(*tp, record_offset, key, value, decode_headers(headers))
+            for record_offset, (key, value, headers) in enumerate(rows, offset)
         ]
 
     def _accept(self, wanted: Mapping[TopicPartition, int], rows: Rows, max_records: int) -> list[Record]:

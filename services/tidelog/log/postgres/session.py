@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -226,11 +227,24 @@ class Session:
             LogError: Postgres rejected it, and it was rolled back.
             OutcomeUnknown: the connection was lost, or `timeout` seconds have passed.
         """
+        self.check_open()
+        listener = self._choose_listener(is_short=is_short)
         has_begun = False
         try:
-            async with asyncio.timeout(timeout), self._lend(is_short=is_short) as connection:
+            async with asyncio.timeout(timeout), self._places if listener is None else self._listener_lock:
+                connection = listener or await self._take_connection()
                 has_begun = True
-                return await work(connection)
+                try:
+                    return await work(connection)
+                except BaseException as error:
+                    # A statement may still run, and cancelling it takes as long as the server likes. After
+                    # FATAL, the server closes the connection anyway.
+                    if getattr(error, "severity_en", None) != "ERROR":
+                        connection.terminate()
+                    raise
+                finally:
+                    if listener is None:
+                        self._put_back(connection)
         except _ERRORS as error:
             if not has_begun or (_is_rolled_back(error) and is_transient(error)):
                 raise _unavailable(self.address, error, timeout) from error
@@ -249,44 +263,36 @@ class Session:
         if self._is_closed:
             raise LogUnavailable("This connection to the log is closed. Open another one.")
 
-    @asynccontextmanager
-    async def _lend(self, *, is_short: bool) -> AsyncIterator[Connection]:
-        self.check_open()
-        now = asyncio.get_running_loop().time()
+    def _choose_listener(self, *, is_short: bool) -> Connection | None:
+        """The listener, if the next statement should run on it."""
+        now = time.monotonic()
         is_quiet = now - self._used_at > _QUIET_SECONDS
         self._used_at = now
         listener = self._listener
-        is_free = listener is not None and not listener.is_closed() and not self._listener_lock.locked()
-        if listener is not None and is_free and (is_short or is_quiet or not self._free):
-            async with self._listener_lock, _terminated_if_interrupted(listener):
-                yield listener
+        if listener is None or listener.is_closed() or self._listener_lock.locked():
+            return None
+        return listener if is_short or is_quiet or not self._free else None
+
+    async def _take_connection(self) -> Connection:
+        """Take a connection that does not listen. asyncpg's pool takes longer than a short statement."""
+        while self._free:
+            connection = self._free.pop()
+            self._unused = min(self._unused, len(self._free))
+            if not connection.is_closed():
+                return connection
+            self._connections.discard(connection)
+        connection = await self._connect()
+        self._connections.add(connection)
+        return connection
+
+    def _put_back(self, connection: Connection) -> None:
+        """Keep a connection for the next statement."""
+        if connection.is_closed():
+            self._connections.discard(connection)
             return
-        async with self._places, self._other_connection() as connection:
-            yield connection
-
-    @asynccontextmanager
-    async def _other_connection(self) -> AsyncIterator[Connection]:
-        """One that does not listen. It is kept for the next statement.
-
-        asyncpg has a pool, but that takes longer than a short statement.
-        """
-        while self._free and self._free[-1].is_closed():
-            self._connections.discard(self._free.pop())
-        connection = self._free.pop() if self._free else None
-        self._unused = min(self._unused, len(self._free))
-        if connection is None:
-            connection = await self._connect()
-            self._connections.add(connection)
-        try:
-            async with _terminated_if_interrupted(connection):
-                yield connection
-        finally:
-            if connection.is_closed():
-                self._connections.discard(connection)
-            else:
-                self._free.append(connection)
-                if self._closing is None:
-                    self._close_unused()
+        self._free.append(connection)
+        if self._closing is None:
+            self._close_unused()
 
     def _close_unused(self) -> None:
         """Close the connections that were not used since the last call, some seconds ago."""
@@ -323,12 +329,15 @@ class Session:
         """Notify the readers of a partition for everybody who appends to it, for up to 2 s."""
         try:
             # Not on the listener, which would hear nothing meanwhile.
-            async with self._places, self._other_connection() as connection:
+            async with self._places:
+                connection = await self._take_connection()
                 try:
                     await connection.execute(_NOTIFY_STEADILY, partition_id, timeout=STATEMENT_SECONDS)
                 except BaseException:
                     connection.terminate()  # it may still have the locks
                     raise
+                finally:
+                    self._put_back(connection)
         except _ERRORS as error:
             logger.debug("Each append notifies: %s", error)
 
@@ -488,17 +497,6 @@ async def transaction(connection: Connection) -> AsyncIterator[None]:
     async with connection.transaction():
         await connection.execute("SET LOCAL idle_in_transaction_session_timeout = '10s'")
         yield
-
-
-@asynccontextmanager
-async def _terminated_if_interrupted(connection: Connection) -> AsyncIterator[None]:
-    """It may be in the middle of a statement, and to cancel that takes as long as the server likes."""
-    try:
-        yield
-    except BaseException as error:
-        if getattr(error, "severity_en", None) != "ERROR":  # after FATAL, the server closes it soon
-            connection.terminate()
-        raise
 
 
 async def _ensure_schema(connection: Connection) -> None:

@@ -2,7 +2,8 @@
 -- databases run it again. Processes of the last release call the old ones during an upgrade: a function with other
 -- parameters is a new one beside them.
 --
--- `search_path` is part of each function, because callers have their own.
+-- `search_path` is part of each function, because callers have their own. Functions that a job waits for assign to
+-- `ignored` instead of using PERFORM, which would start a query for each call.
 
 CREATE OR REPLACE FUNCTION now_ms() RETURNS bigint LANGUAGE sql AS
 $$ SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint $$;
@@ -15,6 +16,7 @@ CREATE OR REPLACE FUNCTION append(
 ) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
 DECLARE
     last_use timestamptz;
+    ignored text;
 BEGIN
     IF writer IS NOT NULL THEN
         -- The lock makes a newer writer wait until this transaction has ended.
@@ -32,7 +34,7 @@ BEGIN
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
-    PERFORM pg_current_xact_id();
+    ignored := pg_current_xact_id();
     IF true = ANY (are_compacted) THEN
         -- Compaction keeps the highest id of a key, so here ids must be in the order of the commits.
         PERFORM pg_advisory_xact_lock(1910374403, c.partition_id) FROM (
@@ -48,34 +50,35 @@ BEGIN
     RETURN true;
 END $$;
 
--- Give offsets to the newest records of a partition, and return the payload of the notification: the first offset,
--- the first id and the number of records. With it, readers find the records without a search. It is empty if they must
--- search, because there are many records, or others may come before them.
-CREATE OR REPLACE FUNCTION publish_newest(partition_id integer) RETURNS text
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
-SET plan_cache_mode = force_generic_plan AS $$
+-- Give offsets to committed records with consecutive ids, if they are the next ones of their partition. Returns the
+-- payload of the notification: the first offset, the first id and the number of records. With it, readers call
+-- `read_newest`. It is empty if they must search, because others may come first, or the records may be too large.
+CREATE OR REPLACE FUNCTION publish_newest(partition_id integer, first_id bigint, length integer) RETURNS text
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    most CONSTANT integer := 10;
-    tail spans;
-    length bigint;
-    last_id bigint;
+    first_offset bigint;
 BEGIN
-    IF NOT pg_try_advisory_xact_lock(1910374402, partition_id) THEN
-        RETURN '';
+    IF pg_try_advisory_xact_lock(1910374402, partition_id) THEN
+        INSERT INTO tidelog_log.spans
+        SELECT $1, tail.end_offset, tail.end_offset + length, $2, $2 + length, '{}', '{}', tail.old_until
+        FROM (SELECT * FROM tidelog_log.spans s WHERE s.partition_id = $1 ORDER BY s.start_offset DESC LIMIT 1) tail
+        WHERE tail.next_id = $2 AND isempty(tail.gaps) AND isempty(tail.old_gaps)
+        RETURNING start_offset INTO first_offset;
     END IF;
-    SELECT * INTO tail FROM spans s
-    WHERE s.partition_id = publish_newest.partition_id ORDER BY s.start_offset DESC LIMIT 1;
-    SELECT count(*), max(r.id) INTO length, last_id FROM (
-        SELECT r.id FROM records r
-        WHERE r.partition_id = publish_newest.partition_id AND r.id >= tail.next_id ORDER BY r.id LIMIT most
-    ) r;
-    IF length IN (0, most) OR last_id - tail.next_id + 1 <> length OR tail.gaps + tail.old_gaps <> '{}' THEN
-        RETURN '';
-    END IF;
-    INSERT INTO spans VALUES (
-        partition_id, tail.end_offset, tail.end_offset + length, tail.next_id, last_id + 1, '{}', '{}', tail.old_until
-    );
-    RETURN concat_ws(' ', tail.end_offset, tail.next_id, length);
+    RETURN CASE WHEN first_offset IS NULL OR length >= 10 THEN '' ELSE concat_ws(' ', first_offset, $2, length) END;
+END $$;
+
+-- The records that a notification names. Every role of the database may send one, so the ids come from the span.
+CREATE OR REPLACE FUNCTION read_newest(partition_id integer, first_offset bigint, length integer)
+RETURNS TABLE (key bytea, value bytea, headers bytea) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    from_id bigint;
+BEGIN
+    SELECT s.first_id INTO from_id FROM tidelog_log.spans s
+    WHERE s.partition_id = $1 AND s.start_offset = first_offset AND s.end_offset = first_offset + length;
+    RETURN QUERY SELECT r.key, r.value, r.headers FROM tidelog_log.records r
+    WHERE r.partition_id = $1 AND r.id >= from_id AND r.id < from_id + length ORDER BY r.id;
 END $$;
 
 -- Append records, and then notify the readers of these partitions, in one round trip. The notification has a
@@ -89,16 +92,33 @@ CREATE OR REPLACE PROCEDURE append_and_notify(
     keys bytea[], "values" bytea[], headers bytea[], notified_ids integer[], is_durable boolean,
     INOUT is_appended boolean
 ) LANGUAGE plpgsql AS $$  -- a procedure with settings could not commit
+DECLARE
+    first_ids bigint[];
+    p integer;
+    length integer;
+    ignored text;
 BEGIN
+    FOR i IN 1 .. cardinality(notified_ids) LOOP
+        first_ids[i] := pg_sequence_last_value('tidelog_log.record_ids_' || notified_ids[i]) + 1;
+    END LOOP;
     is_appended := tidelog_log.append(writer, epoch, partition_ids, are_compacted, keys, "values", headers);
-    IF NOT is_durable THEN
-        PERFORM set_config('synchronous_commit', 'off', true);
+    IF NOT is_appended THEN
+        RETURN;
+    ELSIF NOT is_durable THEN
+        ignored := set_config('synchronous_commit', 'off', true);
     END IF;
     COMMIT;
-    -- If the lock is taken, `notify_steadily` will notify for this append.
-    PERFORM set_config('synchronous_commit', 'off', true),
-        pg_notify('tidelog_log_' || id, tidelog_log.publish_newest(id))
-    FROM unnest(notified_ids) id WHERE pg_try_advisory_xact_lock_shared(1910374404, id);
+    ignored := set_config('synchronous_commit', 'off', true);
+    FOR i IN 1 .. cardinality(notified_ids) LOOP
+        p := notified_ids[i];
+        -- If the lock is taken, `notify_steadily` will notify for this append.
+        CONTINUE WHEN NOT pg_try_advisory_xact_lock_shared(1910374404, p);
+        length := cardinality(array_positions(partition_ids, p));
+        -- The last id is higher if another append took ids at the same time.
+        ignored := pg_notify('tidelog_log_' || p, CASE currval('tidelog_log.record_ids_' || p)
+            WHEN first_ids[i] + length - 1 THEN tidelog_log.publish_newest(p, first_ids[i], length) ELSE ''
+        END);
+    END LOOP;
 END $$;
 
 -- The same for one record of a topic that is not compacted, without a fence. It takes half of the time. Clients send
@@ -106,19 +126,20 @@ END $$;
 CREATE OR REPLACE PROCEDURE append_one_and_notify(
     partition_id integer, key bytea, value bytea, headers bytea, is_durable boolean
 ) LANGUAGE plpgsql AS $$
+DECLARE
+    id bigint;
+    ignored text;
 BEGIN
     IF is_durable = (current_setting('synchronous_commit') = 'off') THEN
-        PERFORM set_config('synchronous_commit', CASE WHEN is_durable THEN 'on' ELSE 'off' END, true);
+        ignored := set_config('synchronous_commit', CASE WHEN is_durable THEN 'on' ELSE 'off' END, true);
     END IF;
-    PERFORM pg_current_xact_id();
-    INSERT INTO tidelog_log.records VALUES (
-        partition_id, nextval('tidelog_log.record_ids_' || partition_id), tidelog_log.now_ms(), false,
-        key, value, headers
-    );
+    ignored := pg_current_xact_id();
+    id := nextval('tidelog_log.record_ids_' || partition_id);
+    INSERT INTO tidelog_log.records VALUES (partition_id, id, tidelog_log.now_ms(), false, key, value, headers);
     COMMIT;
     IF pg_try_advisory_xact_lock_shared(1910374404, partition_id) THEN
-        PERFORM set_config('synchronous_commit', 'off', true),
-            pg_notify('tidelog_log_' || partition_id, tidelog_log.publish_newest(partition_id));
+        ignored := set_config('synchronous_commit', 'off', true);
+        ignored := pg_notify('tidelog_log_' || partition_id, tidelog_log.publish_newest(partition_id, id, 1));
     END IF;
 END $$;
 
