@@ -233,6 +233,7 @@ class Processor:
             await pipeline.flush()
         else:
             pipeline.flush_if_idle()
+        await asyncio.sleep(0)  # sends the transaction before the next read is prepared
 
     async def _decide(
         self, term: Term, pipeline: Pipeline, intake: Intake, record: Record, now: Instant, commands_end: int

@@ -14,17 +14,17 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import TypeAlias
 
 from tidelog.client.inbox import Inbox
 from tidelog.handler.threads import CallQueue
 from tidelog.liveness import report_liveness
+from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
 from tidelog.log.topics import Topics
 from tidelog.worker.dispatch import DispatchPolicy
 from tidelog.worker.driver import Driver
-from tidelog.worker.messages import Answered, Drain, Event, HandlerEvent, Outgoing, SendFailed
+from tidelog.worker.messages import Answered, Began, Drain, Event, HandlerEvent, Outgoing, SendFailed, Start
 from tidelog.worker.runner import Runner
 from tidelog.worker.settings import WorkerSettings
 from tidelog.worker.stalls import StallWatch
@@ -38,6 +38,9 @@ LogFactory: TypeAlias = Callable[[], Awaitable[Log]]
 
 _APPEND_SECONDS = 5.0
 _READ_SECONDS = 60.0
+_START_SECONDS = 0.001
+"""How long commands wait after handlers were started. Sending them would compete with the handlers for the
+interpreter lock. And the outcome of a short job can share an append with the next claim."""
 _BUSY_SECONDS = 0.02
 """The shortest wait for an event during an append, since other commands cannot be sent before its end."""
 
@@ -85,6 +88,8 @@ class Pump:
         self._events.append(event)
         if not isinstance(event, Drain):
             self._stalls.check_from_handler()  # it may log, which takes locks
+        if type(event) is Began and event.timeout is None:
+            return  # the driver has no timer to set, so its next step is early enough
         if self._calls is not None:  # otherwise the pump is starting, and reads its events afterwards
             self._calls.call_soon(self._wake.set)
 
@@ -142,8 +147,12 @@ class Pump:
                 sending = None
             self._stalls.check()  # before the driver, which may find leases expired because of a stall
             events = [self._events.popleft() for _ in range(len(self._events))]
-            for action in driver.step(events, time.monotonic()):
+            actions = driver.step(events, time.monotonic())
+            for action in actions:
                 runner.perform(action)
+            if any(type(action) is Start for action in actions):
+                await wait_for_signal(self._wake, _START_SECONDS)
+                continue
             if sending is None and (batch := driver.take_commands()):
                 sending = asyncio.create_task(sender.send(batch), name="tidelog worker send")
                 sending.add_done_callback(lambda _: self._wake.set())
@@ -152,9 +161,7 @@ class Pump:
             if reading.done():
                 reading.result()
             shortest = 0.0 if sending is None else _BUSY_SECONDS
-            with suppress(TimeoutError):
-                async with asyncio.timeout(max(driver.next_wake() - time.monotonic(), shortest)):
-                    await self._wake.wait()
+            await wait_for_signal(self._wake, max(driver.next_wake() - time.monotonic(), shortest))
 
 
 class _Sender:
