@@ -118,10 +118,11 @@ async def test_a_forged_notification_does_not_replace_a_record(log: PostgresLog,
     await append(log, record(TP.topic, "old"))
     await heard.get()
     assert values(await read_count(reader, 1)) == ["old"]
+    assert await reader.read(max_records=9, timeout=0) == []
     stranger = await asyncpg.connect(postgres_dsn)
     for forged in ("1 1 1", "1 1 99999999999", "nonsense"):
         await stranger.execute("SELECT pg_notify($1, $2)", channel, forged)
-        assert await heard.get() == forged
+        assert await asyncio.wait_for(heard.get(), SECONDS) == forged
         assert await reader.read(max_records=9, timeout=0) == []
     await stranger.close()
     await append(log, record(TP.topic, "new"))
