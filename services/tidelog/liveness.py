@@ -20,7 +20,8 @@ from typing import IO, Final
 _logger: Final = logging.getLogger(__name__)
 
 _PREFIX: Final = "tidelog-worker-"
-_UPDATE_SECONDS: Final = 5.0
+_UPDATE_SECONDS: Final = 20.0
+"""Each update makes the file system write its journal."""
 _STALE_SECONDS: Final = 60.0
 """Files that are not locked are removed after this time. A new file is not locked yet."""
 

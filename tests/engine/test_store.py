@@ -226,7 +226,7 @@ async def test_a_cancelled_engine_closes_its_store_after_the_last_write(
         steps.append("close")
         await close(store)
 
-    def is_due(_: Store) -> bool:
+    def is_due(*_: object) -> bool:
         if steps == ["write"]:
             steps.append("wait")  # for this save, since the next one is due
         return True
@@ -236,7 +236,7 @@ async def test_a_cancelled_engine_closes_its_store_after_the_last_write(
     await eventually(lambda: processor.serving)
     monkeypatch.setattr(Store, "write", slow_write)
     monkeypatch.setattr(Store, "close", recorded_close)
-    monkeypatch.setattr(Store, "is_due", property(is_due))
+    monkeypatch.setattr(Store, "is_due", is_due)
     await eventually(lambda: steps == ["write", "wait"])
     serving.cancel()
     for _ in range(20):

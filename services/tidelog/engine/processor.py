@@ -187,12 +187,12 @@ class Processor:
             while not self._stopping:
                 self._step_began = time.monotonic()
                 await self._process_next(term, pipeline, intake, reader)
-                if term.store.is_due:
+                if term.store.is_due(term.state):
                     await self._save_changes(term)
             await pipeline.flush()
             while self._write_delayed(term.state, pipeline, LAST_INSTANT):
                 await pipeline.flush()  # the next engine then need not read these events
-                if term.store.is_due:
+                if term.store.is_due(term.state):
                     await self._save_changes(term)
             await pipeline.drain()
         finally:

@@ -67,7 +67,7 @@ _MAX_AGE: Final = 1_800.0
 """An older store is not used. Postgres keeps tombstones for an hour. Without them, purged jobs would be
 back."""
 _REFRESH_SECONDS: Final = 300.0
-"""After this time without changes, the store is saved to keep it young."""
+"""The store of an idle partition is saved this often, so that it never reaches `_MAX_AGE`."""
 
 _STATES: Final = sorted(TERMINAL_STATES)
 _STATE_NUMBERS: Final = {state: bytes([number]) for number, state in enumerate(_STATES)}
@@ -204,13 +204,15 @@ class Store:
         self._in_flight = {}
         self._committed += 1
 
-    @property
-    def is_due(self) -> bool:
+    def is_due(self, state: PartitionState) -> bool:
         """Whether committed changes should be saved now, once the last `save` has ended."""
         waiting = len(self._unsaved)
         if self._is_saving:
             return waiting >= _MAX_UNSAVED
-        longest = _SAVE_SECONDS if waiting else _REFRESH_SECONDS
+        # The claims of idle workers change only the position. So do duplicates, but they also read jobs into
+        # memory, which a save removes again.
+        is_idle = self._unsaved.keys() <= {POSITION_KEY} and not state.unused and not state.purged_at
+        longest = _REFRESH_SECONDS if is_idle else _SAVE_SECONDS
         is_full = waiting >= _SAVE_ENTRIES and not self._has_failed
         return is_full or time.monotonic() - self._saved_at >= longest
 

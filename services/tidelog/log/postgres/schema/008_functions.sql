@@ -494,6 +494,7 @@ DECLARE
     from_id bigint;
     to_id bigint;
 BEGIN
+    PERFORM set_config('synchronous_commit', 'off', true);  -- after a crash, the next call deletes them again
     FOR topic IN
         SELECT t.cleanup, t.retention_ms, q.id AS partition_id FROM partitions q JOIN topics t ON t.id = q.topic_id
         WHERE t.cleanup = 'compact' OR t.retention_ms IS NOT NULL ORDER BY q.id
