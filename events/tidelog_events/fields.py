@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from types import NoneType
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
 
@@ -37,7 +37,7 @@ from tidelog_events.instants import (
     parse_instant,
 )
 from tidelog_events.jsontext import HugeInt, Json, JsonBytes, NotStorable, dumps
-from tidelog_events.wire import Tag, Tags
+from tidelog_events.wire import NO_TAGS, Tag, Tags
 
 Schema: TypeAlias = dict[str, Any]
 
@@ -218,7 +218,7 @@ def _read_distinct_tags(tags: tuple[Tag, ...]) -> Tags:
     distinct = Tags(tags)
     if len(distinct) > bounds.MAX_TAGS:
         raise InvalidValue(f"has {len(distinct)} different tags; at most {bounds.MAX_TAGS} are allowed")
-    return distinct
+    return distinct or NO_TAGS
 
 
 def _printable(value: str) -> str:
@@ -329,9 +329,14 @@ def declared_fields(cls: type[Struct]) -> dict[str, DeclaredField]:
     }
 
 
-@cache
-def _names_of(cls: type[Struct]) -> frozenset[str]:
-    return frozenset((*declared_fields(cls), cls.__struct_config__.tag_field or ""))
+@lru_cache(maxsize=1_024)  # a program sends the same fields again and again
+def _fields_to_read(cls: type[Struct], names: tuple[str, ...]) -> list[tuple[str, DeclaredField]]:
+    """The fields with these names and the required ones, in the order of validation. Raises `InvalidValue`."""
+    fields = declared_fields(cls)
+    for name in names:
+        if name not in fields and name != cls.__struct_config__.tag_field:
+            raise InvalidValue("is an unknown field", f".{name}")
+    return [(name, declared) for name, declared in fields.items() if declared.is_required or name in names]
 
 
 def object_of(cls: type[Struct]) -> Field:
@@ -354,22 +359,15 @@ def read_fields(cls: type[StructT], given: Mapping[str, Json]) -> StructT:
     Raises:
         InvalidValue: names the first unknown field, or else the first invalid one in the order of the class.
     """
-    if not given.keys() <= _names_of(cls):
-        unknown = next(name for name in given if name not in _names_of(cls))
-        raise InvalidValue("is an unknown field", f".{unknown}")
     values: dict[str, Any] = {}
-    for name, declared in declared_fields(cls).items():
-        if name not in given:  # as most optional fields
-            if declared.is_required:
-                raise InvalidValue("is required", f".{name}")
-            continue
-        value = given[name]
+    for name, declared in _fields_to_read(cls, tuple(given)):
+        value = given.get(name)
         if value is not None:
             try:
                 values[name] = declared.field.read(value)
             except InvalidValue as error:
                 raise InvalidValue(error.message, f".{name}{error.path}") from None
-        elif declared.takes_null:
+        elif declared.takes_null and name in given:
             values[name] = None
         elif declared.is_required:
             raise InvalidValue("is required", f".{name}")

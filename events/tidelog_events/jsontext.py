@@ -78,6 +78,8 @@ def dumps(value: Json) -> JsonBytes:
     Raises:
         NotStorable: the value has a lone surrogate, or more than 512 levels.
     """
+    if value is None:
+        return NULL  # msgspec omits a default only if it is the same object
     try:
         text = _encoder.encode(value)
     except UnicodeEncodeError:
@@ -102,7 +104,7 @@ def from_python(value: object) -> JsonBytes:
 
 
 def _checked_depth(text: bytes, value: Json) -> JsonBytes:
-    may_be_too_deep = text.count(b"[") + text.count(b"{") > MAX_JSON_DEPTH
+    may_be_too_deep = len(text) > MAX_JSON_DEPTH and text.count(b"[") + text.count(b"{") > MAX_JSON_DEPTH
     if may_be_too_deep and _is_too_deep(value or loads(text)):
         raise NotStorable(_TOO_DEEP)
     return JsonBytes(text)

@@ -6,7 +6,11 @@ from enum import StrEnum
 
 
 class JobState(StrEnum):
-    """The state of a job."""
+    """The state of a job.
+
+    Attributes:
+        is_terminal: whether a job in this state has ended. A requeue may start it again.
+    """
 
     SCHEDULED = "Scheduled"
     AWAITING_PARENT = "AwaitingParent"
@@ -16,6 +20,9 @@ class JobState(StrEnum):
     DEAD_LETTERED = "DeadLettered"
     QUARANTINED = "Quarantined"
 
+    def __init__(self, value: str) -> None:
+        self.is_terminal = value not in ("Scheduled", "AwaitingParent", "Leased")
+
     @property
     def ordinal(self) -> int:
         """The number of the state, for databases. It never changes."""
@@ -23,11 +30,6 @@ class JobState(StrEnum):
 
     # `Enum.__hash__` is written in Python, and would slow down each lookup in a set or dict of states.
     __hash__ = str.__hash__
-
-    @property
-    def is_terminal(self) -> bool:
-        """Whether a job in this state has ended. A requeue may start it again."""
-        return self in TERMINAL_STATES
 
 
 STATE_ORDINALS = {
@@ -41,10 +43,7 @@ STATE_ORDINALS = {
 }
 """These numbers must never change, because databases contain them (contract section 4)."""
 
-TERMINAL_STATES = frozenset(
-    {JobState.SUCCEEDED, JobState.CANCELLED, JobState.DEAD_LETTERED, JobState.QUARANTINED}
-)
-
+TERMINAL_STATES = frozenset(state for state in JobState if state.is_terminal)
 WAITING_STATES = frozenset({JobState.SCHEDULED, JobState.AWAITING_PARENT})
 """The job has not ended, and no worker runs it."""
 LIVE_STATES = WAITING_STATES | {JobState.LEASED}

@@ -121,7 +121,7 @@ _WRITERS: Final[dict[type, Callable[[Any], object]]] = {
     Instant: format_instant,
     Micros: to_seconds,
     JsonBytes: msgspec.Raw,
-    Tags: lambda tags: [write_tag(tag) for tag in tags],
+    Tags: lambda tags: () if tags is NO_TAGS else [write_tag(tag) for tag in tags],
     HugeInt: lambda number: msgspec.Raw(number.digits),
 }
 

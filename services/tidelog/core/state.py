@@ -824,6 +824,8 @@ class PartitionState:
 
     def local_parents(self, job: Job) -> list[Job]:
         """The parents in this partition that have not been purged."""
+        if not job.parents:
+            return []
         parents = (self.find(parent_id, sequence) for parent_id, sequence in job.parents.items())
         return [parent for parent in parents if parent is not None]
 

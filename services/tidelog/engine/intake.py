@@ -31,7 +31,8 @@ def is_message(record: Record) -> bool:
 def commands_in(record: Record) -> list[Record]:
     """Split an array of commands into one record for each. Any other record is returned as it is."""
     values = values_in(record.value)
-    return [record] if values[0] is record.value else [record._replace(value=value) for value in values]
+    topic, partition, offset, key, _, headers = record
+    return [Record(topic, partition, offset, key, value, headers) for value in values]
 
 
 class Intake:

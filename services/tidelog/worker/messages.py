@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
+
+from msgspec import Struct
 
 from tidelog.handler.context import ReadProgress
 from tidelog_events.commands import Claim, Heartbeat, Outcome, Report
@@ -33,46 +34,40 @@ class StopReason(IntEnum):
     """The job may run elsewhere. The outcome is ignored."""
 
 
-@dataclass(frozen=True, slots=True)
-class Answered:
+class Answered(Struct, frozen=True):
     """An engine replied."""
 
     answer: AnyReply
 
 
-@dataclass(frozen=True, slots=True)
-class Began:
+class Began(Struct, frozen=True):
     """A handler started. `timeout` is in seconds from now; None for no limit."""
 
     key: LeaseKey
     timeout: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class Progressed:
+class Progressed(Struct, frozen=True):
     """A handler reported progress. No other event follows until `read` is called."""
 
     key: LeaseKey
     read: ReadProgress
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
+class Ended(Struct, frozen=True):
     """A handler ended, or will never start. Without an outcome nothing is reported."""
 
     key: LeaseKey
     outcome: Outcome | None
 
 
-@dataclass(frozen=True, slots=True)
-class SendFailed:
+class SendFailed(Struct, frozen=True):
     """Commands could not be appended. They are certainly not in the log."""
 
     command_ids: tuple[CommandId, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Drain:
+class Drain(Struct, frozen=True):
     """Stop claiming. Running jobs may continue for `grace_seconds`; a second event can only shorten it."""
 
     grace_seconds: float
@@ -82,23 +77,20 @@ HandlerEvent: TypeAlias = Began | Progressed | Ended
 Event: TypeAlias = Answered | HandlerEvent | SendFailed | Drain
 
 
-@dataclass(frozen=True, slots=True)
-class Start:
+class Start(Struct, frozen=True):
     """Run the handler of a granted job."""
 
     grant: Grant
 
 
-@dataclass(frozen=True, slots=True)
-class Stop:
+class Stop(Struct, frozen=True):
     """Ask a handler to stop. If it has not started, it must not start."""
 
     key: LeaseKey
     reason: StopReason
 
 
-@dataclass(frozen=True, slots=True)
-class Extend:
+class Extend(Struct, frozen=True):
     """A lease was renewed, at least until `lease_expiry` on the engine's clock."""
 
     key: LeaseKey
@@ -108,8 +100,7 @@ class Extend:
 Action: TypeAlias = Start | Stop | Extend
 
 
-@dataclass(frozen=True, slots=True)
-class Outgoing:
+class Outgoing(Struct, frozen=True):
     """A command to send. `queue` is the key of its record."""
 
     queue: QueueName

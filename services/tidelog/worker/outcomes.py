@@ -22,9 +22,9 @@ from tidelog_events.commands import (
 )
 from tidelog_events.identity import queue_of
 from tidelog_events.instants import Instant
-from tidelog_events.jsontext import JsonBytes
+from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Grant
-from tidelog_events.wire import Tag, Tags
+from tidelog_events.wire import NO_TAGS, Tag, Tags
 
 logger: Final = logging.getLogger("tidelog.worker")
 
@@ -94,8 +94,8 @@ def succeeded(
         job_id=grant.job_id,
         attempt=grant.attempt,
         lease=grant.lease,
-        output=JsonBytes(output),
-        add_tags=Tags(tags),
+        output=NULL if output == NULL else JsonBytes(output),  # the defaults are not sent
+        add_tags=Tags(tags) if tags else NO_TAGS,
         follow_ups=follow_ups,
     )
 
@@ -179,4 +179,6 @@ def max_size(row: Outcome) -> int:
 
 
 def _tag_chars(tags: Tags) -> int:
+    if tags is NO_TAGS:
+        return 0
     return sum(len(tag) if isinstance(tag, str) else len(tag[0]) + len(tag[1]) + 1 for tag in tags)
