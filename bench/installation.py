@@ -25,8 +25,9 @@ from tidelog.client.errors import ReplyTimeout
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
-from tidelog_events.identity import partition_of
+from tidelog_events.identity import Partition, partition_of
 from tidelog_events.instants import parse_instant
+from tidelog_projections.projection import Projection
 
 EMBEDDED = "embedded"
 """Instead of an address: an embedded Postgres, in a new temporary folder for each measure."""
@@ -152,6 +153,24 @@ class JobWatch:
 
 
 @dataclass(frozen=True, slots=True)
+class RunningProjector:
+    """A projector, its database, and the partition of the queue."""
+
+    role: RunningRole
+    projection: Projection
+    partition: Partition
+
+    async def reach(self, offset: int) -> int:
+        """Wait until Postgres has the events before an offset. Returns the offset that it has reached."""
+        while True:
+            position = (await self.projection.positions()).get(self.partition)
+            if position is not None and position.next_offset >= offset:
+                return position.next_offset
+            self.role.check()
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
 class Installation:
     """A log with new topics, and an engine that serves them."""
 
@@ -175,6 +194,16 @@ class Installation:
                     raise MeasureFailed(f"the worker claimed no jobs within {_START_SECONDS:g} s")
             await commands.close()
             yield worker
+
+    @asynccontextmanager
+    async def projector(self) -> AsyncIterator[RunningProjector]:
+        """Run a projector, with an embedded Postgres."""
+        partition = partition_of(QUEUE, await self.log.partitions(self.topics.transitions))
+        async with (
+            await Projection.connect(f"embedded:{self.folder}", migrate=True) as projection,
+            running(["projector"], self.address, self.topics, self.folder) as role,
+        ):
+            yield RunningProjector(role, projection, partition)
 
     async def stored(self, topic: str, since: int) -> tuple[int, int]:
         """The number and bytes of the queue's records after an offset, without those already compacted."""

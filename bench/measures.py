@@ -11,14 +11,13 @@ from statistics import median, quantiles
 from typing import Final, TypeAlias
 
 from bench.figures import Figure
-from bench.installation import EMBEDDED, Installation, installed, running
+from bench.installation import EMBEDDED, Installation, installed
 from bench.jobs import QUEUE, noop, pickup, summary
 from bench.rules import compare_claims, run_jobs
 from bench.senders import REQUESTS, rates
 from tidelog.client.newjob import NewJob
 from tidelog_events.identity import QueueName, partition_of
 from tidelog_projections.embedded import embedded_folder
-from tidelog_projections.projection import Projection
 
 Values: TypeAlias = Mapping[Figure, float]
 
@@ -29,7 +28,6 @@ _PICKUP_RATE = 20
 _PICKUP_JOBS = 300
 _WARM_UP_JOBS = 20
 _CORE_BATCH = 100
-_POLL_SECONDS = 0.05
 _WAITING_PER_JOB = 5
 """By default, claims choose among 100,000 jobs."""
 _MICROS = 1_000_000
@@ -43,7 +41,8 @@ ENQUEUE_ENGINE = Figure("enqueue, engine", "CPU µs/job")
 DRAIN = Figure("no-op drain", "jobs/s", 2_000, 5_000)
 DRAIN_ENGINE = Figure("no-op drain, engine", "CPU µs/job")
 DRAIN_WORKER = Figure("no-op drain, worker", "CPU µs/job")
-SUSTAINED = Figure("enqueue and run at the same time", "jobs/s")
+SUSTAINED = Figure("enqueue, run and project at the same time", "jobs/s")
+SUSTAINED_LAG = Figure("the same: from the last success until Postgres has it", "ms")
 PICKUP_P50 = Figure(f"pickup at {_PICKUP_RATE} jobs/s, p50", "ms", 10, 30)
 PICKUP_P95 = Figure(f"pickup at {_PICKUP_RATE} jobs/s, p95", "ms")
 PICKUP_P99 = Figure(f"pickup at {_PICKUP_RATE} jobs/s, p99", "ms")
@@ -121,8 +120,9 @@ async def _drain(installation: Installation, load: Load) -> Values:
 
 
 async def _sustained(installation: Installation, load: Load) -> Values:
-    """From the first enqueue to the last success, while a worker runs."""
-    async with installation.worker(load.concurrency) as worker:
+    """From the first enqueue to the last success, while a worker and the projector run."""
+    async with installation.worker(load.concurrency) as worker, installation.projector() as projector:
+        await projector.reach(await installation.end_offset(installation.topics.transitions))
         watch = await installation.watch()
         began = time.perf_counter()
         async with asyncio.TaskGroup() as group:
@@ -130,7 +130,9 @@ async def _sustained(installation: Installation, load: Load) -> Values:
             for first in range(0, load.jobs, _BATCH):
                 jobs = [noop.job() for _ in range(min(_BATCH, load.jobs - first))]
                 await installation.client.enqueue_many(jobs, timeout=_TIMEOUT_SECONDS)
-        return {SUSTAINED: load.jobs / (time.perf_counter() - began)}
+        ended = time.perf_counter()
+        await projector.reach(await installation.end_offset(installation.topics.transitions))
+        return {SUSTAINED: load.jobs / (ended - began), SUSTAINED_LAG: 1_000 * (time.perf_counter() - ended)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,24 +189,14 @@ async def _project(installation: Installation, load: Load) -> Values:
         await installation.client.enqueue_many(jobs, timeout=_TIMEOUT_SECONDS)
         await watch.succeeded(load.jobs, engine, worker)
     end = await installation.end_offset(topics.transitions)
-    partition = partition_of(QUEUE, await installation.log.partitions(topics.transitions))
-    progress: list[tuple[int, float, float]] = []
-    async with (
-        await Projection.connect(f"embedded:{installation.folder}", migrate=True) as projection,
-        running(["projector"], installation.address, topics, installation.folder) as projector,
-    ):
-        while not progress or progress[-1][0] < end:
-            await asyncio.sleep(_POLL_SECONDS)
-            projector.check()
-            position = (await projection.positions()).get(partition)
-            if position is not None and position.next_offset:
-                progress.append((position.next_offset, time.perf_counter(), projector.cpu_seconds))
-    first, last = progress[0], progress[-1]
-    events = max(last[0] - first[0], 1)
-    return {
-        PROJECT: events / max(last[1] - first[1], _POLL_SECONDS),
-        PROJECT_CPU: (last[2] - first[2]) / events * _MICROS,
-    }
+    async with installation.projector() as projector:
+        events = max(end - await projector.reach(1), 1)
+        began, cpu = time.perf_counter(), projector.role.cpu_seconds
+        await projector.reach(end)
+        return {
+            PROJECT: events / (time.perf_counter() - began),
+            PROJECT_CPU: (projector.role.cpu_seconds - cpu) / events * _MICROS,
+        }
 
 
 async def _batch(installation: Installation, load: Load) -> Values:
