@@ -404,7 +404,7 @@ def _limit_of(event: Transition) -> bytes | None:
 def _with_storable_tags(event: JobEvent) -> JobEvent:
     """The event with its new tags as Postgres stores them, so that they compare equal to stored ones."""
     added: Tags = getattr(event, "add_tags", NO_TAGS)
-    return structs.replace(event, add_tags=storable_tags(added)) if added else event
+    return event if added is NO_TAGS else structs.replace(event, add_tags=storable_tags(added))
 
 
 def _with_setting(settings: QueueRow, event: QueueEvent) -> QueueRow:

@@ -125,7 +125,7 @@ def step_row(event: JobTransition) -> Row:
         event.ordinal,
         event.at,
         event.TYPE,
-        event.state.value,
+        event.state,
         event.attempt,
         storable(getattr(event, "worker_id", None)),
         storable(event.actor),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, overload
 
 from asyncpg import UniqueViolationError
 
-from tidelog_events.wire import Tag, Tags
+from tidelog_events.wire import NO_TAGS, Tag, Tags
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -36,6 +36,8 @@ def storable(text: str | None) -> str | None:
 
 def storable_tags(tags: Iterable[Tag]) -> Tags:
     """The tags with U+2400 in place of NUL. Tags that become equal are merged."""
+    if tags is NO_TAGS:
+        return NO_TAGS
     return Tags(
         storable(tag) if isinstance(tag, str) else (storable(tag[0]), storable(tag[1])) for tag in tags
     )
