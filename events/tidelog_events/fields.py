@@ -331,7 +331,7 @@ def declared_fields(cls: type[Struct]) -> dict[str, DeclaredField]:
 
 @lru_cache(maxsize=1_024)  # a program sends the same fields again and again
 def _fields_to_read(cls: type[Struct], names: tuple[str, ...]) -> list[tuple[str, DeclaredField]]:
-    """The fields with these names and the required ones, in the order of validation. Raises `InvalidValue`."""
+    """The named and the required fields, in the order of validation. Raises `InvalidValue`."""
     fields = declared_fields(cls)
     for name in names:
         if name not in fields and name != cls.__struct_config__.tag_field:

@@ -17,6 +17,9 @@ from tidelog.core.state import PartitionState
 from tidelog.engine.batch import Batch
 from tidelog.engine.takeover import Term
 
+_YIELD_SECONDS = 0.02
+"""Most transactions end within this time. If the log is slower, deciding goes on."""
+
 T = TypeVar("T")
 
 
@@ -72,6 +75,18 @@ class Pipeline:
             await self._commit
             self._commit = self.commit_began = None
             self._term.store.commit()
+
+    async def yield_to_commit(self) -> None:
+        """Wait a moment for the transaction in flight, if a blocked event loop would stop it.
+
+        Otherwise its replies would arrive together with those of the next batch. Engine and workers would
+        then take turns, instead of working at the same time.
+        """
+        if self._commit is None or self.commit_began is None or not self._term.writer.has_several_requests:
+            return
+        seconds = self.commit_began + _YIELD_SECONDS - time.monotonic()
+        if seconds > 0 and not self._commit.done():
+            await asyncio.wait([self._commit], timeout=seconds)
 
     async def flush(self) -> None:
         """Wait for the transaction in flight, then start to commit the batch. Raises as `finish_commit`."""

@@ -32,6 +32,8 @@ logger = logging.getLogger("tidelog.engine")
 _YIELD_INTERVAL = 32
 """Commands between two yields to the event loop. Each yield takes a millisecond or two, but the transaction
 in flight needs several turns of that loop, and so do other partitions."""
+_LARGE_BYTES = 4_000
+"""A command of this size, such as a report of 40 jobs, may block the event loop for milliseconds."""
 _SLOW_SECONDS = 0.2
 """After a command that took longer, the processor waits for the transaction in flight. Several such commands
 in a row would use up its timeout."""
@@ -247,6 +249,8 @@ class Processor:
                 term.positions.commands, term.positions.decided = record.offset, index
                 await pipeline.flush()
                 self._write_delayed(term.state, pipeline, now)
+            if len(command.value or b"") > _LARGE_BYTES:
+                await pipeline.yield_to_commit()
             self._step_began = time.monotonic()
             if is_message(record):
                 intake.decide_message(pipeline.batch, record, now, commands_end)

@@ -59,8 +59,9 @@ _SAVE_ENTRIES: Final = 10_000
 """Changes are saved after one second, or earlier if there are so many."""
 _MAX_UNSAVED: Final = 100_000
 """The engine waits for the disk before it decides more."""
-_SLICE: Final = 500
-"""The entries that are written at once. Between two slices, other threads run."""
+_SLICE: Final = 25
+"""The entries that are written at once. The event loop waits for one slice after each of its system calls,
+because this thread then has the interpreter lock."""
 _FOLDERS: Final = 8
 """An engine that hangs may still use the folder of a partition. The next one then uses another."""
 _MAX_AGE: Final = 1_800.0
@@ -496,6 +497,7 @@ def _options() -> Any:
     options.set_max_write_buffer_number(2)
     # A file has 64 MB. Looking for an id in a closed one takes four times as long.
     options.set_max_open_files(512)
+    options.set_stats_dump_period_sec(0)
     options.set_keep_log_file_num(1)
     options.set_max_log_file_size(1024 * 1024)
     return options

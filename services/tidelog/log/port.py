@@ -270,7 +270,12 @@ class Writer(ABC):
     """Appends records in transactions. Only the newest writer of a transactional id can append.
 
     The engine of a partition writes with it. Transactional ids are independent of each other.
+
+    Attributes:
+        has_several_requests: whether a transaction needs several requests, one after the other.
     """
+
+    has_several_requests = False
 
     @abstractmethod
     async def append(self, records: Sequence[NewRecord], *, timeout: float) -> None:

@@ -24,7 +24,18 @@ from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Pro
 from tidelog.log.topics import Topics
 from tidelog.worker.dispatch import DispatchPolicy
 from tidelog.worker.driver import Driver
-from tidelog.worker.messages import Answered, Began, Drain, Event, HandlerEvent, Outgoing, SendFailed, Start
+from tidelog.worker.messages import (
+    Action,
+    Answered,
+    Began,
+    Drain,
+    Ended,
+    Event,
+    HandlerEvent,
+    Outgoing,
+    SendFailed,
+    Start,
+)
 from tidelog.worker.runner import Runner
 from tidelog.worker.settings import WorkerSettings
 from tidelog.worker.stalls import StallWatch
@@ -38,9 +49,8 @@ LogFactory: TypeAlias = Callable[[], Awaitable[Log]]
 
 _APPEND_SECONDS = 5.0
 _READ_SECONDS = 60.0
-_START_SECONDS = 0.001
-"""How long commands wait after handlers were started. Sending them would compete with the handlers for the
-interpreter lock. And the outcome of a short job can share an append with the next claim."""
+_LINGER_SECONDS_PER_JOB = 0.0002
+_MAX_LINGER_SECONDS = 0.05
 _BUSY_SECONDS = 0.02
 """The shortest wait for an event during an append, since other commands cannot be sent before its end."""
 
@@ -139,6 +149,7 @@ class Pump:
         self, driver: Driver, runner: Runner, sender: _Sender, reading: asyncio.Task[None]
     ) -> None:
         sending: asyncio.Task[SendFailed | None] | None = None
+        linger = _Linger()
         while True:
             self._wake.clear()
             if sending is not None and sending.done():
@@ -150,8 +161,8 @@ class Pump:
             actions = driver.step(events, time.monotonic())
             for action in actions:
                 runner.perform(action)
-            if any(type(action) is Start for action in actions):
-                await wait_for_signal(self._wake, _START_SECONDS)
+            if seconds := linger.seconds_left(events, actions, time.monotonic()):
+                await wait_for_signal(self._wake, seconds)
                 continue
             if sending is None and (batch := driver.take_commands()):
                 sending = asyncio.create_task(sender.send(batch), name="tidelog worker send")
@@ -162,6 +173,30 @@ class Pump:
                 reading.result()
             shortest = 0.0 if sending is None else _BUSY_SECONDS
             await wait_for_signal(self._wake, max(driver.next_wake() - time.monotonic(), shortest))
+
+
+class _Linger:
+    """Delays commands for a moment after handlers were started, or until as many handlers have ended.
+
+    So short jobs that were granted together are reported together. Otherwise batches would split into ever
+    smaller ones, and each needs a transaction. Handlers also start sooner if this thread is idle.
+    """
+
+    def __init__(self) -> None:
+        self._awaited = 0
+        self._until = 0.0
+
+    def seconds_left(self, events: Sequence[Event], actions: Sequence[Action], now: float) -> float:
+        """How long commands still wait after a step of the driver. Further starts do not extend the wait."""
+        if self._awaited:
+            self._awaited -= sum(type(event) is Ended for event in events)
+        else:
+            self._awaited = sum(type(action) is Start for action in actions)
+            self._until = now + min(self._awaited * _LINGER_SECONDS_PER_JOB, _MAX_LINGER_SECONDS)
+        if self._awaited > 0 and now < self._until:
+            return self._until - now
+        self._awaited = 0
+        return 0.0
 
 
 class _Sender:

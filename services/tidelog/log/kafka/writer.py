@@ -39,6 +39,8 @@ class KafkaWriter(Writer):
     within milliseconds, one partition after the other.
     """
 
+    has_several_requests = True
+
     def __init__(
         self, connection: Connection, admin: KafkaAdmin, client: AIOKafkaProducer, transactional_id: str
     ) -> None:
