@@ -40,7 +40,8 @@ _AT_ONCE: Final = 10_000
 _ONE_SECONDS: Final = 3.0
 _PICKUP_JOBS: Final = 200
 _PICKUP_RATE: Final = 20
-_WARM_UP_JOBS: Final = 20
+_WARM_UP_JOBS: Final = 500
+"""Sent one by one. A new Kafka broker interprets its code until it has run some hundred times."""
 _DRAIN_SECONDS: Final = 20.0
 """If a tool does not drain a backlog within this time, its figure is how fast it ran jobs until then."""
 _ENQUEUE_SECONDS: Final = 200.0
@@ -97,7 +98,8 @@ async def _worker(tool: Tool, environment: Mapping[str, str]) -> AsyncIterator[_
 async def _latency(name: str) -> Mapping[Figure, float]:
     async with TOOLS[name].running() as (tool, environment):
         async with _worker(tool, environment) as jobs:
-            await tool.enqueue_many(_WARM_UP_JOBS)
+            for _ in range(_WARM_UP_JOBS):
+                await tool.enqueue()
             await jobs.require(_WARM_UP_JOBS)
             began = time.monotonic()
             async with asyncio.TaskGroup() as group:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
+from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Annotated
 from uuid import uuid4
@@ -14,11 +16,12 @@ import orjson
 import typer
 from tests.core.playing import claim, enqueue, report, success
 
-from bench.installation import EMBEDDED, KAFKA, Installation, addresses, running
+from bench.installation import EMBEDDED, KAFKA, Installation, RunningRole, addresses, installed, running
 from bench.jobs import QUEUE
-from bench.measures import DRAIN, DRAIN_ENGINE, ENQUEUE, MEASURES, PICKUP_P50, Load
+from bench.measures import DRAIN, ENQUEUE, MEASURES, PICKUP_P50, Load, Values
 from tidelog.client.client import Client
 from tidelog.client.errors import ReplyTimeout
+from tidelog.client.newjob import NewJob
 from tidelog.core.changelog import InputPositions, position_change, take_changes
 from tidelog.core.decide import decide
 from tidelog.core.state import PartitionState
@@ -30,6 +33,9 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, parse_command
 from tidelog_events.wire import WireObject
 
+_ROUNDS = 9
+_PICKUPS = 40
+_LIVE_JOBS = 200_000
 _APPENDED = 5_000
 _APPEND_SECONDS = 60.0
 _START_SECONDS = 600.0
@@ -69,10 +75,10 @@ async def write_ended_jobs(log: Log, topics: Topics, queue: str, count: int) -> 
     await producer.close()
 
 
-async def _measure(address: str, ended: int, load: Load) -> None:
+async def _measure(log_name: str, ended: int, load: Load) -> None:
     with TemporaryDirectory(prefix="tidelog-bench-") as folder:
         topics = Topics(f"bench-{uuid4().hex[:12]}")
-        address = f"embedded:{folder}/postgres" if address == EMBEDDED else address
+        address = f"embedded:{folder}/postgres" if log_name == EMBEDDED else log_name
         async with await open_log(address) as log:
             await log.create_topics(topics.specs())
             await write_ended_jobs(log, topics, QUEUE, ended)
@@ -88,13 +94,31 @@ async def _measure(address: str, ended: int, load: Load) -> None:
                         typer.echo(f"{ended:,} ended jobs, {start} start: {seconds:.1f} s, {memory:.0f} MB")
                         if start == "warm":
                             installation = Installation(address, log, topics, client, engine, folder)
-                            values = {
-                                **await MEASURES["drain"](installation, load),
-                                **await MEASURES["pickup"](installation, load),
-                            }
-                            for figure in ENQUEUE, DRAIN, DRAIN_ENGINE, PICKUP_P50:
-                                typer.echo(f"  {figure.label}: {values[figure]:,.1f} {figure.unit}")
-                            typer.echo(f"  memory after that: {engine.memory_bytes / 1_000_000:.0f} MB")
+                            await _compare(installation, log_name, load)
+                        elif start == "lost":
+                            await _measure_live_jobs(client, engine)
+
+
+async def _compare(full: Installation, log_name: str, load: Load) -> None:
+    """Take turns with an installation that starts empty, so that a busy machine slows down both."""
+
+    async def measure(installation: Installation) -> Values:
+        pickups = await MEASURES["pickup"](installation, replace(load, jobs=_PICKUPS))
+        return {**pickups, **await MEASURES["drain"](installation, load)}
+
+    async with installed(log_name) as empty:
+        rounds = [(await measure(full), await measure(empty)) for _ in range(_ROUNDS)]
+    for figure in ENQUEUE, DRAIN, PICKUP_P50:
+        value = median(values[figure] for values, _ in rounds)
+        ratio = median(values[figure] / others[figure] for values, others in rounds)
+        typer.echo(f"  {figure.label}: {value:,.1f} {figure.unit}, {ratio:.2f} times that of an empty engine")
+    typer.echo(f"  memory after that: {full.engine.memory_bytes / 1_000_000:.0f} MB")
+
+
+async def _measure_live_jobs(client: Client, engine: RunningRole) -> None:
+    jobs = (NewJob("waits", {"order": "x" * 80}, queue=QUEUE) for _ in range(_LIVE_JOBS))
+    await client.enqueue_many(jobs, timeout=_APPEND_SECONDS)
+    typer.echo(f"  with {_LIVE_JOBS:,} waiting jobs: {engine.memory_bytes / 1_000_000:.0f} MB")
 
 
 async def _first_reply(client: Client) -> None:
@@ -113,7 +137,7 @@ def main(
     log: Annotated[
         str, typer.Option(help=f"The address of a log, or '{KAFKA}' for the broker of the tests.")
     ] = EMBEDDED,
-    run: Annotated[int, typer.Option(min=1, help="How many more jobs to run.")] = 20_000,
+    run: Annotated[int, typer.Option(min=1, help="How many more jobs to run in each round.")] = 10_000,
 ) -> None:
     """Measure the start, the memory and the speed of an engine with many ended jobs in one partition."""
     with addresses([log]) as [address]:
