@@ -6,11 +6,7 @@ from enum import StrEnum
 
 
 class JobState(StrEnum):
-    """The state of a job.
-
-    Attributes:
-        is_terminal: whether a job in this state has ended. A requeue may start it again.
-    """
+    """The state of a job."""
 
     SCHEDULED = "Scheduled"
     AWAITING_PARENT = "AwaitingParent"
@@ -22,6 +18,7 @@ class JobState(StrEnum):
 
     def __init__(self, value: str) -> None:
         self.is_terminal = value not in ("Scheduled", "AwaitingParent", "Leased")
+        """Whether a job in this state has ended. A requeue may start it again."""
 
     @property
     def ordinal(self) -> int:

@@ -82,6 +82,7 @@ async def _append(fault: Fault | Held | None, append: Callable[[], Awaitable[T]]
 
 class FaultyWriter(Writer):
     def __init__(self, writer: Writer, on_append: OnAppend) -> None:
+        self.has_several_requests = writer.has_several_requests
         self._writer = writer
         self._on_append = on_append
 

@@ -94,6 +94,18 @@ async def test_a_batch_is_decided_while_another_is_committed(house: House) -> No
     assert {event["at"] for event in await house.transitions()} == {time_of(0)}
 
 
+@on_every_log
+async def test_a_large_command_is_decided_although_a_commit_is_slow(house: House) -> None:
+    log = await held_log(house)
+    async with house.running(log):
+        await house.send(enqueue("q/a"))
+        await log.until_held()
+        await house.send(enqueue("q/large", payload="x" * 10_000, command_id="large"))
+        await log.until_decided(2)
+        log.held.release.set()
+        assert (await house.reply("large"))["result"] == "Ok"
+
+
 @pytest.mark.parametrize("fault", [Fault.REFUSED, Fault.LOST, Fault.UNACKNOWLEDGED])
 async def test_after_a_failed_commit_the_next_batch_is_decided_again(house: House, fault: Fault) -> None:
     log = await held_log(house, fault)

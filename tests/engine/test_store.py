@@ -96,6 +96,14 @@ async def test_ended_jobs_are_not_in_memory_and_can_start_again(house: House, tm
         assert [job["job_id"] for job in jobs] == ["q/child"]
 
 
+async def test_a_job_that_was_read_for_a_duplicate_leaves_memory_again(house: House) -> None:
+    async with house.running() as engine:
+        await run_jobs(house, engine)
+        assert (await house.ask(enqueue("q/done", command_id="again")))["result"] == "Duplicate"
+        (state,) = engine.states
+        await eventually(lambda: "q/done" not in state.jobs)
+
+
 def overwrite(store: Path) -> None:
     for file in store.iterdir():
         if file.suffix in {".sst", ".log"}:

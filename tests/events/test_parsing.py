@@ -99,6 +99,7 @@ INVALID: list[tuple[str, JsonObject]] = [
     ("tags[0]", enqueue(tags=[{"a": 1}])),
     ("tags[0]", enqueue(tags=[{"a": "t" * 201}])),
     ("retry", enqueue(retry=5, trace_context=5)),
+    ("retry.", enqueue(retry={"": 1})),
     ("retry.zone", enqueue(retry={"max_attempts": 0, "zone": 1})),
     ("retry.max_attempts", enqueue(retry={"max_attempts": 0, "delays": 5})),
     ("retry.max_attempts", enqueue(retry={"max_attempts": 1001})),

@@ -43,6 +43,22 @@ async def test_a_busy_worker_writes_a_few_records_for_each_batch_of_jobs(install
     assert await installation.log.end_offset(commands) - 301 < 100
 
 
+async def test_a_short_job_is_reported_while_another_of_its_claim_runs(installation: Installation) -> None:
+    release = asyncio.Event()
+
+    async def work(*, waits: bool) -> None:
+        if waits:
+            await release.wait()
+
+    installation.job(work)
+    long = await installation.client.enqueue("work", {"waits": True})
+    short = await installation.client.enqueue("work", {"waits": False})
+    async with installation.running_worker(lease_seconds=600.0):
+        await installation.until(short, Succeeded)
+        release.set()
+        await installation.until(long, Succeeded)
+
+
 async def test_a_handler_that_blocks_the_event_loop_keeps_its_lease(installation: Installation) -> None:
     ran: list[str] = []
 

@@ -92,10 +92,10 @@ class CallQueue:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._calls: deque[Callable[[], None]] = deque()
+        self._calls: deque[Callable[[], object]] = deque()
         self._is_awake = False
 
-    def call_soon(self, call: Callable[[], None]) -> bool:
+    def call_soon(self, call: Callable[[], object]) -> bool:
         """Run the call on the loop soon. Returns False if the loop is closed."""
         self._calls.append(call)
         if not self._is_awake:

@@ -25,11 +25,9 @@ from tidelog.log.topics import Topics
 from tidelog.worker.dispatch import DispatchPolicy
 from tidelog.worker.driver import Driver
 from tidelog.worker.messages import (
-    Action,
     Answered,
     Began,
     Drain,
-    Ended,
     Event,
     HandlerEvent,
     Outgoing,
@@ -49,8 +47,9 @@ LogFactory: TypeAlias = Callable[[], Awaitable[Log]]
 
 _APPEND_SECONDS = 5.0
 _READ_SECONDS = 60.0
-_LINGER_SECONDS_PER_JOB = 0.0002
-_MAX_LINGER_SECONDS = 0.05
+_START_SECONDS = 0.0002
+_MAX_STARTS_SECONDS = 0.05
+"""How long commands wait for each handler to start, and for all of them: one may block their event loop."""
 _BUSY_SECONDS = 0.02
 """The shortest wait for an event during an append, since other commands cannot be sent before its end."""
 
@@ -149,7 +148,7 @@ class Pump:
         self, driver: Driver, runner: Runner, sender: _Sender, reading: asyncio.Task[None]
     ) -> None:
         sending: asyncio.Task[SendFailed | None] | None = None
-        linger = _Linger()
+        has_waited = False
         while True:
             self._wake.clear()
             if sending is not None and sending.done():
@@ -161,9 +160,12 @@ class Pump:
             actions = driver.step(events, time.monotonic())
             for action in actions:
                 runner.perform(action)
-            if seconds := linger.seconds_left(events, actions, time.monotonic()):
-                await wait_for_signal(self._wake, seconds)
+            starts = sum(type(action) is Start for action in actions)
+            if starts and not has_waited:
+                await _wait_for_starts(runner, starts)
+                has_waited = True
                 continue
+            has_waited = False
             if sending is None and (batch := driver.take_commands()):
                 sending = asyncio.create_task(sender.send(batch), name="tidelog worker send")
                 sending.add_done_callback(lambda _: self._wake.set())
@@ -175,28 +177,15 @@ class Pump:
             await wait_for_signal(self._wake, max(driver.next_wake() - time.monotonic(), shortest))
 
 
-class _Linger:
-    """Delays commands for a moment after handlers were started, or until as many handlers have ended.
+async def _wait_for_starts(runner: Runner, count: int) -> None:
+    """Wait a moment, until the async handlers that were just started have ended or reached an `await`.
 
     So short jobs that were granted together are reported together. Otherwise batches would split into ever
-    smaller ones, and each needs a transaction. Handlers also start sooner if this thread is idle.
+    smaller ones, and each needs a transaction. Handlers also start sooner while this thread is idle.
     """
-
-    def __init__(self) -> None:
-        self._awaited = 0
-        self._until = 0.0
-
-    def seconds_left(self, events: Sequence[Event], actions: Sequence[Action], now: float) -> float:
-        """How long commands still wait after a step of the driver. Further starts do not extend the wait."""
-        if self._awaited:
-            self._awaited -= sum(type(event) is Ended for event in events)
-        else:
-            self._awaited = sum(type(action) is Start for action in actions)
-            self._until = now + min(self._awaited * _LINGER_SECONDS_PER_JOB, _MAX_LINGER_SECONDS)
-        if self._awaited > 0 and now < self._until:
-            return self._until - now
-        self._awaited = 0
-        return 0.0
+    started, calls = asyncio.Event(), CallQueue(asyncio.get_running_loop())
+    runner.after_starts(lambda: calls.call_soon(started.set))
+    await wait_for_signal(started, min(count * _START_SECONDS, _MAX_STARTS_SECONDS))
 
 
 class _Sender:

@@ -185,6 +185,10 @@ class Runner:
             # The application closed its event loop before the worker ended.
             self._end(run, outcomes.returned(grant))
 
+    def after_starts(self, callback: Callable[[], object]) -> None:
+        """Call back on the application's event loop, once the handlers started so far have had a turn."""
+        self._calls.call_soon(lambda: self._loop.call_soon(callback))
+
     def stop(self, key: LeaseKey, reason: StopReason) -> None:
         """Ask a handler to stop. If it has not started, it never starts."""
         run = self._runs.get(key)
