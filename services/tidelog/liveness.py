@@ -21,9 +21,9 @@ _logger: Final = logging.getLogger(__name__)
 
 _PREFIX: Final = "tidelog-worker-"
 _UPDATE_SECONDS: Final = 20.0
-"""Each update makes the file system write its journal."""
+"""How often a worker touches its file. The interval is long because each touch causes a write to disk."""
 _STALE_SECONDS: Final = 60.0
-"""Files that are not locked are removed after this time. A new file is not locked yet."""
+"""Unlocked files are removed after this time. The delay protects a new file until its worker locks it."""
 
 
 async def report_liveness(worker_id: str) -> None:

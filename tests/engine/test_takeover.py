@@ -56,6 +56,7 @@ async def test_a_claim_from_before_a_takeover_gets_no_jobs(house: House) -> None
         await house.ask(granted)
     await house.send(
         claim("q", "dead", wait_seconds=30, command_id="2"),
+        claim("q", "patient", wait_seconds=600, command_id="2"),
         enqueue("q/a", command_id="3"),
         claim("q", "dead", command_id="4"),
         {**granted, "reply_to": "again"},

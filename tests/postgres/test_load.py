@@ -107,6 +107,26 @@ async def test_no_append_is_missed_while_one_process_notifies_for_all(
         await steady
 
 
+async def test_a_partition_that_is_paused_during_a_query_is_not_read_twice(
+    log: PostgresLog, postgres_dsn: str
+) -> None:
+    await log.create_topics([TopicSpec(TP.topic, 1)])
+    await append(log, record(TP.topic, "once"))
+    reader = await log.reader({TP: 0})
+    other = await asyncpg.connect(postgres_dsn)
+    async with other.transaction(), asyncio.timeout(SECONDS):
+        await other.execute("LOCK tidelog_log.spans")
+        reading = asyncio.create_task(reader.read(max_records=9, timeout=0))
+        waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        while not await other.fetchval(waiting):
+            pass
+        reader.pause(TP)
+    await other.close()
+    assert await reading == []
+    reader.resume(TP)
+    assert values(await read_count(reader, 1)) == ["once"]
+
+
 async def test_a_forged_notification_does_not_replace_a_record(log: PostgresLog, postgres_dsn: str) -> None:
     """Every role of the database may notify, even one without rights on the log."""
     await log.create_topics([TopicSpec(TP.topic, 1)])

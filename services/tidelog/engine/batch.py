@@ -26,12 +26,12 @@ class Batch:
     """Collects the records of one transaction.
 
     Attributes:
-        size: the bytes that were read and will be written. It counts the large fields of each changed job or
+        size: an estimate of input plus output, in bytes. It counts the large fields of each changed job or
             schedule, because its state entry repeats them.
         inputs: how many input records the transaction processes.
         parked: how many of them are claims that now wait.
-        has_changes: whether the state changed without a record: an input position passed a gap, which has no
-            records, or delayed entries are due.
+        has_changes: whether state must be written even if the batch has no records. True when an input
+            position has skipped an offset gap, or when delayed state entries are due.
         changes: the entries that it writes to the state topic, once `records` was called.
         tally: counts what it does, for the metrics; None without `--metrics`.
     """
@@ -66,7 +66,10 @@ class Batch:
 
     @property
     def can_wait(self) -> bool:
-        """Whether it is empty, or only has claims that wait. A new engine forgets these anyway."""
+        """Whether the commit can be deferred: the batch is empty or has only parked claims.
+
+        Parked claims need no commit, because they do not survive a takeover.
+        """
         return not (self._records or self.has_changes) and self.inputs == self.parked
 
     def count_input(self, record: Record) -> None:
@@ -77,8 +80,8 @@ class Batch:
     def add(self, decision: Decision, sender: ClientId | None = None) -> None:
         """Add events, messages and replies of a decision. Drops replies to commands without `reply_to`.
 
-        `sender` sent the command in an array. It gets its replies in arrays, and all later ones of the
-        transaction too, so that they keep their order.
+        Pass the client's id as `sender` if the command came in an array. Replies to that client are then
+        grouped into arrays for the rest of the transaction, which keeps them in order.
         """
         if self.tally is not None:
             self.tally.add(decision)

@@ -20,7 +20,8 @@ from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_obj
 logger = logging.getLogger("tidelog.engine")
 
 _LONGEST_WAIT = 60 * SECOND
-"""The reply to a parked claim commits its position. Retention must not delete the claim before that."""
+"""A claim that waits up to this long is parked without a commit. With a longer wait, retention could delete
+the claim before its offset is committed."""
 
 
 def is_message(record: Record) -> bool:
@@ -41,9 +42,9 @@ class Intake:
     Args:
         topics: the topic names of the installation.
         state: of the partition.
-        partitions: of the commands topic.
-        claims_from: claims with a lower offset get no jobs, because their workers may be dead. If they wait,
-            they are even skipped: living workers repeat them when the engine announces its takeover.
+        partitions: the number of partitions.
+        claims_from: claims with a lower offset get no jobs, because their workers may be dead. Those with
+            `wait_seconds` get no reply either. Live workers resend them after the takeover.
     """
 
     def __init__(self, topics: Topics, state: PartitionState, partitions: int, claims_from: int) -> None:
@@ -56,8 +57,8 @@ class Intake:
         """Decide a message of another partition.
 
         If it asks about an unknown job, a command that creates this job may still be unread, since `commands`
-        and `links` are two topics. So the reply waits until commands are decided up to `commands_end`, which
-        is their end offset after the message was read.
+        and `links` are two topics. So the engine replies only after it has decided all commands before
+        `commands_end`. That is the end offset of `commands`, fetched after the message was read.
         """
         try:
             message = decode_message(record.value)
@@ -89,7 +90,7 @@ class Intake:
         source = 0 if record.topic == self._commands_topic else 1
         waits = isinstance(command, Claim) and source == 0 and 0 < command.wait_seconds <= _LONGEST_WAIT
         if isinstance(command, Claim) and source == 0 and record.offset < self._claims_from:
-            if waits:
+            if command.wait_seconds:
                 return
             command = replace(command, max_jobs=0)
         position = (source, record.offset) if index is None else (source, record.offset, index)

@@ -18,7 +18,7 @@ from tidelog.engine.batch import Batch
 from tidelog.engine.takeover import Term
 
 _YIELD_SECONDS = 0.02
-"""Most transactions end within this time. If the log is slower, deciding goes on."""
+"""`yield_to_commit` does not wait for a transaction that is older than this. Most end earlier."""
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ class Pipeline:
             self._term.store.commit()
 
     async def yield_to_commit(self) -> None:
-        """Wait a moment for the transaction in flight, if a blocked event loop would stop it.
+        """Wait briefly for the transaction in flight, if it needs the event loop to send more requests.
 
         Otherwise its replies would arrive together with those of the next batch. Engine and workers would
         then take turns, instead of working at the same time.
@@ -99,7 +99,7 @@ class Pipeline:
         await self.finish_commit()
 
     async def wait_while_committing(self, work: Coroutine[None, None, T]) -> T:
-        """Return the result of `work`. Until then, commit the next batch when a transaction has ended.
+        """Return the result of `work`. While it runs, start the next commit as soon as the last one ends.
 
         If a transaction fails or the caller is cancelled, `work` is cancelled.
 

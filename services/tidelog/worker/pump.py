@@ -49,9 +49,10 @@ _APPEND_SECONDS = 5.0
 _READ_SECONDS = 60.0
 _START_SECONDS = 0.0002
 _MAX_STARTS_SECONDS = 0.05
-"""How long commands wait for each handler to start, and for all of them: one may block their event loop."""
+"""How long the pump delays commands while handlers start: per handler, and in total. The wait is limited
+because a handler may block the application's event loop."""
 _BUSY_SECONDS = 0.02
-"""The shortest wait for an event during an append, since other commands cannot be sent before its end."""
+"""The pump's minimum timeout during an append. No other commands can be sent until the append ends."""
 
 
 class Pump:
@@ -98,7 +99,7 @@ class Pump:
         if not isinstance(event, Drain):
             self._stalls.check_from_handler()  # it may log, which takes locks
         if type(event) is Began and event.timeout is None:
-            return  # the driver has no timer to set, so its next step is early enough
+            return  # no need to wake the driver: this job has no timeout to schedule
         if self._calls is not None:  # otherwise the pump is starting, and reads its events afterwards
             self._calls.call_soon(self._wake.set)
 

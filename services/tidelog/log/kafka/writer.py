@@ -35,8 +35,8 @@ class _State(Enum):
 class KafkaWriter(Writer):
     """A transactional producer. After any error from a broker it cannot be used again.
 
-    Invalid records are found before anything is sent, and do not count. Readers see a committed transaction
-    within milliseconds, one partition after the other.
+    Invalid records raise an error before anything is sent, so the writer stays usable. Readers see a
+    committed transaction within milliseconds, one partition after the other.
     """
 
     has_several_requests = True
@@ -103,7 +103,7 @@ class KafkaWriter(Writer):
             self._admin.forget_topics(records)
             raise self._fail(append_error(self._connection.address, self._name, error)) from error
         except BaseException:
-            self._fail(OutcomeUnknown(f"An append of {self._name} was cancelled."))
+            self._fail(OutcomeUnknown(f"An append of {self._name} was interrupted."))
             raise
         self._finish()
 
@@ -149,7 +149,7 @@ class KafkaWriter(Writer):
         if self._state is _State.CLOSED:
             raise self._connection.closed()
         if self._state is _State.APPENDING:
-            raise LogError(f"Two tasks append with {self._name}. Append one after the other.")
+            raise LogError(f"Another task is appending with {self._name}. Wait for that append to finish.")
         if isinstance(self._error, Fenced):
             raise Fenced(str(self._error))
         if self._error is not None:

@@ -57,7 +57,7 @@ class _Appender:
     ) -> bool:
         """Append records in one transaction.
 
-        Returns False if the writer's epoch is not the newest one. A crash of Postgres deletes all epochs.
+        Returns False if the writer is fenced: a newer one was opened, or Postgres has crashed.
         """
         check_sizes(records)
         partition_ids: list[int] = []
@@ -133,8 +133,8 @@ class PostgresWriter(Writer):
             )
         except asyncio.CancelledError:
             self._end = OutcomeUnknown(
-                f"An append of the writer {self._transactional_id!r} was cancelled. The log may have it. Open"
-                " another writer, and read what is there."
+                f"An append of the writer {self._transactional_id!r} was cancelled. The records may have"
+                " been committed. Open a new writer, then read the log to check."
             )
             raise
         except OutcomeUnknown as error:

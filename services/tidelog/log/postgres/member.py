@@ -34,12 +34,12 @@ _COMMIT: Final = "SELECT tidelog_log.commit_offsets($1, $2, $3, $4, $5)"
 
 
 def group_channel(group_id: int) -> str:
-    """Where the members of a group hear of a new assignment."""
+    """The NOTIFY channel for changes to a group's partition assignment."""
     return f"{SCHEMA}_group_{group_id}"
 
 
 class PostgresMember(SignalledMember):
-    """Sends heartbeats. Any member assigns the partitions when the members have changed. Use `join`."""
+    """Sends heartbeats, and rebalances the group when members come or go. Create it with `join`."""
 
     def __init__(self, session: Session, topic: Topic, group_id: int) -> None:
         super().__init__()
@@ -168,6 +168,6 @@ def _owners(partitions: int, shares: Mapping[str, list[int]]) -> dict[int, str]:
 
 
 def _needs_change(partitions: int, shares: Mapping[str, list[int]]) -> bool:
-    """Whether the shares are not those that `assign` gives. A partition may have two owners after a crash."""
+    """Whether the group needs a rebalance. After a crash, a partition may even have two owners."""
     owners = _owners(partitions, shares)
     return sorted((p, member) for member, share in shares.items() for p in share) != sorted(owners.items())

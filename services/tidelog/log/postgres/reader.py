@@ -23,7 +23,8 @@ PUBLISHED_AT_ONCE: Final = 20_000
 """One call of `publish` gives offsets to at most this many records of a partition."""
 _MANY_NOTIFICATIONS: Final = 20
 _MANY_SECONDS: Final = 0.02
-"""If a partition notifies more often, one process does it for all."""
+"""After `_MANY_NOTIFICATIONS` for one partition within this time, the reader asks Postgres to notify at a
+fixed interval instead of after each append."""
 _PUBLISH: Final = "SELECT * FROM tidelog_log.publish($1)"
 _READ: Final = "SELECT * FROM tidelog_log.publish_and_read($1, $2, $3, $4)"
 _READ_NEWEST: Final = "SELECT * FROM tidelog_log.read_newest($1, $2, $3)"
@@ -41,7 +42,7 @@ async def publish(session: Session, partition_ids: list[int]) -> Bounds:
 
 
 class PostgresReader(SignalledReader):
-    """Reads a partition after a notification, and every few seconds without any."""
+    """Reads a partition when notified. Also polls all its partitions every few seconds."""
 
     def __init__(
         self, session: Session, offsets: Mapping[TopicPartition, int], ids: Mapping[TopicPartition, int]
@@ -120,7 +121,7 @@ class PostgresReader(SignalledReader):
     async def _take_newest(
         self, tp: TopicPartition, offset: int, length: int, max_records: int
     ) -> list[Record]:
-        """Read the records that a notification names. If there may be others, the next query reads all."""
+        """Read the records that a notification names. Returns nothing if others may be unread, too."""
         if self._unread or length > max_records or self._positions.get(tp) != offset:
             self._unread.add(tp)
             return []
@@ -129,7 +130,8 @@ class PostgresReader(SignalledReader):
         except BaseException:
             self._unread.add(tp)
             raise
-        if len(rows) < length or self._positions.get(tp) != offset:  # deleted, paused or moved meanwhile
+        # The notification may be outdated, and `pause` or `seek` may have been called during the query.
+        if len(rows) < length or self._positions.get(tp) != offset:
             self._unread.add(tp)
             return []
         self._positions[tp] = offset + length
@@ -140,6 +142,11 @@ class PostgresReader(SignalledReader):
 
     def _accept(self, wanted: Mapping[TopicPartition, int], rows: Rows, max_records: int) -> list[Record]:
         """Advance the positions, and return the records."""
+        if any(self._positions.get(tp) != offset for tp, offset in wanted.items()):
+            # `pause` or `seek` was called during the query, so read again.
+            self._unread |= wanted.keys()
+            self._signal.set()
+            return []
         ends: dict[TopicPartition, int] = {}
         for partition_id, start, end, *_ in rows[: len(wanted)]:
             tp = self._tps[partition_id]
@@ -159,7 +166,7 @@ class PostgresReader(SignalledReader):
         last = TopicPartition(*records[-1][:2]) if is_limited else None
         is_after_last = False
         for tp, offset in wanted.items():
-            if is_after_last or self._positions.get(tp) != offset:  # or it was paused or moved meanwhile
+            if is_after_last:
                 self._unread.add(tp)
             elif tp == last:
                 self._positions[tp] = records[-1].offset + 1

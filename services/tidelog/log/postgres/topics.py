@@ -1,4 +1,4 @@
-"""The topics of the log in Postgres. Neither partitions nor cleanup ever change, so each is read once."""
+"""The topics of the log in Postgres. They are cached, because partitions and cleanup never change."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Topics:
             for row in await self._session.fetch(_FIND, [name]):
                 topic = self._known[name] = self._read(row)
         if topic is None:
-            await self.check_not_moved(f"{name} (moved)")
+            await self.check_not_moved(f"{name} (moved)")  # `tidelog move-log` may have renamed it
             raise unknown_topic(name)
         return topic
 
@@ -101,7 +101,7 @@ class Topics:
         return await self._session.run(work, timeout=STATEMENT_SECONDS)
 
     async def check_not_moved(self, *names: str) -> None:
-        """Raise `LogMoved` if one of these topics has moved, or one that was found before."""
+        """Raise `LogMoved` if any named or cached topic has moved to another log."""
         for (address,) in await self._session.fetch(_MOVED, [*self._known, *names]):
             raise log_moved(self._session.address, address)
 
