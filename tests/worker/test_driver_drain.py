@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.worker.simulation import Simulation, granting, id_of, key_of
 
-from tidelog.worker.messages import Drain, SendFailed
+from tidelog.worker.messages import Drain, SendFailed, Stored
 from tidelog.worker.outcomes import returned
 
 
@@ -88,6 +88,8 @@ def test_a_stopping_worker_does_not_wait_for_an_engine_that_will_find_its_report
     sim.advance(0.4)
     assert not sim.driver.is_done(), "the log does not have the report"
     sim.advance(5)
+    assert not sim.driver.is_done(), "the log has not confirmed the reports"
+    sim.step(Stored(tuple(map(id_of, sim.reports))))
     assert sim.driver.is_done()
 
 

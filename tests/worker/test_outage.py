@@ -26,6 +26,8 @@ class FailingProducer(Producer):
         result = self._plan.pop(0) if self._plan else "ok"
         if result == "unavailable":
             raise LogUnavailable("the log is away")
+        if result == "lost":
+            raise OutcomeUnknown("no confirmation")
         await self._producer.append(records, timeout=timeout, is_durable=is_durable)
         if result == "unknown":
             raise OutcomeUnknown("no confirmation")
@@ -48,6 +50,28 @@ def failing(open_log: LogFactory, plan: list[str]) -> LogFactory:
         return log
 
     return open_failing
+
+
+async def test_a_stopping_worker_repeats_a_report_that_the_log_has_not_confirmed(
+    installation: Installation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidelog.worker.driver.CLOSE_SECONDS", 0.0)
+    monkeypatch.setattr("tidelog.worker.driver.WITHDRAW_SECONDS", 0.0)
+    monkeypatch.setattr("tidelog.worker.reports._FIRST_REPEAT_SECONDS", 0.05)
+    plan: list[str] = []
+    has_run = asyncio.Event()
+
+    async def work() -> None:
+        plan.extend(["lost"] * 3)
+        has_run.set()
+
+    installation.job(work)
+    installation.open_log = failing(installation.open_log, plan)
+    job_id = await installation.client.enqueue("work")
+    async with installation.running_worker(concurrency=1):
+        await has_run.wait()
+    assert not plan
+    await installation.until(job_id, Succeeded)
 
 
 async def test_an_unavailable_log_only_delays_jobs(

@@ -30,6 +30,7 @@ from tidelog.worker.messages import (
     Outgoing,
     Progressed,
     SendFailed,
+    Stored,
 )
 from tidelog.worker.outcomes import job_fields, logger
 from tidelog.worker.reports import Reports
@@ -185,6 +186,8 @@ class Driver:
                 for command_id in command_ids:
                     if not self._claim_or_heartbeat_failed(command_id, now):
                         self._reports.not_sent(command_id, now)
+            case Stored(command_ids):
+                self._reports.stored(command_ids)
             case Drain(grace_seconds):
                 self._drain(grace_seconds, now)
             case _:

@@ -67,6 +67,12 @@ class SendFailed(Struct, frozen=True):
     command_ids: tuple[CommandId, ...]
 
 
+class Stored(Struct, frozen=True):
+    """The log has confirmed that it has these commands durably."""
+
+    command_ids: tuple[CommandId, ...]
+
+
 class Drain(Struct, frozen=True):
     """Stop claiming. Running jobs may continue for `grace_seconds`; a second event can only shorten it."""
 
@@ -74,7 +80,7 @@ class Drain(Struct, frozen=True):
 
 
 HandlerEvent: TypeAlias = Began | Progressed | Ended
-Event: TypeAlias = Answered | HandlerEvent | SendFailed | Drain
+Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain
 
 
 class Start(Struct, frozen=True):

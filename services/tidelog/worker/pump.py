@@ -33,6 +33,7 @@ from tidelog.worker.messages import (
     Outgoing,
     SendFailed,
     Start,
+    Stored,
 )
 from tidelog.worker.runner import Runner
 from tidelog.worker.settings import WorkerSettings
@@ -148,13 +149,13 @@ class Pump:
     async def _drive(
         self, driver: Driver, runner: Runner, sender: _Sender, reading: asyncio.Task[None]
     ) -> None:
-        sending: asyncio.Task[SendFailed | None] | None = None
+        sending: asyncio.Task[SendFailed | Stored | None] | None = None
         has_waited = False
         while True:
             self._wake.clear()
             if sending is not None and sending.done():
-                if (failed := sending.result()) is not None:
-                    self._events.append(failed)
+                if (result := sending.result()) is not None:
+                    self._events.append(result)
                 sending = None
             self._stalls.check()  # before the driver, which may find leases expired because of a stall
             events = [self._events.popleft() for _ in range(len(self._events))]
@@ -168,7 +169,9 @@ class Pump:
                 continue
             has_waited = False
             if sending is None and (batch := driver.take_commands()):
-                sending = asyncio.create_task(sender.send(batch), name="tidelog worker send")
+                # A worker that is stopping may be gone before it can repeat what a crash of the log loses.
+                send = sender.send(batch, is_durable=driver.is_draining)
+                sending = asyncio.create_task(send, name="tidelog worker send")
                 sending.add_done_callback(lambda _: self._wake.set())
             if sending is None and driver.is_done():
                 return
@@ -199,8 +202,9 @@ class _Sender:
         self._stalls = stalls
         self._is_failing = False
 
-    async def send(self, batch: Sequence[Outgoing]) -> SendFailed | None:
-        """Append a batch. Returns the commands that are certainly not in the log."""
+    async def send(self, batch: Sequence[Outgoing], *, is_durable: bool) -> SendFailed | Stored | None:
+        """Append a batch. Returns None if the outcome is unknown, or if a crash could still lose it."""
+        command_ids = tuple(outgoing.command_id for outgoing in batch)
         records = [
             NewRecord(
                 self._topic,
@@ -211,17 +215,17 @@ class _Sender:
             for outgoing in batch
         ]
         try:
-            await self._producer.append(records, timeout=_APPEND_SECONDS, is_durable=False)
+            await self._producer.append(records, timeout=_APPEND_SECONDS, is_durable=is_durable)
         except LogUnavailable as error:
             self._log_failure(error)
-            return SendFailed(tuple(outgoing.command_id for outgoing in batch))
+            return SendFailed(command_ids)
         except OutcomeUnknown as error:
             self._log_failure(error)
             return None
         if self._is_failing:
             self._is_failing = False
             _logger.info("The worker can send commands to the log again.")
-        return None
+        return Stored(command_ids) if is_durable else None
 
     def _log_failure(self, error: Exception) -> None:
         if not self._is_failing and not self._stalls.has_just_ended():

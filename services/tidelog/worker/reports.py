@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf
 
@@ -38,6 +38,7 @@ class _SentReport:
     repeat_at: float
     repeat_seconds: float
     sent_count: int = 1
+    is_stored: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,7 @@ class Reports:
     def are_in_log(self, since: float) -> bool:
         """Whether the log has all unconfirmed outcomes, and they were sent before `since`."""
         return not (self._waiting or self._alone) and all(
-            sent.sent_count > 0 and sent.sent_at <= since for sent in self._sent.values()
+            sent.is_stored and sent.sent_at <= since for sent in self._sent.values()
         )
 
     def add(self, outcome: Outcome, *, give_up_at: float, alone: bool = False) -> None:
@@ -130,6 +131,11 @@ class Reports:
         """An engine rejected a report as invalid. Returns its rows, none if the id is unknown."""
         sent = self._sent.pop(command_id, None)
         return [] if sent is None else [row.outcome for row in sent.rows]
+
+    def stored(self, command_ids: Iterable[CommandId]) -> None:
+        """The log has these commands durably. An engine will read them even if this worker stops."""
+        for command_id in self._sent.keys() & command_ids:
+            self._sent[command_id].is_stored = True
 
     def not_sent(self, command_id: CommandId, now: float) -> None:
         """A report could not be sent. It is repeated soon."""
