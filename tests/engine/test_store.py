@@ -20,8 +20,10 @@ from tidelog.core.changelog import InputPositions, relocate
 from tidelog.core.state import Retention
 from tidelog.engine import Engine
 from tidelog.engine.store import Mark, Store, StoreFailed
+from tidelog.engine.takeover import take_over
 from tidelog.log.port import LogUnavailable, NewRecord, TopicPartition
 from tidelog.log.scan import scan
+from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Micros
 
 DAY = 24 * 3_600
@@ -102,6 +104,26 @@ async def test_a_job_that_was_read_for_a_duplicate_leaves_memory_again(house: Ho
         assert (await house.ask(enqueue("q/done", command_id="again")))["result"] == "Duplicate"
         (state,) = engine.states
         await eventually(lambda: "q/done" not in state.jobs)
+
+
+async def test_a_cancelled_takeover_waits_for_the_thread_that_uses_the_store(
+    house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entered, release = Event(), Event()
+
+    def clear(_: Store) -> None:
+        entered.set()
+        release.wait(SECONDS)
+
+    monkeypatch.setattr(Store, "clear", clear)
+    taking = asyncio.create_task(take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path))
+    await eventually(entered.is_set)
+    taking.cancel()
+    ended_early, _ = await asyncio.wait([taking], timeout=0.2)
+    release.set()
+    with pytest.raises(asyncio.CancelledError):
+        await taking
+    assert not ended_early
 
 
 def overwrite(store: Path) -> None:

@@ -9,11 +9,13 @@ import asyncio
 import ctypes
 import gc
 import logging
+from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from threading import Lock
+from typing import ParamSpec, TypeVar
 from uuid import uuid4
 
 from tidelog.core.changelog import POSITION_KEY, InputPositions, Restored, continues, delayed_range, restore
@@ -49,6 +51,9 @@ _KNOWN_TERMS = 4
 _SEARCH_SECONDS = 10.0
 _SCANNED_BYTES = 4 * 1024 * 1024
 """Entries are written to the store in parts of about this size."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _restoring = Lock()
 """One state at a time is restored, because garbage collection can only be disabled for all threads."""
@@ -104,12 +109,12 @@ async def take_over(
         source = TopicPartition(topics.state, partition)
         end = await log.end_offset(source, Isolation.UNCOMMITTED)
         path = None if folder is None else folder / f"{topics.prefix}-{partition}"
-        store = await asyncio.to_thread(Store.open, path)
+        store = await _in_thread(Store.open, path)
         await _update(store, log, source, end)
         transitions = TopicPartition(topics.transitions, partition)
         events = await _read_delayed(log, transitions, store.position())
         # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
-        restored = await asyncio.to_thread(_restore, store, events, partition, partitions, retention)
+        restored = await _in_thread(_restore, store, events, partition, partitions, retention)
         saved = restored.positions
         commands, links = (TopicPartition(topic, partition) for topic in (topics.commands, topics.links))
         positions = InputPositions(
@@ -130,6 +135,16 @@ async def take_over(
     return Term(writer, store, state, positions)
 
 
+async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a function in a thread. Waits for it even after a cancellation, since the store is closed next."""
+    task = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await asyncio.gather(task, return_exceptions=True)
+        raise
+
+
 async def _update(store: Store, log: Log, source: TopicPartition, end: int) -> None:
     """Read what the store lacks from the log: the newest entries, or all if it belongs to another log."""
     begin = None
@@ -139,7 +154,7 @@ async def _update(store: Store, log: Log, source: TopicPartition, end: int) -> N
         if position is not None and saved is not None and continues(position.value or b"", saved):
             begin = store.mark.offset
     if begin is None:
-        await asyncio.to_thread(store.clear)
+        await _in_thread(store.clear)
     newest_values: dict[str, bytes | None] = {}
     size = 0
     async with aclosing(scan(log, source, end, begin=begin)) as parts:
@@ -150,10 +165,10 @@ async def _update(store: Store, log: Log, source: TopicPartition, end: int) -> N
                 newest_values[key] = record.value
                 size += len(key) + len(record.value or b"")
             if size >= _SCANNED_BYTES:
-                await asyncio.to_thread(store.write, newest_values)
+                await _in_thread(store.write, newest_values)
                 newest_values, size = {}, 0
-    await asyncio.to_thread(store.write, newest_values)
-    await asyncio.to_thread(store.complete, log, source, end)
+    await _in_thread(store.write, newest_values)
+    await _in_thread(store.complete, log, source, end)
 
 
 async def _read_delayed(log: Log, source: TopicPartition, position: bytes | None) -> list[JobEvent]:
