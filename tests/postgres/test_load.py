@@ -107,6 +107,38 @@ async def test_no_append_is_missed_while_one_process_notifies_for_all(
         await steady
 
 
+async def until_blocking(connection: asyncpg.Connection[asyncpg.Record]) -> None:
+    """Wait until a statement waits for a lock of this connection."""
+    waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+    while not await connection.fetchval(waiting):
+        pass
+
+
+async def test_closing_the_log_waits_for_a_running_append(log: PostgresLog, postgres_dsn: str) -> None:
+    await log.create_topics([TopicSpec(TP.topic, 1)])
+    closed, other = await PostgresLog.open(postgres_dsn), await asyncpg.connect(postgres_dsn)
+    producer = await closed.producer()
+    async with other.transaction(), asyncio.timeout(SECONDS):
+        await other.execute("LOCK tidelog_log.records IN SHARE MODE")
+        records = [record(TP.topic, "late")]
+        appending = asyncio.create_task(producer.append(records, timeout=SECONDS, is_durable=False))
+        await until_blocking(other)
+        closing = asyncio.create_task(closed.close())
+        await until_blocking(other)
+    await asyncio.gather(appending, closing, other.close())
+
+
+async def test_appends_do_not_call_functions_of_other_roles(log: PostgresLog) -> None:
+    """In Postgres 14, every role may create them. One with the exact types wins over a built-in one."""
+    await log.create_topics([TopicSpec(TP.topic, 1)])
+    for name in ("isempty(int8multirange)", "cardinality(integer[])", "nextval(text)", "currval(text)"):
+        await log.session.fetch(f"CREATE FUNCTION public.{name} RETURNS int LANGUAGE sql AS 'SELECT 1 / 0'")
+    reader = await log.reader({TP: 0})
+    for count in (1, 1, 2):
+        await append(log, *[record(TP.topic, "value")] * count)
+        assert values(await read_count(reader, count)) == ["value"] * count
+
+
 async def test_a_partition_that_is_paused_during_a_query_is_not_read_twice(
     log: PostgresLog, postgres_dsn: str
 ) -> None:
@@ -117,9 +149,7 @@ async def test_a_partition_that_is_paused_during_a_query_is_not_read_twice(
     async with other.transaction(), asyncio.timeout(SECONDS):
         await other.execute("LOCK tidelog_log.spans")
         reading = asyncio.create_task(reader.read(max_records=9, timeout=0))
-        waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
-        while not await other.fetchval(waiting):
-            pass
+        await until_blocking(other)
         reader.pause(TP)
     await other.close()
     assert await reading == []

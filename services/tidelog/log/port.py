@@ -298,7 +298,7 @@ class Writer(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Disconnect within a few seconds. An open transaction is never committed."""
+        """Disconnect within a few seconds. An interrupted append may still commit, until it is fenced."""
 
 
 class Reader(ABC):

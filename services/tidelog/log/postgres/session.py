@@ -437,12 +437,15 @@ class Session:
         self._is_closed = True
         for timer in self._repeats.values():
             timer.cancel()
-        self._signalling.cancel()
+        try:
+            with suppress(TimeoutError):
+                # Waits for the statements that are running.
+                async with asyncio.timeout(_CLOSE_SECONDS), self._listener_lock:
+                    for _ in range(_MAX_CONNECTIONS):
+                        await self._places.acquire()
+        finally:
+            self._signalling.cancel()
         await asyncio.wait([self._signalling], timeout=_CLOSE_SECONDS)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_CLOSE_SECONDS):
-                for _ in range(_MAX_CONNECTIONS):  # waits for the statements that are running
-                    await self._places.acquire()
         if self._closing is not None:
             self._closing.cancel()
         for connection in self._connections:

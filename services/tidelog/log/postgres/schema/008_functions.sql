@@ -2,11 +2,13 @@
 -- databases run it again. Processes of the last release call the old ones during an upgrade: a function with other
 -- parameters is a new one beside them.
 --
--- `search_path` is part of each function, because callers have their own. Functions that a job waits for assign to
--- `ignored` instead of using PERFORM, which would start a query for each call.
+-- `search_path` is part of each function, because callers have their own. Without it, write `pg_catalog.` unless the
+-- arguments have the exact types: otherwise another role's function in `public` could be the better match.
+--
+-- Appends assign to `ignored` instead of using PERFORM, which would start a query for each call.
 
 CREATE OR REPLACE FUNCTION now_ms() RETURNS bigint LANGUAGE sql AS
-$$ SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint $$;
+$$ SELECT (extract(epoch FROM clock_timestamp()) * 1000.0)::bigint $$;
 
 -- Append records. `writer` is the transactional id; NULL appends without a fence.
 -- Returns false, and appends nothing, if `epoch` is not the newest one of the writer.
@@ -54,14 +56,15 @@ END $$;
 -- payload of the notification: the first offset, the first id and the number of records. With it, readers call
 -- `read_newest`. It is empty if they must search, because others may come first, or the records may be too large.
 CREATE OR REPLACE FUNCTION publish_newest(partition_id integer, first_id bigint, length integer) RETURNS text
-LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     first_offset bigint;
 BEGIN
     IF pg_try_advisory_xact_lock(1910374402, partition_id) THEN
-        INSERT INTO tidelog_log.spans
+        INSERT INTO spans
         SELECT $1, tail.end_offset, tail.end_offset + length, $2, $2 + length, '{}', '{}', tail.old_until
-        FROM (SELECT * FROM tidelog_log.spans s WHERE s.partition_id = $1 ORDER BY s.start_offset DESC LIMIT 1) tail
+        FROM (SELECT * FROM spans s WHERE s.partition_id = $1 ORDER BY s.start_offset DESC LIMIT 1) tail
         WHERE tail.next_id = $2 AND isempty(tail.gaps) AND isempty(tail.old_gaps)
         RETURNING start_offset INTO first_offset;
     END IF;
@@ -98,8 +101,8 @@ DECLARE
     length integer;
     ignored text;
 BEGIN
-    FOR i IN 1 .. cardinality(notified_ids) LOOP
-        first_ids[i] := pg_sequence_last_value('tidelog_log.record_ids_' || notified_ids[i]) + 1;
+    FOR i IN 1 .. pg_catalog.cardinality(notified_ids) LOOP
+        first_ids[i] := pg_catalog.pg_sequence_last_value('tidelog_log.record_ids_' || notified_ids[i]::text) + 1;
     END LOOP;
     is_appended := tidelog_log.append(writer, epoch, partition_ids, are_compacted, keys, "values", headers);
     IF NOT is_appended THEN
@@ -109,13 +112,13 @@ BEGIN
     END IF;
     COMMIT;
     ignored := set_config('synchronous_commit', 'off', true);
-    FOR i IN 1 .. cardinality(notified_ids) LOOP
+    FOR i IN 1 .. pg_catalog.cardinality(notified_ids) LOOP
         p := notified_ids[i];
         -- If the lock is taken, `notify_steadily` will notify for this append.
         CONTINUE WHEN NOT pg_try_advisory_xact_lock_shared(1910374404, p);
-        length := cardinality(array_positions(partition_ids, p));
+        length := pg_catalog.cardinality(pg_catalog.array_positions(partition_ids, p));
         -- The last id is higher if another append took ids at the same time.
-        ignored := pg_notify('tidelog_log_' || p, CASE currval('tidelog_log.record_ids_' || p)
+        ignored := pg_notify('tidelog_log_' || p::text, CASE pg_catalog.currval('tidelog_log.record_ids_' || p::text)
             WHEN first_ids[i] + length - 1 THEN tidelog_log.publish_newest(p, first_ids[i], length) ELSE ''
         END);
     END LOOP;
@@ -134,12 +137,12 @@ BEGIN
         ignored := set_config('synchronous_commit', CASE WHEN is_durable THEN 'on' ELSE 'off' END, true);
     END IF;
     ignored := pg_current_xact_id();
-    id := nextval('tidelog_log.record_ids_' || partition_id);
+    id := pg_catalog.nextval('tidelog_log.record_ids_' || partition_id::text);
     INSERT INTO tidelog_log.records VALUES (partition_id, id, tidelog_log.now_ms(), false, key, value, headers);
     COMMIT;
     IF pg_try_advisory_xact_lock_shared(1910374404, partition_id) THEN
         ignored := set_config('synchronous_commit', 'off', true);
-        ignored := pg_notify('tidelog_log_' || partition_id, tidelog_log.publish_newest(partition_id, id, 1));
+        ignored := pg_notify('tidelog_log_' || partition_id::text, tidelog_log.publish_newest(partition_id, id, 1));
     END IF;
 END $$;
 
@@ -148,8 +151,8 @@ END $$;
 -- anything in this database.
 CREATE OR REPLACE PROCEDURE notify_steadily(partition_id integer) LANGUAGE plpgsql AS $$
 DECLARE
-    ids CONSTANT regclass := 'tidelog_log.record_ids_' || partition_id;
-    last_id bigint := pg_sequence_last_value(ids);
+    ids CONSTANT regclass := 'tidelog_log.record_ids_' || partition_id::text;
+    last_id bigint := pg_catalog.pg_sequence_last_value(ids);
 BEGIN
     IF NOT pg_try_advisory_lock(1910374405, partition_id) THEN
         RETURN;  -- another reader has called it
@@ -157,16 +160,16 @@ BEGIN
     -- An append that finds this lock taken does not notify. It has committed, so the next notification is enough.
     PERFORM pg_advisory_lock(1910374404, partition_id);
     FOR i IN 1 .. 1000 LOOP
-        PERFORM pg_sleep(0.002), set_config('synchronous_commit', 'off', true),
-            pg_notify('tidelog_log_' || partition_id, '');
+        PERFORM pg_catalog.pg_sleep(0.002), set_config('synchronous_commit', 'off', true),
+            pg_notify('tidelog_log_' || partition_id::text, '');
         COMMIT;
         IF i % 50 = 0 THEN
-            EXIT WHEN pg_sequence_last_value(ids) < last_id + 50;
-            last_id := pg_sequence_last_value(ids);
+            EXIT WHEN pg_catalog.pg_sequence_last_value(ids) < last_id + 50;
+            last_id := pg_catalog.pg_sequence_last_value(ids);
         END IF;
     END LOOP;
     PERFORM pg_advisory_unlock(1910374404, partition_id), pg_advisory_unlock(1910374405, partition_id),
-        set_config('synchronous_commit', 'off', true), pg_notify('tidelog_log_' || partition_id, '');
+        set_config('synchronous_commit', 'off', true), pg_notify('tidelog_log_' || partition_id::text, '');
 END $$;
 
 -- Give offsets to the committed records that have none, to at most 20,000 in each partition, and return the
