@@ -158,3 +158,32 @@ def test_everything_continues_on_kafka(
     rebuilt = new.run("rebuild")
     assert rebuilt.exit_code == 0, rebuilt.output
     assert new.job("work/ended")["output"] == "worked"
+
+
+def test_an_installation_that_runs_tidelog_up_moves(
+    tmp_path: Path, postgres_dsn: str, kafka: Broker | GivenBroker
+) -> None:
+    (tmp_path / "shop.py").write_text(APP, encoding="utf-8")
+    old = Installation(tmp_path).having(
+        log=postgres_dsn, postgres=postgres_dsn, partitions="1", prefix=f"move-{uuid4().hex}"
+    )
+    address = f"kafka://{kafka.address}"
+    new = old.having(log=address)
+    up = ("up", "shop:app", "--no-monitor")
+    with old.start(*up) as before:
+        before.expect("Tidelog is up")
+        old.enqueue("hold", "holding/held")
+        wait_until(lambda: lines(old, "began"))
+        too_early = new.run("init")
+        assert (too_early.exit_code, "tidelog move-log" in too_early.output) == (3, True)
+        with new.start(*up) as after:
+            after.expect("Waiting for the move")
+            with old.start("move-log", address) as moving:
+                after.expect("Tidelog is up")
+                (tmp_path / "release").touch()
+                held = new.ended("holding/held")
+                assert (held["state"], held["attempt"]) == ("Succeeded", 1)
+                assert before.end() == 3
+                moving.stop()
+            assert new.run("outbox").exit_code == 0
+            after.stop()

@@ -81,15 +81,17 @@ def test_a_stopping_worker_does_not_wait_for_an_engine_that_will_find_its_report
     lost, kept = sim.run("lost", "kept")
     sim.step(Drain(60))
     sim.end(kept)
+    sim.step(Stored((id_of(sim.reports[-1]),)))
     sim.advance(6)
     assert not sim.driver.is_done(), "a job is running"
     sim.end(lost)
-    sim.step(SendFailed((id_of(sim.reports[-1]),)))
+    report_id = id_of(sim.reports[-1])
+    sim.step(SendFailed((report_id,)))
     sim.advance(0.4)
     assert not sim.driver.is_done(), "the log does not have the report"
     sim.advance(5)
-    assert not sim.driver.is_done(), "the log has not confirmed the reports"
-    sim.step(Stored(tuple(map(id_of, sim.reports))))
+    assert not sim.driver.is_done(), "the log has not confirmed the report"
+    sim.step(Stored((report_id,)))
     assert sim.driver.is_done()
 
 

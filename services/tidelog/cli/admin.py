@@ -65,28 +65,35 @@ async def initialise(settings: Settings) -> Initialised:
     Raises:
         TopicMismatch: existing topics have other partitions or another cleanup policy, or are less safe than
             the settings demand. Nothing was created.
+        LogNotMoved: the jobs are in Postgres, and `tidelog move-log` has to create the topics.
         LogError, ProjectionError: the log or Postgres cannot be used.
     """
     async with open_log(settings, create=True) as log:
         specs = settings.topics.specs(settings.partitions)
         existing = await log.describe_topics([spec.name for spec in specs])
         weaker = await check_topics(log, settings, specs, existing)
-        created = await log.create_topics(specs)
         async with open_projection(settings, create=True) as projection:
             if settings.log != settings.postgres:
-                await _create_outbox(settings)
+                await create_outbox(settings, is_log_new=settings.topics.replies not in existing)
+            created = await log.create_topics(specs)
             found = [spec.name for spec in specs if spec.name not in created]
             return Initialised(log.address, projection.address, created, found, weaker)
 
 
-async def _create_outbox(settings: Settings) -> None:
-    """Create the outbox in Postgres, unless that has its own log."""
+async def create_outbox(settings: Settings, *, is_log_new: bool = False) -> None:
+    """Create the outbox in Postgres, unless Postgres has its own log. Raises `LogNotMoved`."""
+    from tidelog.log.port import LogMoved, LogNotMoved
     from tidelog.log.postgres.outbox import HoldsLog, Outbox
 
     try:
         async with await Outbox.open(settings.postgres, settings.topics.commands, create=True):
             pass
-    except HoldsLog as error:
+    except (HoldsLog, LogMoved) as error:
+        if is_log_new and settings.kafka is not None:
+            raise LogNotMoved(
+                f"The jobs of this installation are in Postgres. Run `tidelog move-log {settings.log}` to"
+                " move them. To start without them, set TIDELOG_POSTGRES to another database."
+            ) from None
         print_message(f"tidelog: {error}")
 
 

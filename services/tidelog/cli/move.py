@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.admin import check_topics
+from tidelog.cli.admin import check_topics, create_outbox
 from tidelog.cli.console import console, print_line, print_message
 from tidelog.cli.exits import UsageError
 from tidelog.cli.processes import stop_on_signals
@@ -80,6 +80,7 @@ async def move_log(
             await forward_commands(
                 source, target, settings.topics, stop, quiet_seconds=quiet_seconds, progress=report
             )
+        await create_outbox(new)  # `tidelog.enqueue` in SQL fails until it exists
         print_line("The old log is closed.")
 
 
@@ -118,7 +119,7 @@ class _Bar:
         if not self._is_terminal:
             if now.step != self._step or time.monotonic() - self._printed_at > _PRINT_SECONDS:
                 self._step, self._printed_at = now.step, time.monotonic()
-                print_message(f"{now.step} … {now.copied} of {now.total} events")
+                print_message(f"{now.step} … {now.copied} of {now.total} events copied")
             return
         self._bar.update(self._task, description=now.step, completed=now.copied, total=now.total)
 

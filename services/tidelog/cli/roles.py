@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -193,8 +194,6 @@ async def up(
     Without settings, the log and Postgres are embedded, in the folder .tidelog. Both are created if they are
     missing.
     """
-    from tidelog.cli.admin import initialise
-
     set_up_logging(log_level or LogLevel.INFO, log_format)
     worker_settings = _worker_settings(
         queues,
@@ -208,7 +207,7 @@ async def up(
     app = _load(target, prune=prune_schedules)
     settings = app.settings
     counts = serve_metrics_of_up(metrics)
-    await initialise(settings)
+    await _initialise(settings)
     # Handlers may block this event loop; the other roles have their own.
     async with (
         stop_on_signals(lifeline) as stop,
@@ -223,6 +222,22 @@ async def up(
         async with nullcontext() if no_monitor else _monitor(settings):
             # The worker stops first, so that the engine and the projector still process its last outcomes.
             await run_roles([work, decide, project, observe], stop)
+
+
+async def _initialise(settings: Settings) -> None:
+    """Do what `tidelog init` does. If the log has to be moved first, wait for that."""
+    from tidelog.cli.admin import initialise
+    from tidelog.log.port import LogNotMoved
+
+    for attempt in count():
+        try:
+            await initialise(settings)
+        except LogNotMoved as error:
+            if not attempt:
+                logger.warning("Waiting for the move to Kafka. %s", error)
+            await asyncio.sleep(1)
+        else:
+            return
 
 
 @asynccontextmanager

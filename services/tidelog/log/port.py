@@ -51,6 +51,10 @@ class LogNotFound(LogError):
     """There is no log at the address. The address or the working directory may be wrong."""
 
 
+class LogNotMoved(LogError):
+    """The settings name a log in Kafka, but the jobs are still in Postgres. Run `tidelog move-log`."""
+
+
 class LogMoved(LogError):
     """`tidelog move-log` has moved the log to another address, which the message names."""
 

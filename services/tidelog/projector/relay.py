@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from tidelog.clock import Backoff
-from tidelog.log.port import NewRecord, join_commands
+from tidelog.log.port import LogMoved, NewRecord, join_commands
 from tidelog.log.postgres.outbox import HoldsLog, Outbox
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import partition_of
@@ -56,6 +56,9 @@ class Relay:
             except HoldsLog as error:
                 _logger.warning("%s", error)
                 return
+            except LogMoved as error:
+                _logger.log(self._backoff.log_level, "%s", error)
+                await self._backoff.pause(stop)
             except TidelogError as error:
                 _logger.warning(
                     "Jobs in an outbox are not forwarded; retrying in %.1f s: %s",

@@ -13,7 +13,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final, Self
 
 from tidelog.log.adapter import wait_for_signal
-from tidelog.log.port import LogError, LogNotFound, TopicSpec
+from tidelog.log.port import LogError, LogMoved, LogNotFound, TopicSpec
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.session import STATEMENT_SECONDS, channel_of
 from tidelog.log.postgres.topics import Topic
@@ -84,6 +84,7 @@ class Outbox:
         Raises:
             LogNotFound: there is no outbox, and `create` is False.
             HoldsLog: there is a log, not an outbox.
+            LogMoved: there was a log, and `tidelog move-log` has not closed it yet.
             LogUnavailable: Postgres does not respond.
             LogError: Postgres refuses.
         """
@@ -153,7 +154,13 @@ async def _find_topic(log: PostgresLog, commands: str, *, create: bool) -> Topic
             raise _missing(log.address, commands)
         # One partition keeps the order of all queues. The relay finds the log's partition.
         await log.create_topics([TopicSpec(commands, 1)])
-    topic = await log.find_topic(commands)
+    try:
+        topic = await log.find_topic(commands)
+    except LogMoved:
+        raise LogMoved(
+            f"Postgres at {log.address} gets its outbox when `tidelog move-log` ends. Until then, that"
+            " command forwards the jobs that are enqueued there. If it is not running, run it again."
+        ) from None
     ((retention,),) = await log.session.fetch(_RETENTION, topic.id)
     if retention is not None:
         raise HoldsLog(
