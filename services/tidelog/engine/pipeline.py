@@ -79,8 +79,9 @@ class Pipeline:
     async def yield_to_commit(self) -> None:
         """Wait briefly for the transaction in flight, if it needs the event loop to send more requests.
 
-        Otherwise its replies would arrive together with those of the next batch. Engine and workers would
-        then take turns, instead of working at the same time.
+        Without this wait, deciding the next batch would block the event loop and delay the commit. Workers
+        would get the replies of both batches together. Engine and workers would then take turns, instead of
+        working at the same time.
         """
         if self._commit is None or self.commit_began is None or not self._term.writer.has_several_requests:
             return

@@ -53,7 +53,8 @@ _MAX_STARTS_SECONDS = 0.05
 """How long the pump delays commands while handlers start: per handler, and in total. The wait is limited
 because a handler may block the application's event loop."""
 _BUSY_SECONDS = 0.02
-"""The pump's minimum timeout during an append. No other commands can be sent until the append ends."""
+"""While an append is in flight, the pump sleeps at least this long unless something wakes it. No other
+commands can be sent until the append ends."""
 
 
 class Pump:
@@ -169,7 +170,8 @@ class Pump:
                 continue
             has_waited = False
             if sending is None and (batch := driver.take_commands()):
-                # A worker that is stopping may be gone before it can repeat what a crash of the log loses.
+                # A stopping worker appends durably. If the log crashed and lost these commands, the worker
+                # might exit before it could resend them.
                 send = sender.send(batch, is_durable=driver.is_draining)
                 sending = asyncio.create_task(send, name="tidelog worker send")
                 sending.add_done_callback(lambda _: self._wake.set())
