@@ -81,13 +81,14 @@ async def _deploy(installation: Installation, old: Process, blog: Process) -> No
         await client.enqueue_many([*new_jobs, *OF_ANY_SHOP, *OF_THE_BLOG], timeout=SECONDS)
         # Both workers may claim these jobs, and neither can run them.
         await _until(client, new_jobs, lambda job: job.returned > 0)
+        # Chance decides which of two workers gets a job. So each application finishes its jobs alone.
         with installation.start("worker", "new_shop:app") as new:
-            await asyncio.to_thread(_stop, old)
-            await _until(client, [*OF_ANY_SHOP, *OF_THE_BLOG], lambda job: job.state.is_terminal)
-            await asyncio.to_thread(_stop, blog)
+            await asyncio.gather(asyncio.to_thread(_stop, old), asyncio.to_thread(_stop, blog))
             ended = [await client.wait(job.job_id, 2 * SECONDS) for job in new_jobs]
+            others = [await client.wait(job.job_id, 2 * SECONDS) for job in OF_ANY_SHOP]
             await asyncio.to_thread(_stop, new)
-        others = [await client.wait(job.job_id) for job in (*OF_ANY_SHOP, *OF_THE_BLOG)]
+        with installation.start("worker", "blog:app"):
+            others += [await client.wait(job.job_id, 2 * SECONDS) for job in OF_THE_BLOG]
     assert [job.output_value for job in ended] == [*OF_THE_NEW_SHOP]
     for job in (*ended, *others):
         assert (job.state, job.attempt - job.returned) == (JobState.SUCCEEDED, 1), job

@@ -119,17 +119,21 @@ async def test_a_job_that_no_handler_accepts_is_unroutable(
         assert f"{outcome.reason}. Deploy a worker that can run it" in caplog.text
 
 
-async def test_an_unknown_job_is_returned_for_ten_minutes() -> None:
+async def test_an_unknown_job_is_returned_for_ten_minutes_with_varying_delays() -> None:
+    """With equal delays, two jobs kept their order, and each went to the wrong one of two workers forever."""
     jobs = Jobs(quarantine_after=600)
-    delays = []
-    for returned in range(15):
+    for returned, seconds in enumerate([1, 2, 4, 8, 16, 32, *[60] * 9]):
+        due_times = []
         begin = wall_clock()
-        outcome = await jobs.run("new", returned=returned)
-        assert isinstance(outcome, ReturnedOutcome)
-        assert outcome.next_due is not None
-        assert outcome.reason == "no handler registered for wire name 'new'"
-        delays.append((outcome.next_due - begin) // SECOND)
-    assert delays == [1, 2, 4, 8, 16, 32, *[60] * 9]
+        for _ in range(20):
+            outcome = await jobs.run("new", returned=returned)
+            assert isinstance(outcome, ReturnedOutcome)
+            assert outcome.next_due is not None
+            assert outcome.reason == "no handler registered for wire name 'new'"
+            due_times.append(outcome.next_due)
+        assert min(due_times) >= begin + 0.5 * seconds * SECOND
+        assert max(due_times) <= wall_clock() + 1.5 * seconds * SECOND
+        assert due_times != sorted(due_times)
     assert isinstance(await jobs.run("new", returned=15), Unroutable)
 
 

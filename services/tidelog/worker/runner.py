@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import random
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -326,16 +327,18 @@ class Runner:
         returns = grant.returned or 0
         if sum(map(_return_delay, range(returns))) >= self._quarantine_after:
             return _unroutable(grant, reason)
-        delay = _return_delay(returns)
+        # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
+        # go to the same wrong worker every time.
+        delay = _return_delay(returns) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
         logger.warning(
-            "Job %s (%s) is returned for %d s: %s. If no other worker can run it, it will be quarantined.",
+            "Job %s (%s) is returned for %.0f s: %s. If no other worker can run it, it will be quarantined.",
             grant.job_id,
             grant.wire_name,
             delay,
             reason,
             extra=job_fields(grant),
         )
-        due = later(self._executor.now(), Micros(delay * SECOND))
+        due = later(self._executor.now(), Micros(round(delay * SECOND)))
         return outcomes.returned(grant, due=due, reason=reason)
 
     def _returned(self, run: _Run, value: object) -> Outcome:
@@ -387,7 +390,7 @@ _MAX_RETURN_DELAY = 60
 
 
 def _return_delay(returns: int) -> int:
-    """How many seconds a job waits that was returned so often before."""
+    """The average delay in seconds, for a job with this number of earlier returns."""
     return int(min(2 ** min(returns, 6), _MAX_RETURN_DELAY))
 
 
