@@ -413,3 +413,14 @@ async def test_a_purge_by_hand_frees_the_id(house: House, tmp_path: Path) -> Non
         await house.ask(cancel("q/a", command_id="2"))
         assert (await house.ask({"type": "purge", "job_id": "q/a", "command_id": "3"}))["result"] == "Purged"
         assert (await house.ask(enqueue("q/a", command_id="4")))["result"] == "Ok"
+
+
+async def test_a_reopened_store_has_the_options_of_a_new_one(tmp_path: Path) -> None:
+    """It lost its Bloom filters, so each enqueue after a restart read from the disk."""
+    options = []
+    for _ in range(2):
+        await Store.open(tmp_path / "store-0").close()
+        options.append(max(tmp_path.glob("store-0/OPTIONS-*")).read_text().splitlines())
+    new, reopened = options
+    assert any("bloomfilter" in line for line in new)
+    assert reopened == new

@@ -120,7 +120,7 @@ class Store:
     def __init__(self, folder: Path) -> None:
         self.mark: Mark | None = None
         self._folder = folder
-        self._db = Rdict(str(folder), _options())
+        self._db = _open_database(folder)
         self._is_disposable = False
         self._first_ends: dict[JobState, Instant] = {}
         self._taken = dict.fromkeys(_STATES, b"")
@@ -183,7 +183,7 @@ class Store:
         with self._failing():
             self._db.close()
             shutil.rmtree(self._folder, ignore_errors=True)
-            self._db = Rdict(str(self._folder), _options())
+            self._db = _open_database(self._folder)
             self.mark = None
 
     async def close(self) -> None:
@@ -483,6 +483,13 @@ def is_usable(mark: Mark, log: Log, source: TopicPartition, end: int) -> bool:
         and mark.offset <= end
         and abs(wanted.saved_at - mark.saved_at) < _MAX_AGE
     )
+
+
+def _open_database(folder: Path) -> Rdict:
+    # Without `column_families`, rocksdict reopens a database with options from its folder. Those have no
+    # Bloom filter, so each look-up of a new id would read from the disk.
+    options = _options()
+    return Rdict(str(folder), options, column_families={"default": options})
 
 
 def _options() -> Any:
