@@ -82,6 +82,15 @@ async def test_the_largest_records_can_be_rejected(
         assert dict(record.headers)["truncated-from"] == str(len(value or b"")).encode()
 
 
+async def test_a_huge_reason_for_a_reject_does_not_block_the_partition(house: House) -> None:
+    value = b'{"type": "%b"}' % (b"x" * (MAX_RECORD_BYTES - 50))
+    async with house.running() as engine:
+        await house.append(NewRecord(house.topics.links, 0, None, value, (("message", b"1"),)))
+        (record,) = await house.until_rejects(1)
+        assert engine.counters.failures == 0
+    assert dict(record.headers)["reason"].startswith(b"this release does not know messages of type")
+
+
 async def test_a_record_with_many_commands(wide_house: House) -> None:
     names = [f"billing/{number}" for number in range(3)]
     commands = [wide_house.record_of(enqueue(name, command_id=name)).value or b"" for name in names]

@@ -415,11 +415,11 @@ async def test_a_purge_by_hand_frees_the_id(house: House, tmp_path: Path) -> Non
         assert (await house.ask(enqueue("q/a", command_id="4")))["result"] == "Ok"
 
 
-async def test_a_reopened_store_has_the_options_of_a_new_one(tmp_path: Path) -> None:
+def test_a_reopened_store_has_the_options_of_a_new_one(tmp_path: Path) -> None:
     """It lost its Bloom filters, so each enqueue after a restart read from the disk."""
     options = []
     for _ in range(2):
-        await Store.open(tmp_path / "store-0").close()
+        asyncio.run(Store.open(tmp_path / "store-0").close())
         options.append(max(tmp_path.glob("store-0/OPTIONS-*")).read_text().splitlines())
     new, reopened = options
     assert any("bloomfilter" in line for line in new)

@@ -61,7 +61,7 @@ class Batch:
         self.tally = tally
 
     def __bool__(self) -> bool:
-        """Whether there is something to write. That may be only entries of the state."""
+        """Whether there is something to write, even if only the state or the input positions changed."""
         return bool(self._records or self.inputs or self.has_changes)
 
     @property

@@ -12,6 +12,7 @@ from tidelog.core.state import PartitionState
 from tidelog.engine.batch import MESSAGE, Batch
 from tidelog.log.port import MAX_RECORD_BYTES, Record, record_size
 from tidelog.log.topics import Topics
+from tidelog_events.bounds import cut_text
 from tidelog_events.codec import values_in
 from tidelog_events.commands import Claim, Command
 from tidelog_events.instants import SECOND, Instant
@@ -20,8 +21,8 @@ from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_obj
 logger = logging.getLogger("tidelog.engine")
 
 _LONGEST_WAIT = 60 * SECOND
-"""A claim that waits up to this long is parked without a commit. With a longer wait, retention could delete
-the claim before its offset is committed."""
+"""A claim that waits up to this long is parked without a commit. A longer wait forces a commit, so that
+retention cannot delete the claim before its offset is saved."""
 
 
 def is_message(record: Record) -> bool:
@@ -116,5 +117,6 @@ class Intake:
             batch.forward(record, target)
 
     def _reject(self, batch: Batch, record: Record, reason: str) -> None:
+        reason = cut_text(reason)  # it may quote the record, and must fit into a header
         logger.warning("Rejected %s[%d] offset %d: %s", record.topic, record.partition, record.offset, reason)
         batch.reject(record, reason)

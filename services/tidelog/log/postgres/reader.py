@@ -121,7 +121,7 @@ class PostgresReader(SignalledReader):
     async def _take_newest(
         self, tp: TopicPartition, offset: int, length: int, max_records: int
     ) -> list[Record]:
-        """Read the records that a notification names. Returns nothing if others may be unread, too."""
+        """Read the records that a notification names. Returns [] if other records may be unread, too."""
         if self._unread or length > max_records or self._positions.get(tp) != offset:
             self._unread.add(tp)
             return []
