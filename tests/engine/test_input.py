@@ -8,6 +8,7 @@ import pytest
 from tests.core.playing import claim, enqueue, heartbeat, lease
 from tests.engine.house import CLIENT_ID, House
 
+from tidelog.engine.batch import MESSAGE
 from tidelog.log.port import MAX_RECORD_BYTES, NewRecord, record_size
 from tidelog_events.codec import values_in
 from tidelog_events.identity import partition_of
@@ -85,7 +86,7 @@ async def test_the_largest_records_can_be_rejected(
 async def test_a_huge_reason_for_a_reject_does_not_block_the_partition(house: House) -> None:
     value = b'{"type": "%b"}' % (b"x" * (MAX_RECORD_BYTES - 50))
     async with house.running() as engine:
-        await house.append(NewRecord(house.topics.links, 0, None, value, (("message", b"1"),)))
+        await house.append(NewRecord(house.topics.links, 0, None, value, (MESSAGE,)))
         (record,) = await house.until_rejects(1)
         assert engine.counters.failures == 0
     assert dict(record.headers)["reason"].startswith(b"this release does not know messages of type")

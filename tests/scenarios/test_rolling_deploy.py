@@ -85,10 +85,11 @@ async def _deploy(installation: Installation, old: Process, blog: Process) -> No
         with installation.start("worker", "new_shop:app") as new:
             await asyncio.gather(asyncio.to_thread(_stop, old), asyncio.to_thread(_stop, blog))
             ended = [await client.wait(job.job_id, 2 * SECONDS) for job in new_jobs]
-            others = [await client.wait(job.job_id, 2 * SECONDS) for job in OF_ANY_SHOP]
+            await _until(client, OF_ANY_SHOP, lambda job: job.state.is_terminal)
             await asyncio.to_thread(_stop, new)
         with installation.start("worker", "blog:app"):
-            others += [await client.wait(job.job_id, 2 * SECONDS) for job in OF_THE_BLOG]
+            await _until(client, OF_THE_BLOG, lambda job: job.state.is_terminal)
+        others = [await client.wait(job.job_id) for job in (*OF_ANY_SHOP, *OF_THE_BLOG)]
     assert [job.output_value for job in ended] == [*OF_THE_NEW_SHOP]
     for job in (*ended, *others):
         assert (job.state, job.attempt - job.returned) == (JobState.SUCCEEDED, 1), job

@@ -43,7 +43,7 @@ from tidelog.worker.outcomes import job_fields, log_failure, logger
 from tidelog.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
 from tidelog.worker.stalls import THREAD_PREFIX
 from tidelog_events.commands import Failure, Outcome
-from tidelog_events.instants import SECOND, Instant, Micros, later
+from tidelog_events.instants import Instant, from_seconds, later
 from tidelog_events.replies import Grant
 
 if TYPE_CHECKING:
@@ -338,7 +338,7 @@ class Runner:
             reason,
             extra=job_fields(grant),
         )
-        due = later(self._executor.now(), Micros(round(delay * SECOND)))
+        due = later(self._executor.now(), from_seconds(delay))
         return outcomes.returned(grant, due=due, reason=reason)
 
     def _returned(self, run: _Run, value: object) -> Outcome:
