@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from itertools import count
 from uuid import uuid4
 
 import pytest
@@ -21,7 +21,7 @@ from tidelog.log.kafka.connection import Connection
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.kafka.member import KafkaMember
 from tidelog.log.kafka.options import KafkaSecurity
-from tidelog.log.port import LogUnavailable, TopicSpec
+from tidelog.log.port import LogUnavailable, TopicPartition, TopicSpec
 
 _API_VERSIONS = 18
 _METADATA = 3
@@ -76,7 +76,6 @@ async def test_cancelling_open_closes_the_connection() -> None:
             await broker.requested.wait()
             opening.cancel()
             await asyncio.wait([opening])
-            del opening  # with its exception, whose traceback refers to the connection
             await broker.disconnected.wait()
 
 
@@ -89,17 +88,52 @@ async def test_a_cluster_without_brokers_is_unavailable() -> None:
             await log.writer("writer")
 
 
-async def test_closing_ends_a_request_and_leaves_no_connection(kafka_address: str) -> None:
+@pytest.mark.parametrize("interruption", ["cancel", "close"])
+@pytest.mark.parametrize("action", ["groups", "end_offset", "producer", "writer", "reader"])
+async def test_an_interruption_at_any_request_leaves_no_connection(
+    cluster: KafkaCluster, monkeypatch: pytest.MonkeyPatch, action: str, interruption: str
+) -> None:
+    tp = TopicPartition(f"topic-{uuid4().hex}", 0)
+    async with await cluster.connect() as log:
+        await log.create_topics([TopicSpec(tp.topic, 1)])
+    arguments = {"groups": ["none"], "end_offset": [tp], "writer": [tp.topic], "reader": [{tp: 0}]}
+    used: list[AIOKafkaConnection] = []
+    send, reached = AIOKafkaConnection.send, asyncio.Event()
+
+    def send_and_count(connection: AIOKafkaConnection, request: Request, **options: bool) -> object:
+        used.append(connection)
+        if len(used) == requests:
+            reached.set()
+        return send(connection, request, **options)
+
+    monkeypatch.setattr(AIOKafkaConnection, "send", send_and_count)
+    for requests in count(1):
+        log = await cluster.connect()
+        used.clear()
+        reached.clear()
+        task = asyncio.create_task(getattr(log, action)(*arguments.get(action, [])))
+        task.add_done_callback(lambda _: reached.set())
+        await reached.wait()
+        was_done = task.done()
+        if interruption == "cancel":
+            task.cancel()
+        await log.close()
+        await asyncio.wait([task], timeout=0.3)
+        task.cancel()  # a look-up of offsets would continue until its timeout
+        with suppress(LogUnavailable, asyncio.CancelledError):
+            await task
+        assert not any(connection.connected() for connection in used), f"at request {requests}"
+        if was_done:
+            break
+
+
+async def test_closing_ends_a_request(kafka_address: str) -> None:
     log = await KafkaLog.open(kafka_address)
     request = asyncio.create_task(log.groups("none"))
     await asyncio.sleep(0)  # it starts to connect
     await log.close()
-    async with asyncio.timeout(5):
-        with pytest.raises(LogUnavailable, match="closed"):
-            await request
-    gc.collect()
-    left = [one for one in gc.get_objects() if type(one) is AIOKafkaConnection]
-    assert not [one for one in left if one.connected()]
+    with pytest.raises(LogUnavailable, match="closed"):
+        await request
 
 
 async def test_a_group_gets_partitions_of_a_topic_that_was_created_after_it_joined(

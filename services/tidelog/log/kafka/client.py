@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from traceback import walk_tb
 from typing import Final, TypeAlias
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.client import AIOKafkaClient
 from aiokafka.cluster import ClusterMetadata
+from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import ConcurrentTransactions, KafkaError
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.metadata import MetadataRequest
@@ -28,17 +30,25 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
       transaction with CONCURRENT_TRANSACTIONS. aiokafka retries after 20 ms, which it has no option for.
     - After a failed connection attempt it waits. aiokafka has one retry interval for busy and for unreachable
       brokers, and a writer needs a short one.
+    - It leaves no connection open if it is cancelled or closed while connecting.
     """
 
     is_closed = False
 
+    async def bootstrap(self) -> None:
+        """Ask one of the bootstrap servers for the brokers. Raises `KafkaError`."""
+        try:
+            await super().bootstrap()
+        except BaseException as error:
+            for frame, _ in walk_tb(error.__traceback__):  # aiokafka has the connection in a local variable
+                if connection := frame.f_locals.get("bootstrap_conn"):
+                    connection.close()
+            raise
+
     async def ready(self, node_id: int, **options: int) -> bool:
         """Connect to a broker, if there is no connection yet."""
-        is_ready: bool = not self.is_closed and await super().ready(node_id, **options)
-        if self.is_closed:  # it may have been closed while connecting, without this connection
-            await super().close()
-            return False
-        if not is_ready:
+        is_ready: bool = await super().ready(node_id, **options)
+        if not is_ready and not self.is_closed:
             await asyncio.sleep(_UNREACHABLE_SECONDS)
         return is_ready
 
@@ -54,6 +64,13 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """Close all connections."""
         self.is_closed = True
         await super().close()
+
+    async def _get_conn(self, node_id: int, **options: int) -> AIOKafkaConnection | None:
+        connection = None if self.is_closed else await super()._get_conn(node_id, **options)
+        if connection is not None and self.is_closed:  # `close` was called while connecting
+            await connection.close()
+            return None
+        return connection
 
     async def _metadata_update(self, cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
         brokers = cluster.brokers()

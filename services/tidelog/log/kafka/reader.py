@@ -36,6 +36,7 @@ class KafkaOffsets:
         self._connection = connection
         self._consumers: dict[Isolation, AIOKafkaConsumer] = {}
         self._connecting = asyncio.Lock()
+        self._is_closed = False
 
     async def start(self, tp: TopicPartition) -> int:
         """The lowest offset of the partition. Raises `LogUnavailable`, as all methods here."""
@@ -66,6 +67,7 @@ class KafkaOffsets:
 
     async def close(self) -> None:
         """Disconnect."""
+        self._is_closed = True
         consumers, self._consumers = self._consumers, {}
         await asyncio.gather(*(stop(consumer) for consumer in consumers.values()))
 
@@ -80,6 +82,9 @@ class KafkaOffsets:
                     retry_backoff_ms=_OFFSETS_BACKOFF_MS,
                 )
                 await self._connection.start(consumer, "connecting to look up offsets")
+                if self._is_closed:  # while it was connecting
+                    await stop(consumer, seconds=0)
+                    raise self._connection.closed()
                 self._consumers[isolation] = consumer
             return consumer
 
