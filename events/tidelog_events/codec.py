@@ -37,7 +37,8 @@ from tidelog_events.wire import MessageT, Unreadable, decode, encode
 MAX_ARRAY: Final = 1_000
 """The commands or replies in one record."""
 _SPACE: Final = b" \t\r\n"
-_STRING_OR_MARK: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[\[\]{},]', re.DOTALL)
+_STRING_OR_MARK: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[\[\]{},]', re.DOTALL)
+"""The closing quote is optional. Otherwise an unterminated string would take quadratic time."""
 _TRANSITIONS: Final = {cls.TYPE: cls for cls in TRANSITION_CLASSES}
 REPLIES: Final[dict[str, type[Reply]]] = {
     "enqueue": EnqueueReply,

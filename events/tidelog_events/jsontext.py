@@ -131,7 +131,7 @@ def _is_too_deep(value: Json) -> bool:
 
 _MAX_INT_DIGITS = sys.int_info.str_digits_check_threshold
 """Python converts this many digits, whatever PYTHONINTMAXSTRDIGITS says."""
-_STRING_OR_BRACKET = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"|[\[\]{}]')
+_STRING_OR_BRACKET = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[\[\]{}]')
 
 
 def _loads_slowly(text: bytes) -> Json:

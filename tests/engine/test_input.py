@@ -22,6 +22,8 @@ NOT_COMMANDS = [
     b"\xff\xfe",
     b"[]",
     b"[" * 100_000,
+    b'["' + rb"\"" * 400_000,  # a parser that tries again at each quote would need hours
+    b'{"a":' + b"[" * 2_000 + b'"' + rb"\"" * 400_000,
     b'{"type": "nothing"}',
     b'{"type": "enqueue"}',
     b'{"type": "enqueue", "wire_name": 7, "reply_to": 7}',
@@ -90,6 +92,13 @@ async def test_a_huge_reason_for_a_reject_does_not_block_the_partition(house: Ho
         (record,) = await house.until_rejects(1)
         assert engine.counters.failures == 0
     assert dict(record.headers)["reason"].startswith(b"this release does not know messages of type")
+
+
+async def test_a_huge_key_is_not_copied_for_each_element_of_an_array(house: House) -> None:
+    async with house.running():
+        await house.append(NewRecord(house.topics.commands, 0, b"k" * 900_000, b"[1, 2, 3]"))
+        records = await house.until_rejects(3)
+    assert [len(record.key or b"") for record in records] == [1_024] * 3
 
 
 async def test_a_record_with_many_commands(wide_house: House) -> None:

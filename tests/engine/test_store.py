@@ -106,24 +106,32 @@ async def test_a_job_that_was_read_for_a_duplicate_leaves_memory_again(house: Ho
         await eventually(lambda: "q/done" not in state.jobs)
 
 
-async def test_a_cancelled_takeover_waits_for_the_thread_that_uses_the_store(
-    house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("step", ["open", "clear"])
+async def test_a_cancelled_takeover_waits_for_its_thread_and_closes_the_store(
+    house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     entered, release = Event(), Event()
+    original = getattr(Store, step)
 
-    def clear(_: Store) -> None:
+    def wait_first(argument: object) -> object:
         entered.set()
         release.wait(SECONDS)
+        return original(argument)
 
-    monkeypatch.setattr(Store, "clear", clear)
-    taking = asyncio.create_task(take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path))
+    monkeypatch.setattr(Store, step, wait_first)
+    arguments = house.log, house.topics, Partition(0), 1, Retention(), tmp_path
+    taking = asyncio.create_task(take_over(*arguments))
     await eventually(entered.is_set)
-    taking.cancel()
-    ended_early, _ = await asyncio.wait([taking], timeout=0.2)
+    for _ in range(2):
+        taking.cancel()
+        await asyncio.wait([taking], timeout=0.1)
+    ended_early = taking.done()
     release.set()
-    with pytest.raises(asyncio.CancelledError):
-        await taking
+    await asyncio.wait([taking])
+    assert taking.cancelled()
     assert not ended_early
+    await (await take_over(*arguments)).close()
+    assert count_stores(tmp_path) == 1, "the folder is no longer locked"
 
 
 def overwrite(store: Path) -> None:

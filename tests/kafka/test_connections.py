@@ -96,7 +96,12 @@ async def test_an_interruption_at_any_request_leaves_no_connection(
     tp = TopicPartition(f"topic-{uuid4().hex}", 0)
     async with await cluster.connect() as log:
         await log.create_topics([TopicSpec(tp.topic, 1)])
-    arguments = {"groups": ["none"], "end_offset": [tp], "writer": [tp.topic], "reader": [{tp: 0}]}
+    arguments: dict[str, list[object]] = {
+        "groups": ["none"],
+        "end_offset": [tp],
+        "writer": [tp.topic],
+        "reader": [{tp: 0}],
+    }
     used: list[AIOKafkaConnection] = []
     send, reached = AIOKafkaConnection.send, asyncio.Event()
 

@@ -173,4 +173,4 @@ class Batch:
         headers: tuple[tuple[str, bytes], ...] = (),
     ) -> None:
         self._records.append(NewRecord(topic, partition, key, value, headers))
-        self.size += len(value or b"")
+        self.size += len(key or b"") + len(value or b"")

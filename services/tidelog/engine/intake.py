@@ -10,7 +10,7 @@ from tidelog.core.decide import decide, partition_for, receive
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state import PartitionState
 from tidelog.engine.batch import MESSAGE, Batch
-from tidelog.log.port import MAX_RECORD_BYTES, Record, record_size
+from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog_events.bounds import cut_text
 from tidelog_events.codec import values_in
@@ -34,6 +34,8 @@ def commands_in(record: Record) -> list[Record]:
     """Split an array of commands into one record for each. Any other record is returned as it is."""
     values = values_in(record.value)
     topic, partition, offset, key, _, headers = record
+    if key and len(values) > 1:
+        key = key[:TRUNCATED_KEY_BYTES]  # each rejected or forwarded element gets a copy
     return [Record(topic, partition, offset, key, value, headers) for value in values]
 
 

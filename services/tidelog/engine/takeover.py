@@ -10,7 +10,7 @@ import ctypes
 import gc
 import logging
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -105,11 +105,16 @@ async def take_over(
     """
     writer = await log.writer(topics.transactional_id(partition))
     store: Store | None = None
+
+    def open_store() -> Store:
+        nonlocal store  # so that it is closed even if the takeover is cancelled now
+        store = Store.open(None if folder is None else folder / f"{topics.prefix}-{partition}")
+        return store
+
     try:
         source = TopicPartition(topics.state, partition)
         end = await log.end_offset(source, Isolation.UNCOMMITTED)
-        path = None if folder is None else folder / f"{topics.prefix}-{partition}"
-        store = await _in_thread(Store.open, path)
+        store = await _in_thread(open_store)
         await _update(store, log, source, end)
         transitions = TopicPartition(topics.transitions, partition)
         events = await _read_delayed(log, transitions, store.position())
@@ -141,7 +146,9 @@ async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
-        await asyncio.gather(task, return_exceptions=True)
+        while not task.done():
+            with suppress(asyncio.CancelledError, Exception):
+                await asyncio.shield(task)
         raise
 
 

@@ -40,7 +40,7 @@ NO_NOTES: Final[Mapping[int, str]] = MappingProxyType({})
 TRANSACTION_SECONDS = 15.0
 """The default timeout of a writer's transactions."""
 
-_TRUNCATED_KEY_BYTES: Final = 1_024
+TRUNCATED_KEY_BYTES: Final = 1_024
 
 
 class LogError(TidelogError):
@@ -437,6 +437,10 @@ class Log(ABC):
             LogUnavailable: the log does not respond. The group may be deleted.
         """
 
+    async def check_not_moved(self) -> None:
+        """Raise `LogMoved` if `tidelog move-log` has replaced this log since it was opened."""
+        return
+
     @abstractmethod
     async def start_offset(self, tp: TopicPartition) -> int:
         """The lowest offset that can be read. It equals the end offset if retention has deleted all records.
@@ -511,7 +515,7 @@ def truncate(record: NewRecord) -> NewRecord:
     if record_size(key, value, headers) <= MAX_RECORD_BYTES:
         return record
     headers = (*headers, ("truncated-from", b"%d" % len(value or b"")))
-    key = key and key[:_TRUNCATED_KEY_BYTES]
+    key = key and key[:TRUNCATED_KEY_BYTES]
     value = value and value[: MAX_RECORD_BYTES - record_size(key, None, headers)]
     return NewRecord(topic, partition, key, value, headers)
 
