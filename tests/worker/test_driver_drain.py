@@ -95,6 +95,15 @@ def test_a_stopping_worker_does_not_wait_for_an_engine_that_will_find_its_report
     assert sim.driver.is_done()
 
 
+def test_a_stopping_worker_repeats_an_overdue_report_in_time() -> None:
+    sim = Simulation()
+    sim.end(*sim.run("a"))
+    sim.advance(14.1)  # the next repeat is due in 10 s, after the worker has exited
+    sim.step(Drain(0))
+    sim.advance(2)
+    assert len(sim.reports) == 1
+
+
 @pytest.mark.parametrize(("has_job", "grace_seconds", "seconds"), [(False, 30, 5), (True, 2, 7.5)])
 def test_a_stop_ends_in_time_without_an_engine(
     *, has_job: bool, grace_seconds: float, seconds: float

@@ -258,6 +258,7 @@ class Driver:
     def _drain(self, grace_seconds: float, now: float) -> None:
         if not self.is_draining:
             self._drain_from = now
+            self._reports.reset_backoff(now)
             logger.info(
                 "Stopping: claiming no more jobs, waiting up to %g s for %s to finish.",
                 grace_seconds,

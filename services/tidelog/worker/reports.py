@@ -137,6 +137,12 @@ class Reports:
         for command_id in self._sent.keys() & command_ids:
             self._sent[command_id].is_stored = True
 
+    def reset_backoff(self, now: float) -> None:
+        """Repeat all unconfirmed reports soon, since a stopping worker has only a few seconds left."""
+        for sent in self._sent.values():
+            sent.repeat_seconds = _FIRST_REPEAT_SECONDS
+            sent.repeat_at = min(sent.repeat_at, now + _FIRST_REPEAT_SECONDS)
+
     def not_sent(self, command_id: CommandId, now: float) -> None:
         """A report could not be sent. It is repeated soon."""
         sent = self._sent.get(command_id)
