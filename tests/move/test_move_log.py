@@ -176,6 +176,9 @@ def test_an_installation_that_runs_tidelog_up_moves(
         wait_until(lambda: lines(old, "began"))
         too_early = new.run("init")
         assert (too_early.exit_code, "tidelog move-log" in too_early.output) == (3, True)
+        with new.start(*up) as impatient:
+            impatient.expect("Waiting for the move")
+            impatient.stop()
         with new.start(*up) as after:
             after.expect("Waiting for the move")
             with old.start("move-log", address) as moving:

@@ -11,17 +11,19 @@ from itertools import count
 
 import pytest
 from tests.conformance.cluster import SECONDS, KafkaCluster, PostgresCluster
-from tests.engine.house import CLIENT_ID, REPLY_PARTITIONS, House
+from tests.engine.house import CLIENT_ID, REPLY_PARTITIONS, House, eventually
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
 from tidelog.log.kafka.log import KafkaLog
-from tidelog.log.port import LogError, LogMoved, join_commands
+from tidelog.log.port import LogError, LogMoved, TopicPartition, join_commands
 from tidelog.log.postgres.moving import EnginesResumed, MovingLog
 from tidelog.log.topics import Topics
 from tidelog.move import MoveRefused, forward_commands, move_log
 from tidelog.move.move import MoveProgress
+from tidelog.projector.projector import Projector
 from tidelog_events.wire import WireObject
+from tidelog_projections.projection import Projection
 
 PARTITIONS = 2
 PAUSE_SECONDS = 0.5
@@ -107,12 +109,18 @@ async def move_despite_kills(old: House, bootstrap: str) -> list[str]:
 
 
 async def test_a_killed_move_loses_and_repeats_nothing(
-    old: House, new: House, kafka: Broker | GivenBroker
+    old: House, new: House, kafka: Broker | GivenBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
     await create_topics(new)
+    await old.log.partitions(old.topics.transitions)  # caches the topic, like a running projector
     sent = await move_despite_kills(old, kafka.address)
     with pytest.raises(LogMoved, match=new.log.address):
         await (await old.engine()).run(asyncio.Event())
+    async with await Projection.connect(old.log.address, migrate=True) as projection:
+        with pytest.raises(LogMoved, match=new.log.address):
+            await asyncio.wait_for(Projector(old.log, old.topics, projection).run(asyncio.Event()), SECONDS)
+    caplog.clear()
+    await old.log.reader({TopicPartition(old.topics.replies, 0): 0})
 
     # A client that is still connected sends a command before anything forwards it, and one during that.
     sent += ["a/unread", "a/too", "d/late"]
@@ -128,6 +136,7 @@ async def test_a_killed_move_loses_and_repeats_nothing(
         await new.log.create_topics(new.topics.specs(PARTITIONS, REPLY_PARTITIONS))
         async with new.running():
             assert (await old.ask(enqueue("d/late", "a/unread")))["result"] == "Ok"
+            await eventually(lambda: f"Set TIDELOG_LOG={new.log.address}" in caplog.text)
             stop.set()
             await forwarding
             with pytest.raises(LogError, match=f"moved to {new.log.address}"):

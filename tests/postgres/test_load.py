@@ -157,7 +157,9 @@ async def test_a_partition_that_is_paused_during_a_query_is_not_read_twice(
     assert values(await read_count(reader, 1)) == ["once"]
 
 
-async def test_a_forged_notification_does_not_replace_a_record(log: PostgresLog, postgres_dsn: str) -> None:
+async def test_a_forged_notification_is_not_believed(
+    log: PostgresLog, postgres_dsn: str, caplog: pytest.LogCaptureFixture
+) -> None:
     """Every role of the database may notify, even one without rights on the log."""
     await log.create_topics([TopicSpec(TP.topic, 1)])
     channel = session.channel_of((await log.find_topic(TP.topic)).partition_id(0))
@@ -174,9 +176,11 @@ async def test_a_forged_notification_does_not_replace_a_record(log: PostgresLog,
         await stranger.execute("SELECT pg_notify($1, $2)", channel, forged)
         assert await asyncio.wait_for(heard.get(), SECONDS) == forged
         assert await reader.read(max_records=9, timeout=0) == []
+    await stranger.execute("SELECT pg_notify($1, $2)", channel, f"{session.MOVED}kafka://forged:9092")
     await stranger.close()
     await append(log, record(TP.topic, "new"))
     assert values(await read_count(reader, 1)) == ["new"]
+    assert "kafka://forged" not in caplog.text
 
 
 async def test_the_log_works_behind_a_pooler_and_says_once_that_it_is_slower(

@@ -100,6 +100,7 @@ class _KafkaClientFilter(logging.Filter):
     """Drops repeated messages and tracebacks of the Kafka client.
 
     While a broker is down it logs every connection attempt, many times a second. We log what matters.
+    Its errors become warnings, because the request is retried.
     """
 
     def __init__(self) -> None:
@@ -117,6 +118,8 @@ class _KafkaClientFilter(logging.Filter):
             self._logged.clear()
         self._logged[message] = now
         record.exc_info = record.exc_text = None
+        if record.levelno == logging.ERROR:
+            record.levelno, record.levelname = logging.WARNING, "WARNING"
         return True
 
 

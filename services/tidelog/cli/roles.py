@@ -207,7 +207,7 @@ async def up(
     app = _load(target, prune=prune_schedules)
     settings = app.settings
     counts = serve_metrics_of_up(metrics)
-    await _initialise(settings)
+    await _initialise(settings, lifeline)
     # Handlers may block this event loop; the other roles have their own.
     async with (
         stop_on_signals(lifeline) as stop,
@@ -224,20 +224,25 @@ async def up(
             await run_roles([work, decide, project, observe], stop)
 
 
-async def _initialise(settings: Settings) -> None:
+async def _initialise(settings: Settings, lifeline: int | None) -> None:
     """Do what `tidelog init` does. If the log has to be moved first, wait for that."""
     from tidelog.cli.admin import initialise
+    from tidelog.clock import pause
     from tidelog.log.port import LogNotMoved
 
-    for attempt in count():
-        try:
-            await initialise(settings)
-        except LogNotMoved as error:
-            if not attempt:
-                logger.warning("Waiting for the move to Kafka. %s", error)
-            await asyncio.sleep(1)
-        else:
-            return
+    async with stop_on_signals(lifeline) as stop:
+        for attempt in count():
+            try:
+                await initialise(settings)
+                break
+            except LogNotMoved as error:
+                if not attempt:
+                    logger.warning("Waiting for the move to Kafka. %s", error)
+            await pause(stop, 1)
+            if stop.is_set():
+                break
+    if stop.is_set():
+        raise typer.Exit
 
 
 @asynccontextmanager

@@ -135,6 +135,7 @@ class Projector:
             SequenceGap, PositionNotInLog, AnotherLog, UnknownVersion: all partitions of this process need an
                 operator. If only some do, the reasons are in `stopped` and in the log file.
             ProjectionRefused: Postgres rejects the writes.
+            LogMoved: the log has moved to another address.
         """
         while not stop.is_set():
             try:
@@ -238,6 +239,7 @@ class Projector:
     async def _open(self, assigned: frozenset[Partition]) -> Reader | None:
         """A reader of the partitions that have not stopped, from their positions in Postgres."""
         positions = await self._projection.positions()
+        await self._log.check_not_moved()  # otherwise the positions may be those of the new log
         marks = {
             self._source(partition): last
             for partition in sorted(assigned)

@@ -178,6 +178,9 @@ class PostgresLog(Log):
         if has_members:
             raise group_in_use(name)
 
+    async def check_not_moved(self) -> None:
+        await self._topics.check_not_moved()
+
     async def start_offset(self, tp: TopicPartition) -> int:
         return (await self._bounds(tp))[0]
 

@@ -15,7 +15,7 @@ import asyncpg
 from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogUnavailable
 from tidelog.log.postgres.log import PostgresLog
-from tidelog.log.postgres.session import STATEMENT_SECONDS, WARNING, channel_of
+from tidelog.log.postgres.session import MOVED, STATEMENT_SECONDS, channel_of
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection
@@ -197,9 +197,8 @@ class MovingLog(PostgresLog):
     async def warn_readers(self, topics: Sequence[str], address: str) -> None:
         """Let all processes that read these topics log where the log is now."""
         ids = [id_ for name in topics for id_ in (await self._topics.find(name)).partition_ids]
-        message = f"{WARNING}{log_moved(self.address, address)}"
-        self._session.last_warning = message  # this process need not hear it
-        await self._session.fetch(_NOTIFY, [channel_of(id_) for id_ in ids], message)
+        self._session.knows_of_move = True  # this process need not hear it
+        await self._session.fetch(_NOTIFY, [channel_of(id_) for id_ in ids], f"{MOVED}{address}")
 
     async def _with_lock(self, work: Any) -> None:
         """Do work in a transaction while nothing else is writing to the log.

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import asyncpg
 
 from tidelog.clock import Backoff
+from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogUnavailable, OutcomeUnknown
 from tidelog_projections.connection import APPLICATION_NAME, address_of, is_behind_pooler, is_transient
 from tidelog_projections.embedded import EmbeddedPostgres
@@ -31,8 +32,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SCHEMA: Final = "tidelog_log"
-WARNING: Final = "warning: "
-"""How a notification begins that `tidelog move-log` sends to the people who run the readers."""
+MOVED: Final = "moved to "
+"""The prefix of the notification that `tidelog move-log` sends to readers. The new address follows."""
 _AGAIN: Final = "again"
 """The notification of a transaction for several others, which may commit later: see `notify_at_commit`."""
 STATEMENT_SECONDS: Final = 10.0
@@ -63,6 +64,7 @@ SELECT set_config('synchronous_commit', 'off', true), pg_notify(channel, '')
 FROM unnest($1::text[]) AS channel
 """
 _IS_READ_COMMITTED: Final = "SELECT WHERE current_setting('default_transaction_isolation') = 'read committed'"
+_HAS_MOVED: Final = "SELECT true FROM tidelog_log.topics WHERE moved_to = $1"
 _NOTIFY_STEADILY: Final = "CALL tidelog_log.notify_steadily($1)"
 # TimeoutError is an OSError. asyncpg raises InternalClientError for some connections that were lost.
 _ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
@@ -116,6 +118,9 @@ class Session:
         self._listener_lock = asyncio.Lock()
         self._used_at = 0.0
         self._repeats: dict[str, asyncio.TimerHandle] = {}
+        self._claimed_address: str | None = None
+        """Where the log has moved to, according to a notification that is not verified yet."""
+        self.knows_of_move = False
         self._is_closed = False
         work = self._keep_sending() if listener is None else self._keep_listening(listener)
         self._signalling = asyncio.create_task(work, name="tidelog log notifications")
@@ -400,21 +405,26 @@ class Session:
             self._listener = connection
             for channel in unheard:
                 self._call(channel)  # something may have happened before
+            await self._warn_of_move(connection)
             await self._has_work.wait()
 
-    last_warning: object = None
-    """The warning that is logged already."""
+    async def _warn_of_move(self, connection: Connection) -> None:
+        """Log the new address once, if the tables confirm it. Any database role can send notifications."""
+        address, self._claimed_address = self._claimed_address, None
+        if address is not None and not self.knows_of_move:
+            async with self._listener_lock:
+                if await connection.fetchval(_HAS_MOVED, address, timeout=STATEMENT_SECONDS):
+                    self.knows_of_move = True
+                    logger.warning("%s", log_moved(self.address, address))
 
     def _receive(self, _connection: object, _pid: int, channel: str, payload: object) -> None:
         news = str(payload)
         if news == _AGAIN:
             self._repeat(channel, _FIRST_REPEAT_SECONDS)
             return
-        if news.startswith(WARNING):
-            if news != self.last_warning:
-                self.last_warning = news
-                logger.warning("%s", news.removeprefix(WARNING))
-            news = ""
+        if news.startswith(MOVED):
+            self._claimed_address = news.removeprefix(MOVED)
+            self._has_work.set()
         self._call(channel, news)
 
     def _repeat(self, channel: str, seconds: float) -> None:
