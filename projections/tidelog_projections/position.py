@@ -53,12 +53,14 @@ class EventBatch:
     Attributes:
         next_offset: where to continue reading.
         last: the last record. None if there is none, or if a replaced log need not be detected.
+        previous: the last record of earlier batches, which Postgres must still have. None skips this check.
     """
 
     partition: Partition
     entries: SequenceOf[LogEntry]
     next_offset: int
     last: Mark | None = None
+    previous: Mark | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +83,10 @@ class ProjectionPosition:
     last: Mark | None = None
     last_event_at: Instant | None = None
 
+    def is_before(self, record: Mark | None) -> bool:
+        """Whether this record has yet to be written. False for None."""
+        return record is not None and self.next_offset <= record.offset
+
 
 @dataclass(frozen=True, slots=True)
 class NewRecords:
@@ -97,6 +103,8 @@ def advance(start: ProjectionPosition, batch: EventBatch) -> NewRecords:
     Raises:
         SequenceGap: an event is missing.
     """
+    if start.is_before(batch.previous):
+        raise SequenceGap(f"Postgres has lost the newest batches of partition {batch.partition}.")
     sequence, unread = start.sequence, start.unread
     events: list[Transition] = []
     rejected: list[SkippedRecord] = []
@@ -123,8 +131,7 @@ def advance(start: ProjectionPosition, batch: EventBatch) -> NewRecords:
         sequence, unread = found, 0
         events.append(entry.event)
     next_offset = max(start.next_offset, batch.next_offset)
-    is_new = batch.last is not None and batch.last.offset >= start.next_offset
-    last = batch.last if is_new else start.last
+    last = batch.last if start.is_before(batch.last) else start.last
     last_event_at = events[-1].at if events else start.last_event_at
     position = ProjectionPosition(batch.partition, sequence, next_offset, unread, last, last_event_at)
     return NewRecords(events, rejected, position)

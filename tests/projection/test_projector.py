@@ -68,6 +68,21 @@ async def test_a_stopped_projector_reads_what_is_in_the_log(projection: Projecti
     assert (await projection.positions())[PARTITION].sequence == story.events[-1].sequence
 
 
+@pytest.mark.parametrize("following", [[], [raw(b"no event")]], ids=["nothing", "no-event"])
+async def test_batches_that_postgres_has_lost_are_written_again(
+    projection: Projection, tables: Tables, following: list[NewRecord]
+) -> None:
+    """A crash or a failover loses the newest commits, and there may be no later event to reveal the gap."""
+    story = story_of(3)
+    log = await log_of(story)
+    async with at_work(Projector(log, TOPICS, projection)):
+        await reach(projection, story)
+        await tables.clear()
+        log.store.append(following)
+        await reach(projection, story)
+    assert await tables.tuples("SELECT count(*) FROM jobs") == [(3,)]
+
+
 async def test_what_postgres_shows_completely_is_not_overstated(projection: Projection) -> None:
     early, late = stories = Story(), Story(Partition(1))
     late.pass_time(1_000)

@@ -11,8 +11,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -25,7 +24,7 @@ from tidelog_events.codec import UnknownVersion
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
 from tidelog_projections.errors import MISMATCH_ADVICE, ProjectionUnavailable, SequenceGap
-from tidelog_projections.position import LogEntry, ProjectionPosition
+from tidelog_projections.position import EventBatch, LogEntry, ProjectionPosition
 
 if TYPE_CHECKING:
     from tidelog.inspection import Mismatch
@@ -46,7 +45,7 @@ A batch takes 3 ms of CPU time, however small it is.
 _READ_SECONDS: Final = 0.25
 _FIND_SECONDS: Final = 20.0
 _DELETE_OLD_SECONDS: Final = 3_600.0
-_CHECK_STOPPED_SECONDS: Final = 2.0
+_CHECK_SECONDS: Final = 2.0
 _FINISH_SECONDS: Final = 5.0
 
 
@@ -74,7 +73,7 @@ class ProjectorCounters:
 
 
 class _PositionChanged(Exception):
-    """A rebuild or another projector changed the position in Postgres."""
+    """A rebuild, a crash or another projector changed the position in Postgres."""
 
 
 class Projector:
@@ -113,7 +112,7 @@ class Projector:
         self._positions: dict[Partition, ProjectionPosition] = {}
         self._backoff = Backoff()
         self._deleted_old_at = -inf
-        self._checked_stopped_at = -inf
+        self._checked_at = -inf
         self.stopped: dict[Partition, TidelogError] = {}
         self.counters = ProjectorCounters()
         self.complete_until: Instant | None = None
@@ -156,7 +155,8 @@ class Projector:
                 await self._back_off(stop, error)
             except _PositionChanged:
                 _logger.info(
-                    "A rebuild or another projector changed the position in Postgres. Continuing from there."
+                    "A rebuild, a crash or another projector changed the position in Postgres. Continuing"
+                    " from there."
                 )
 
     async def _back_off(self, stop: asyncio.Event, error: TidelogError) -> None:
@@ -176,7 +176,7 @@ class Projector:
             while not stop.is_set() and member.assignment == assigned:
                 self._raise_if_all_stopped(assigned)
                 await self._delete_old()
-                await self._check_stopped(assigned)
+                await self._check_positions(assigned)
                 if reader is None:
                     await member.changed(timeout=_READ_SECONDS)
                     continue
@@ -225,13 +225,20 @@ class Projector:
             # The first reason: other partitions may have stopped because of it.
             raise next(error for partition, error in self.stopped.items() if partition in assigned)
 
-    async def _check_stopped(self, assigned: frozenset[Partition]) -> None:
-        """Raise `_PositionChanged` if a rebuild changed the position of a stopped partition."""
-        stopped = sorted(self.stopped.keys() & assigned)
-        if not stopped or time.monotonic() - self._checked_stopped_at < _CHECK_STOPPED_SECONDS:
+    async def _check_positions(self, assigned: frozenset[Partition]) -> None:
+        """Raise `_PositionChanged` if Postgres has lost batches, or a stopped partition was rebuilt.
+
+        Postgres loses its newest commits in a crash. On a quiet partition, no later batch would reveal that.
+        """
+        if time.monotonic() - self._checked_at < _CHECK_SECONDS:
             return
-        self._checked_stopped_at = time.monotonic()
-        for partition in stopped:
+        self._checked_at = time.monotonic()
+        stored = await self._projection.positions()
+        for partition in assigned - self.stopped.keys():
+            position = stored.get(partition, ProjectionPosition(partition))
+            if position.is_before(self._positions[partition].last):
+                raise _PositionChanged
+        for partition in sorted(self.stopped.keys() & assigned):
             if await self._has_position_changed(partition):
                 del self.stopped[partition]
                 raise _PositionChanged
@@ -298,11 +305,8 @@ class Projector:
                 next_offset = record.offset
                 unreadable = UnknownVersion(f"{source.topic}[{partition}], offset {next_offset}: {error}")
                 break
-        apply = partial(self._projection.apply, now=self._clock())
         try:
-            self._positions[partition], rejected = await store(
-                apply, partition, records[: len(entries)], entries, next_offset
-            )
+            _, rejected = await store(self._apply, partition, records[: len(entries)], entries, next_offset)
         except SequenceGap as error:
             if await self._has_position_changed(partition):
                 raise _PositionChanged from error
@@ -320,6 +324,11 @@ class Projector:
             )
         if unreadable is not None:
             self._stop(partition, unreadable)
+
+    async def _apply(self, batch: EventBatch) -> ProjectionPosition:
+        batch = replace(batch, previous=self._positions[batch.partition].last)
+        position = self._positions[batch.partition] = await self._projection.apply(batch, now=self._clock())
+        return position
 
     async def _has_position_changed(self, partition: Partition) -> bool:
         position = (await self._projection.positions()).get(partition)
