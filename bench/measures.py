@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from operator import truediv
 from statistics import median, quantiles
 from typing import Final, TypeAlias
@@ -54,6 +55,8 @@ SERVE = Figure(f"{_SENDERS} processes, each serves {REQUESTS} requests at a time
 BACKLOG_P50 = Figure("pickup while another queue waits, p50", "ms")
 BACKLOG_P95 = Figure("pickup while another queue waits, p95", "ms")
 BACKLOG_RATIO = Figure("the same, compared with an empty installation, p50", "times", 1.1, 1.1)
+DEPTH_RATIO = Figure("drain of a long queue, compared with a short one", "times")
+_SHORT_QUEUE = 10_000
 _BACKLOG_ROUNDS = 9
 _BACKLOG_PICKUPS = 60
 STEP_WRITE = Figure("pickup step, p50: sent to written", "ms")
@@ -232,27 +235,35 @@ async def _batch(installation: Installation, load: Load) -> Values:
 
 
 async def _backlog(installation: Installation, load: Load) -> Values:
-    """Pickup while a paused queue of the same partition has `load.jobs` jobs.
-
-    An empty installation takes turns with this one, so a busy machine slows down both.
-    """
+    """Pickup while a paused queue of the same partition has `load.jobs` jobs."""
     partitions = await installation.log.partitions(installation.topics.commands)
     names = (QueueName(f"backlog-{number}") for number in range(1_000))
     queue = next(name for name in names if partition_of(name, partitions) == partition_of(QUEUE, partitions))
     await installation.client.pause_queue(queue)
     jobs = (NewJob(noop.job(), queue=queue) for _ in range(load.jobs))
     await installation.client.enqueue_many(jobs, timeout=_TIMEOUT_SECONDS)
-    few = replace(load, jobs=_BACKLOG_PICKUPS)
-    is_embedded = embedded_folder(installation.address) is not None
-    async with installed(EMBEDDED if is_embedded else installation.address) as empty:
-        rounds = [
-            (await _pickup(installation, few), await _pickup(empty, few)) for _ in range(_BACKLOG_ROUNDS)
-        ]
+    rounds = await _beside_empty(installation, partial(_pickup, load=replace(load, jobs=_BACKLOG_PICKUPS)))
     return {
         BACKLOG_P50: median(values[PICKUP_P50] for values, _ in rounds),
         BACKLOG_P95: median(values[PICKUP_P95] for values, _ in rounds),
         BACKLOG_RATIO: median(values[PICKUP_P50] / others[PICKUP_P50] for values, others in rounds),
     }
+
+
+async def _depth(installation: Installation, load: Load) -> Values:
+    """Drain from a queue in which `load.jobs` more jobs wait."""
+    await installation.client.enqueue_many((noop.job() for _ in range(load.jobs)), timeout=_TIMEOUT_SECONDS)
+    rounds = await _beside_empty(installation, partial(_drain, load=replace(load, jobs=_SHORT_QUEUE)))
+    return {DEPTH_RATIO: median(values[DRAIN] / others[DRAIN] for values, others in rounds)}
+
+
+async def _beside_empty(
+    installation: Installation, measure: Callable[[Installation], Awaitable[Values]]
+) -> list[tuple[Values, Values]]:
+    """Measure this installation and an empty one in turns, so that a busy machine slows down both."""
+    is_embedded = embedded_folder(installation.address) is not None
+    async with installed(EMBEDDED if is_embedded else installation.address) as empty:
+        return [(await measure(installation), await measure(empty)) for _ in range(_BACKLOG_ROUNDS)]
 
 
 async def _senders(installation: Installation, load: Load) -> Values:  # noqa: ARG001
@@ -269,6 +280,7 @@ MEASURES: Final[Mapping[str, Callable[[Installation, Load], Awaitable[Values]]]]
     "sustained": _sustained,
     "pickup": _pickup,
     "backlog": _backlog,
+    "depth": _depth,
     "senders": _senders,
     "project": _project,
     "batch": _batch,

@@ -174,7 +174,7 @@ async def test_an_import_leaves_few_events_to_a_takeover(
     details = {"payload": "x" * 500, "tags": [f"{number}" + "\N{GRINNING FACE}" * 100 for number in range(5)]}
     for first in range(0, jobs, in_array):
         commands = [
-            {**enqueue(f"q/{number}"), **details, "command_id": f"{number}", "reply_to": "client"}
+            {**enqueue(f"{first}/{number}"), **details, "command_id": f"{number}", "reply_to": "client"}
             for number in range(first, first + in_array)
         ]
         await house.append(NewRecord(house.topics.commands, 0, b"q", orjson.dumps(commands)))
@@ -189,6 +189,23 @@ async def test_an_import_leaves_few_events_to_a_takeover(
             size, position = 0, orjson.loads(record.value or b"")
             missing.append(position["sequence"] - position.get("first_delayed", position["sequence"]))
     assert delayed < max(missing) < 4 * delayed
+
+
+async def test_entries_of_jobs_at_the_end_of_a_long_queue_are_not_delayed(
+    house: House, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would all become due together, and slow down the queue for seconds."""
+    monkeypatch.setattr("tidelog.core.state._DELAYED_EVENTS", 10)
+    job_ids = [*(f"long/{number}" for number in range(7)), "short/0"]
+    async with at_work(await house.engine()) as task:
+        for job_id in job_ids:
+            await house.ask(enqueue(job_id, command_id=job_id))
+        await killed(task)
+    written = {record.key for record in await read_to_end(house.log, house.topics.state)}
+    assert written == {b"long/5", b"long/6", b"@position"}
+    async with house.running():
+        reply = await house.ask(claim("long", "w", command_id="claim", max_jobs=10))
+    assert [job["job_id"] for job in reply["jobs"]] == job_ids[:7]
 
 
 async def test_a_busy_engine_does_not_delay_entries_forever(house: House, cluster: Cluster) -> None:

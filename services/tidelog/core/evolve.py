@@ -159,6 +159,8 @@ def _set_lease(job: Job, event: Leased) -> None:
 def _create_job(state: PartitionState, event: Enqueued) -> None:
     job = _new_job(event)
     state.jobs[job.job_id] = job
+    if state.has_many_ahead(job):
+        state.jobs.changed[job.job_id] = None
     _note_change(state, event)
     if job.schedule_id is not None:  # a new job counts like one that had ended
         state.schedule_index.job_changed(job.schedule_id, was_ended=True, is_ended=job.state.is_terminal)

@@ -619,6 +619,14 @@ class PartitionState:
                 del self.purged[key]
         self.index_purged()
 
+    def has_many_ahead(self, job: Job) -> bool:
+        """Whether a new job is unlikely to end before its entry is due, so that a delay would save nothing.
+
+        Each job ahead of it takes two events: a lease and an outcome.
+        """
+        queue = self.queues.get(job.queue)
+        return queue is not None and 2 * len(queue.ready.get(job.priority, ())) >= _DELAYED_EVENTS
+
     def write_delayed(self, now: Instant, room: int) -> int:
         """Add due entries to the next transaction, up to about `room` bytes. Returns their size."""
         size = 0
