@@ -12,6 +12,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import ExitStack, redirect_stdout
 from dataclasses import replace
@@ -171,12 +172,23 @@ class Page:
         assert commands[0].strip() == "", f"{block} does not begin with a command"
         for index, text in enumerate(commands[1:]):
             line, _, shown = text.partition("\n")
-            self._command(line, f"{block}: $ {line}")
-            if shown.strip():
-                assert_shown(shown, self._printed, f"{block}: $ {line}")
+            self._command_shows(line, shown, f"{block}: $ {line}")
             shows_exit_code = commands[index + 2 : index + 3] == [f"echo $?\n{self._exit_code}\n"]
             if not shows_exit_code:
                 assert self._exit_code == 0, f"{block}: $ {line}\n{self._printed}"
+
+    def _command_shows(self, line: str, shown: str, where: str) -> None:
+        """Run a command and compare its output. Repeats `why`, which may catch a job in a short attempt."""
+        deadline = time.monotonic() + (SECONDS if line.startswith("tidelog why") else 0)
+        self._command(line, where)
+        while shown.strip():
+            try:
+                assert_shown(shown, self._printed, where)
+                break
+            except AssertionError:
+                if time.monotonic() >= deadline:
+                    raise
+            self._command(line, where)
 
     def _command(self, line: str, where: str) -> None:
         if line == "echo $?":

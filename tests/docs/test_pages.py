@@ -28,6 +28,7 @@ def test_page(
 ) -> None:
     words = own_database(postgres_dsn) | {"postgresql://shop:secret@db.example/shop": postgres_dsn}
     words |= {"127.0.0.1:9464": f"127.0.0.1:{unused_tcp_port}"}
+    words |= {'{body.user}", timeout=3': '{body.user}", timeout=30'}  # the engine may still be starting
     with Page(tmp_path, postgres_dsn, monkeypatch, words=words) as running:
         run_all(page, running)
 
