@@ -37,6 +37,10 @@ class SchemaTooNew(ProjectionError):
     """A later release upgraded the schema, so this one must not write to it."""
 
 
+class BatchesLost(ProjectionError):
+    """Postgres no longer has batches that it had confirmed. They must be written again."""
+
+
 class SequenceGap(ProjectionError):
     """An event is missing in a partition. The projector stops, because it must not skip events."""
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from tidelog_events.identity import NO_SEQUENCE, Partition, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.transitions import Transition
-from tidelog_projections.errors import MISMATCH_ADVICE, SequenceGap
+from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, SequenceGap
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,10 +101,11 @@ def advance(start: ProjectionPosition, batch: EventBatch) -> NewRecords:
     """Drop the records that were written already, and check that no event is missing.
 
     Raises:
+        BatchesLost: `start` is before `batch.previous`.
         SequenceGap: an event is missing.
     """
     if start.is_before(batch.previous):
-        raise SequenceGap(f"Postgres has lost the newest batches of partition {batch.partition}.")
+        raise BatchesLost(f"Postgres has lost the newest batches of partition {batch.partition}.")
     sequence, unread = start.sequence, start.unread
     events: list[Transition] = []
     rejected: list[SkippedRecord] = []

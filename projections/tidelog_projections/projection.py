@@ -155,6 +155,7 @@ class Projection:
                 by the minute.
 
         Raises:
+            BatchesLost: Postgres lacks `batch.previous`. Nothing was written.
             SequenceGap: an event is missing. Nothing was written.
             Unstorable: Postgres cannot store a value in the events. Nothing was written.
         """

@@ -13,7 +13,18 @@ from typing import Any
 import orjson
 import pytest
 from tests.conformance.cluster import SECONDS, Cluster, read_to_end
-from tests.core.playing import cancel, claim, enqueue, heartbeat, lease, pause, report, resume, success
+from tests.core.playing import (
+    cancel,
+    claim,
+    enqueue,
+    heartbeat,
+    lease,
+    pause,
+    report,
+    resume,
+    success,
+    time_of,
+)
 from tests.engine.faults import Fault, FaultyLog, Held, once
 from tests.engine.house import FAST_PROCESSOR, House, eventually, on_every_log
 from tests.roles import at_work
@@ -199,13 +210,15 @@ async def test_entries_of_jobs_at_the_end_of_a_long_queue_are_not_delayed(
     job_ids = [*(f"long/{number}" for number in range(7)), "short/0"]
     async with at_work(await house.engine()) as task:
         for job_id in job_ids:
-            await house.ask(enqueue(job_id, command_id=job_id))
+            await house.ask(enqueue(job_id, command_id=job_id, due_time=time_of(1)))
+        await house.ask(enqueue("long/earlier", command_id="earlier"))
         await killed(task)
     written = {record.key for record in await read_to_end(house.log, house.topics.state)}
     assert written == {b"long/5", b"long/6", b"@position"}
+    house.clock.advance(2)
     async with house.running():
         reply = await house.ask(claim("long", "w", command_id="claim", max_jobs=10))
-    assert [job["job_id"] for job in reply["jobs"]] == job_ids[:7]
+    assert [job["job_id"] for job in reply["jobs"]] == ["long/earlier", *job_ids[:7]]
 
 
 async def test_a_busy_engine_does_not_delay_entries_forever(house: House, cluster: Cluster) -> None:

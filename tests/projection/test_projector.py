@@ -24,6 +24,7 @@ from tidelog_events.transitions import Transition
 from tidelog_events.wire import to_wire
 from tidelog_projections.embedded import EmbeddedPostgres
 from tidelog_projections.errors import ProjectionUnavailable, SequenceGap
+from tidelog_projections.position import EventBatch, ProjectionPosition
 from tidelog_projections.projection import Projection
 
 
@@ -81,6 +82,27 @@ async def test_batches_that_postgres_has_lost_are_written_again(
         log.store.append(following)
         await reach(projection, story)
     assert await tables.tuples("SELECT count(*) FROM jobs") == [(3,)]
+
+
+async def test_a_projector_continues_if_another_one_has_just_written_the_lost_batches(
+    projection: Projection, tables: Tables, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    story = story_of(2)
+    apply = projection.apply
+    batches: list[EventBatch] = []
+
+    async def lose_first_batch(batch: EventBatch, *, now: Instant) -> ProjectionPosition:
+        batches.append(batch)
+        if len(batches) == 2:
+            await tables.clear()
+        try:
+            return await apply(batch, now=now)
+        finally:
+            await apply(batches[0], now=now)  # the other projector
+
+    monkeypatch.setattr(projection, "apply", lose_first_batch)
+    async with at_work(Projector(await log_of(story), TOPICS, projection, batch_records=1)):
+        await reach(projection, story)
 
 
 async def test_what_postgres_shows_completely_is_not_overstated(projection: Projection) -> None:

@@ -622,10 +622,12 @@ class PartitionState:
     def has_many_ahead(self, job: Job) -> bool:
         """Whether a new job is unlikely to end before its entry is due, so that a delay would save nothing.
 
-        Each job ahead of it takes two events: a lease and an outcome.
+        Each job ahead of it takes two events: a lease and an outcome. One waiting job serves as a sample of
+        whether they are due before it.
         """
         queue = self.queues.get(job.queue)
-        return queue is not None and 2 * len(queue.ready.get(job.priority, ())) >= _DELAYED_EVENTS
+        ready = None if queue is None else queue.ready.get(job.priority)
+        return ready is not None and 2 * len(ready) >= _DELAYED_EVENTS and ready[-1][0] <= job.due_time
 
     def write_delayed(self, now: Instant, room: int) -> int:
         """Add due entries to the next transaction, up to about `room` bytes. Returns their size."""

@@ -31,7 +31,7 @@ class Batch:
         inputs: how many input records the transaction processes.
         parked: how many of them are claims that now wait.
         has_changes: whether state must be written even if the batch has no records. True when an input
-            position has skipped an offset gap, or when delayed state entries are due.
+            position has moved past offsets that hold no records, or when delayed state entries are due.
         changes: the entries that it writes to the state topic, once `records` was called.
         tally: counts what it does, for the metrics; None without `--metrics`.
     """
@@ -45,7 +45,7 @@ class Batch:
         tally: Tally | None = None,
     ) -> None:
         self._topics = topics
-        self._transitions_topic = topics.transitions  # here, because `topics` computes the name each time
+        self._transitions_topic = topics.transitions  # cached: `topics` rebuilds the name on every access
         self._replies_topic = topics.replies
         self._partition = partition
         self._partitions = partitions

@@ -21,8 +21,8 @@ from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_obj
 logger = logging.getLogger("tidelog.engine")
 
 _LONGEST_WAIT = 60 * SECOND
-"""A claim that waits up to this long is parked without a commit. A longer wait forces a commit, so that
-retention cannot delete the claim before its offset is saved."""
+"""A claim that waits up to this long is parked without a commit. For a longer wait, commit the offset now.
+Otherwise retention could delete the claim first, and a takeover would report it as lost."""
 
 
 def is_message(record: Record) -> bool:
@@ -35,7 +35,7 @@ def commands_in(record: Record) -> list[Record]:
     values = values_in(record.value)
     topic, partition, offset, key, _, headers = record
     if key and len(values) > 1:
-        key = key[:TRUNCATED_KEY_BYTES]  # each rejected or forwarded element gets a copy
+        key = key[:TRUNCATED_KEY_BYTES]  # it is written again for every rejected or forwarded command
     return [Record(topic, partition, offset, key, value, headers) for value in values]
 
 

@@ -23,7 +23,7 @@ from tidelog.projector.records import entry_of, store
 from tidelog_events.codec import UnknownVersion
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
-from tidelog_projections.errors import MISMATCH_ADVICE, ProjectionUnavailable, SequenceGap
+from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, ProjectionUnavailable, SequenceGap
 from tidelog_projections.position import EventBatch, LogEntry, ProjectionPosition
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ class Projector:
             # After `OffsetOutOfRange`, `_open` finds the partition and stops it.
             except (ProjectionUnavailable, OffsetOutOfRange) as error:
                 await self._back_off(stop, error)
-            except _PositionChanged:
+            except (_PositionChanged, BatchesLost):
                 _logger.info(
                     "A rebuild, a crash or another projector changed the position in Postgres. Continuing"
                     " from there."

@@ -49,9 +49,9 @@ LogFactory: TypeAlias = Callable[[], Awaitable[Log]]
 _APPEND_SECONDS = 5.0
 _READ_SECONDS = 60.0
 _START_SECONDS = 0.0002
+"""How long to delay commands for each starting handler."""
 _MAX_STARTS_SECONDS = 0.05
-"""How long the pump delays commands while handlers start: per handler, and in total. The wait is limited
-because a handler may block the application's event loop."""
+"""The cap on that delay, since a handler may block the event loop."""
 _BUSY_SECONDS = 0.02
 """While an append is in flight, the pump sleeps at least this long unless something wakes it. No other
 commands can be sent until the append ends."""

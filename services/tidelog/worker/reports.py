@@ -90,7 +90,7 @@ class Reports:
             self._waiting.setdefault(self._partition(outcome), []).append(row)
 
     def take(self, limit: int, now: float) -> list[Outgoing]:
-        """The reports to send now: up to `limit` new outcomes, and again those whose reply is overdue."""
+        """Return new reports with up to `limit` outcomes, plus earlier reports whose reply is overdue."""
         outgoing: list[Outgoing] = []
         for partition, rows in list(self._waiting.items()):
             outgoing += [self._send(batch, now) for batch in _batches(rows[:limit])]

@@ -86,7 +86,7 @@ class _Appender:
             are_compacted,
             [record.key for record in records],
             [record.value for record in records],
-            [*map(encode_headers, headers_of)] if any(headers_of) else [],  # `unnest` fills it up with null
+            [*map(encode_headers, headers_of)] if any(headers_of) else [],  # `unnest` pads [] with NULLs
             list(notified_ids),
             is_durable,
         )
