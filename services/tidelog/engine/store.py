@@ -502,9 +502,6 @@ def _options() -> Any:
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(8 * 1024 * 1024)
     options.set_max_write_buffer_number(2)
-    # The defaults suit write buffers of 64 MB. With ours, compaction would rewrite twice as many bytes.
-    options.set_level_zero_file_num_compaction_trigger(12)
-    options.set_max_bytes_for_level_base(64 * 1024 * 1024)
     # A file has 64 MB. Looking for an id in a closed one takes four times as long.
     options.set_max_open_files(512)
     options.set_stats_dump_period_sec(0)
