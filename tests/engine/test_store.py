@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from threading import Event
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from tests.conformance.cluster import SECONDS
@@ -132,6 +133,26 @@ async def test_a_cancelled_takeover_waits_for_its_thread_and_closes_the_store(
     assert not ended_early
     await (await take_over(*arguments)).close()
     assert count_stores(tmp_path) == 1, "the folder is no longer locked"
+
+
+async def test_clearing_spares_a_store_that_another_engine_has_just_opened(tmp_path: Path) -> None:
+    """Two engines of a host may take over a partition at the same time."""
+    store = Store.open(tmp_path / "store-0")
+    database, others = store._db, []  # noqa: SLF001  the race is inside `clear`
+
+    def close_and_lose_lock() -> None:
+        database.close()
+        others.append(Store.open(tmp_path / "store-0"))
+        others[0].write({"@position": b"kept"})
+
+    store._db = Mock(close=close_and_lose_lock)  # noqa: SLF001
+    with pytest.raises(StoreFailed):
+        store.clear()
+    await store.close()
+    await others[0].close()
+    reopened = Store.open(tmp_path / "store-0")
+    assert reopened.position() == b"kept"
+    await reopened.close()
 
 
 def overwrite(store: Path) -> None:

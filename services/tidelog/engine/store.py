@@ -32,7 +32,7 @@ from threading import Lock
 from typing import Any, Final
 
 import msgspec
-from rocksdict import BlockBasedOptions, Cache, DBCompressionType, Options, Rdict, WriteBatch
+from rocksdict import BlockBasedOptions, Cache, DbClosedError, DBCompressionType, Options, Rdict, WriteBatch
 
 from tidelog.core.changelog import (
     POSITION_KEY,
@@ -182,13 +182,14 @@ class Store:
         """Delete everything. Raises `StoreFailed`."""
         with self._failing():
             self._db.close()
-            shutil.rmtree(self._folder, ignore_errors=True)
+            Rdict.destroy(str(self._folder), _options())  # fails if another engine has just opened it
             self._db = _open_database(self._folder)
             self.mark = None
 
     async def close(self) -> None:
         """Close it, and delete it if it is damaged or temporary."""
-        await asyncio.to_thread(self._db.close)
+        with suppress(DbClosedError):  # after `clear` has failed
+            await asyncio.to_thread(self._db.close)
         if self._is_disposable:
             await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
 
