@@ -17,7 +17,7 @@ from tidelog.core.state import PartitionState, Retention
 from tidelog.engine.batch import Batch
 from tidelog.engine.intake import Intake, commands_in, is_message
 from tidelog.engine.pipeline import Pipeline
-from tidelog.engine.takeover import Term, take_over
+from tidelog.engine.takeover import Term, release_free_memory, take_over
 from tidelog.formatting import span
 from tidelog.log.port import Isolation, Log, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
@@ -304,6 +304,7 @@ class Processor:
             self._frozen_at = state.sequence
             gc.collect(1)
             gc.freeze()
+            release_free_memory()
 
     def _read_timeout(self, state: PartitionState) -> float:
         """Seconds until a timer is due, or until the processor checks whether to stop."""

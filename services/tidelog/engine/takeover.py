@@ -55,6 +55,7 @@ _SCANNED_BYTES = 4 * 1024 * 1024
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_LIBC = ctypes.CDLL(None)
 _restoring = Lock()
 """One state at a time is restored, because garbage collection can only be disabled for all threads."""
 
@@ -208,8 +209,13 @@ def _restore(
         finally:
             if was_enabled:
                 gc.enable()
-            if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # glibc keeps 60 MB otherwise
-                trim(0)
+            release_free_memory()
+
+
+def release_free_memory() -> None:
+    """Return freed memory to the system. Otherwise glibc keeps 20 to 60 MB after a takeover or an import."""
+    if trim := getattr(_LIBC, "malloc_trim", None):
+        trim(0)
 
 
 async def _next_offset(log: Log, source: TopicPartition, saved: int | None, advice: str) -> int:
