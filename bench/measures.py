@@ -242,7 +242,7 @@ async def _backlog(installation: Installation, load: Load) -> Values:
     await installation.client.pause_queue(queue)
     jobs = (NewJob(noop.job(), queue=queue) for _ in range(load.jobs))
     await installation.client.enqueue_many(jobs, timeout=_TIMEOUT_SECONDS)
-    rounds = await _beside_empty(installation, partial(_pickup, load=replace(load, jobs=_BACKLOG_PICKUPS)))
+    rounds = await beside_empty(installation, partial(_pickup, load=replace(load, jobs=_BACKLOG_PICKUPS)))
     return {
         BACKLOG_P50: median(values[PICKUP_P50] for values, _ in rounds),
         BACKLOG_P95: median(values[PICKUP_P95] for values, _ in rounds),
@@ -253,11 +253,11 @@ async def _backlog(installation: Installation, load: Load) -> Values:
 async def _depth(installation: Installation, load: Load) -> Values:
     """Drain from a queue in which `load.jobs` more jobs wait."""
     await installation.client.enqueue_many((noop.job() for _ in range(load.jobs)), timeout=_TIMEOUT_SECONDS)
-    rounds = await _beside_empty(installation, partial(_drain, load=replace(load, jobs=_SHORT_QUEUE)))
+    rounds = await beside_empty(installation, partial(_drain, load=replace(load, jobs=_SHORT_QUEUE)))
     return {DEPTH_RATIO: median(values[DRAIN] / others[DRAIN] for values, others in rounds)}
 
 
-async def _beside_empty(
+async def beside_empty(
     installation: Installation, measure: Callable[[Installation], Awaitable[Values]]
 ) -> list[tuple[Values, Values]]:
     """Measure this installation and an empty one in turns, so that a busy machine slows down both."""

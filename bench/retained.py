@@ -16,9 +16,9 @@ import orjson
 import typer
 from tests.core.playing import claim, enqueue, report, success
 
-from bench.installation import EMBEDDED, KAFKA, Installation, RunningRole, addresses, installed, running
+from bench.installation import EMBEDDED, KAFKA, Installation, RunningRole, addresses, running
 from bench.jobs import QUEUE
-from bench.measures import DRAIN, ENQUEUE, MEASURES, PICKUP_P50, Load, Values
+from bench.measures import DRAIN, ENQUEUE, MEASURES, PICKUP_P50, Load, Values, beside_empty
 from tidelog.client.client import Client
 from tidelog.client.errors import ReplyTimeout
 from tidelog.client.newjob import NewJob
@@ -33,7 +33,6 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, parse_command
 from tidelog_events.wire import WireObject
 
-_ROUNDS = 9
 _PICKUPS = 40
 _LIVE_JOBS = 200_000
 _APPENDED = 5_000
@@ -94,20 +93,19 @@ async def _measure(log_name: str, ended: int, load: Load) -> None:
                         typer.echo(f"{ended:,} ended jobs, {start} start: {seconds:.1f} s, {memory:.0f} MB")
                         if start == "warm":
                             installation = Installation(address, log, topics, client, engine, folder)
-                            await _compare(installation, log_name, load)
+                            await _compare(installation, load)
                         elif start == "lost":
                             await _measure_live_jobs(client, engine)
 
 
-async def _compare(full: Installation, log_name: str, load: Load) -> None:
-    """Take turns with an installation that starts empty, so that a busy machine slows down both."""
+async def _compare(full: Installation, load: Load) -> None:
+    """Print the speed of this installation, compared with an empty one."""
 
     async def measure(installation: Installation) -> Values:
         pickups = await MEASURES["pickup"](installation, replace(load, jobs=_PICKUPS))
         return {**pickups, **await MEASURES["drain"](installation, load)}
 
-    async with installed(log_name) as empty:
-        rounds = [(await measure(full), await measure(empty)) for _ in range(_ROUNDS)]
+    rounds = await beside_empty(full, measure)
     for figure in ENQUEUE, DRAIN, PICKUP_P50:
         value = median(values[figure] for values, _ in rounds)
         ratio = median(values[figure] / others[figure] for values, others in rounds)

@@ -46,7 +46,7 @@ def test_repeated_messages_of_the_kafka_client_are_dropped(
         logging.getLogger(name).error("Unable connect to node %s", 1, exc_info=ConnectionError("no broker"))
     logged = capsys.readouterr().err
     assert (logged.count("node 1"), logged.count("ConnectionError")) == (messages, tracebacks)
-    assert ("ERROR" in logged) == bool(tracebacks), "the client retries, so nobody has to act"
+    assert ("ERROR" in logged) == bool(tracebacks), "filtered Kafka errors become warnings"
 
 
 class Unprintable:

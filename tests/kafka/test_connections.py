@@ -137,8 +137,9 @@ async def test_closing_ends_a_request(kafka_address: str) -> None:
     request = asyncio.create_task(log.groups("none"))
     await asyncio.sleep(0)  # it starts to connect
     await log.close()
-    with pytest.raises(LogUnavailable, match="closed"):
-        await request
+    async with asyncio.timeout(5):
+        with pytest.raises(LogUnavailable, match="closed"):
+            await request
 
 
 async def test_a_group_gets_partitions_of_a_topic_that_was_created_after_it_joined(
