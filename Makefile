@@ -37,8 +37,17 @@ test: $(READY) ## Run every test in two processes; starts the services that it n
 kafka: $(READY) ## Run a Kafka broker until Ctrl-C, for trying things out
 	@$(BIN)/python -m tests.providers.kafka_broker
 
-demo: $(READY) ## Run the whole of Tidelog over the files of this folder, embedded, and check the result
+# Only the command line sets it: other programs use a variable of this name in the environment.
+LOG := embedded
+
+demo: $(READY) ## Run the whole of Tidelog over the files of this folder, and check the result; LOG=kafka starts a broker
+ifeq ($(LOG),embedded)
 	@$(BIN)/tidelog demo
+else ifeq ($(LOG),kafka)
+	@$(BIN)/python -m scripts.kafka_demo
+else
+	@$(BIN)/tidelog demo --log $(LOG)
+endif
 
 bench: $(READY) ## Measure throughput and latency, embedded and on Kafka; ARGS="--log kafka://host:port --only drain"
 	@$(BIN)/python -m bench $(or $(ARGS),--log embedded --log kafka)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from confluent_kafka.admin import AdminClient
 from tests.cli.running import Process, wait_until
 from typer.testing import CliRunner
 
@@ -99,6 +100,21 @@ def test_all_checks_pass_and_the_jobs_can_be_explored(odd_files: Path, temporary
     assert str(temporary) in variables["TIDELOG_LOG"]
 
 
+def test_all_checks_pass_on_kafka(odd_files: Path, temporary: Path, kafka) -> None:
+    done = subprocess.run(
+        [sys.executable, "-m", "tidelog", "demo", odd_files, "--log", f"kafka://{kafka.address}"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count("✓") == 8
+    [prefix] = re.findall(r"in the topics (tidelog-demo-\w+)", done.stdout)
+    topics = AdminClient({"bootstrap.servers": kafka.address}).list_topics(timeout=30).topics
+    assert f"{prefix}.transitions" in topics
+    assert (processes_in(temporary), list(temporary.glob("tidelog-demo-*"))) == ([], [])
+
+
 @pytest.fixture
 def plan(tmp_path: Path) -> Plan:
     """The plan for a folder with two files."""
@@ -174,8 +190,11 @@ def test_a_failed_check_and_a_missing_folder_have_exit_codes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert CliRunner().invoke(app, ["demo", str(tmp_path / "none")]).exit_code == ExitCode.USAGE
+    for wrong in (["--log", "localhost:9092"], ["--log", "kafka://127.0.0.1:1", "--incident"]):
+        refused = CliRunner().invoke(app, ["demo", str(tmp_path), *wrong])
+        assert (refused.exit_code, "--log takes" in refused.stderr) == (ExitCode.USAGE, True)
 
-    async def fail(folder: Path, *, keep: bool) -> bool:  # noqa: ARG001
+    async def fail(folder: Path, *, keep: bool, kafka: str | None) -> bool:  # noqa: ARG001
         return False
 
     monkeypatch.setattr(run, "run_demo", fail)

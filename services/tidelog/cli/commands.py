@@ -15,7 +15,7 @@ import typer
 from tidelog.cli import admin, job, jobs, monitor, move, observers, outbox, queues, roles, schedules, workflow
 from tidelog.cli.console import print_line
 from tidelog.cli.entry import command
-from tidelog.cli.exits import ExitCode
+from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.logs import LogLevel, set_up_logging
 from tidelog.cli.options import LogLevelOption
 
@@ -61,11 +61,21 @@ async def demo(
     incident: Annotated[
         bool, typer.Option("--incident", help="Run a shop on a bad day instead, to try the dashboard.")
     ] = False,
+    log: Annotated[
+        str | None,
+        typer.Option(
+            metavar="kafka://HOST:PORT",
+            help="Keep the log in this Kafka, in new topics tidelog-demo-*. They are not deleted.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Try Tidelog on the files of a folder.
 
     Hashes them with jobs, kills a worker, and checks the results. Takes about 10 seconds.
     """
+    if log is not None and (incident or not log.startswith("kafka://")):
+        raise UsageError("--log takes an address such as kafka://localhost:9092, and excludes --incident.")
     if incident:
         from tidelog.demo.incident import run_incident
 
@@ -73,7 +83,7 @@ async def demo(
         return
     from tidelog.demo.run import run_demo
 
-    if not await run_demo(folder, keep=keep):
+    if not await run_demo(folder, keep=keep, kafka=log):
         raise typer.Exit(ExitCode.FAILED)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import secrets
 import shutil
 import tempfile
 import time
@@ -75,8 +76,10 @@ class DemoResult:
     output: Json
 
 
-async def run_demo(folder: Path, *, keep: bool = False) -> bool:
+async def run_demo(folder: Path, *, keep: bool = False, kafka: str | None = None) -> bool:
     """Run the demonstration on a folder, which is only read. Returns whether all checks passed.
+
+    With the address `kafka`, the log is in topics with a new prefix, so that no installation is touched.
 
     Raises:
         UsageError: it is not a folder.
@@ -85,9 +88,12 @@ async def run_demo(folder: Path, *, keep: bool = False) -> bool:
     plan = await asyncio.to_thread(lambda: make_plan(find_files(folder.resolve())))
     home = await asyncio.to_thread(make_home)
     postgres = f"embedded:{home}/postgres"
-    settings = Settings(postgres=postgres, log=postgres, partitions=3, prefix="tidelog")
+    prefix = "tidelog" if kafka is None else f"tidelog-demo-{secrets.token_hex(4)}"
     try:
+        settings = Settings(postgres=postgres, log=kafka or postgres, partitions=3, prefix=prefix)
         print_line(f"Starting an engine, a projector and two workers in {home}")
+        if kafka is not None:
+            print_line(f"The log is in {kafka}, in the topics {prefix}.*")
         async with _running(settings, home) as (projection, roles):
             started = time.monotonic()
             async with open_client(settings) as client:
@@ -184,6 +190,11 @@ async def _running(settings: Settings, home: Path) -> AsyncIterator[tuple[Projec
     """The installation with its roles as processes, until the end of the block."""
     await initialise(settings)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
+    environment |= {  # the roles work in another folder, so they do not read the user's tidelog.toml
+        f"{PREFIX}{name.upper()}": str(getattr(settings, name))
+        for name in settings.model_fields_set
+        if name.startswith("kafka_") and settings.kafka is not None
+    }
     async with AsyncExitStack() as stack:
         projection = await stack.enter_async_context(open_projection(settings))
         roles: list[RoleProcess] = []
@@ -203,6 +214,7 @@ def _variables(settings: Settings) -> dict[str, str]:
         f"{PREFIX}LOG": settings.log,
         f"{PREFIX}POSTGRES": settings.postgres,
         f"{PREFIX}PARTITIONS": str(settings.partitions),
+        f"{PREFIX}PREFIX": settings.prefix,
     }
 
 
