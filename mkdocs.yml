@@ -55,6 +55,7 @@ nav:
       - index.md
       - choosing.md
       - quick-start.md
+      - kafka.md
       - concepts.md
       - coming-from.md
       - changelog.md

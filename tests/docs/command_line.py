@@ -69,6 +69,9 @@ def _check_make(arguments: list[str]) -> None:
 
 def _check_docker(arguments: list[str]) -> None:
     """Check the `tidelog` command in `docker compose run --rm tidelog …`; accept some of Docker's own."""
+    while arguments[1:2] == ["-f"]:
+        assert (ROOT / arguments[2]).is_file(), f"no such file: {arguments[2]}"
+        arguments = [arguments[0], *arguments[3:]]
     if arguments[:4] == ["compose", "run", "--rm", "tidelog"]:
         check_tidelog(arguments[4:])
     else:

@@ -12,7 +12,7 @@ from tests.docs.page import Page
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
-ON_KAFKA = [page for page in PAGES if page.name in {"faust.md", "other-languages.md"}]
+ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "faust.md", "other-languages.md"}]
 """Pages that need a Kafka broker."""
 
 WITH_CODE = [page for page in PAGES if page not in {*ON_KAFKA, *GENERATED} and blocks_of(page)]
@@ -28,7 +28,6 @@ def test_page(
 ) -> None:
     words = own_database(postgres_dsn) | {"postgresql://shop:secret@db.example/shop": postgres_dsn}
     words |= {"127.0.0.1:9464": f"127.0.0.1:{unused_tcp_port}"}
-    words |= {'{body.user}", timeout=3': '{body.user}", timeout=30'}  # the engine may still be starting
     with Page(tmp_path, postgres_dsn, monkeypatch, words=words) as running:
         run_all(page, running)
 
@@ -60,7 +59,7 @@ def test_page_on_kafka(
         "TIDELOG_PARTITIONS": "2",
     }
     words = {"localhost:9092": kafka.address, "tidelog.commands": f"{prefix}.commands"}
-    words |= {"tidelog.replies": f"{prefix}.replies"}
+    words |= {f"tidelog.{topic}": f"{prefix}.{topic}" for topic in ("replies", "transitions")}
     with Page(tmp_path, postgres_dsn, monkeypatch, settings, words) as running:
         run_all(page, running)
 
