@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from tidelog.handler.signature import DefinitionError
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
+    from tidelog.redaction import Redactor
     from tidelog.scheduling.recurrence import daily, every, monthly, weekly
     from tidelog.settings import Settings, SettingsError
     from tidelog.why.answer import Reason, ReasonCode, Why
@@ -111,6 +112,7 @@ __all__ = [
     "ProjectionBehind",
     "Reason",
     "ReasonCode",
+    "Redactor",
     "Repair",
     "ReplyTimeout",
     "Result",
@@ -155,6 +157,7 @@ _PUBLIC_MODULES = (
     "tidelog.scheduling.recurrence",
     "tidelog.observer.context",
     "tidelog.observer.errors",
+    "tidelog.redaction",
     "tidelog.settings",
     "tidelog.why.answer",
     "tidelog.handler.context",

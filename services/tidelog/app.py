@@ -24,6 +24,7 @@ from tidelog.observer.definition import (
     declare_observer,
 )
 from tidelog.observer.errors import BadObserver
+from tidelog.redaction import DEFAULT_REDACTOR
 from tidelog.scheduling.sync import ScheduleRegistry, check_app_name
 from tidelog.settings import Settings
 from tidelog.worker.registry import JobRegistry, Middleware
@@ -48,6 +49,9 @@ class App:
         middleware: async functions that run around each attempt of a job: `async def m(ctx, call_next)`. The
             first one is the outermost. Each must call `await call_next()` to run the handler. What they
             return is ignored; what they raise fails the attempt.
+        redact: removes secrets from errors, tracebacks and progress messages, before workers and observers
+            store or log them. `Redactor(names=..., patterns=...)` extends the default. Any function from text
+            to text replaces it; if it raises, only the exception's class is stored. None keeps all texts.
 
     Attributes:
         name: the name, or None.
@@ -57,7 +61,7 @@ class App:
         schedules: the declared schedules.
 
     Raises:
-        DefinitionError: the name is empty, too long or not printable.
+        DefinitionError: the name is empty, too long or not printable; or `redact` is not a function.
     """
 
     def __init__(
@@ -67,13 +71,19 @@ class App:
         name: str | None = None,
         lifespan: Callable[[App], AbstractAsyncContextManager[object]] | None = None,
         middleware: Iterable[Middleware] = (),
+        redact: Callable[[str], str] | None = DEFAULT_REDACTOR,
     ) -> None:
+        if redact is not None and not callable(redact):
+            raise DefinitionError(
+                f"redact must be a function from text to text, or None, not {type(redact).__name__}. To add "
+                "names or patterns, use Redactor(names=[...], patterns=[...])."
+            )
         self._settings = settings
         self._client_override: Client | None = None
         self._client_thread = ClientThread(self.client)
         self.name = None if name is None else check_app_name(name)
         self.lifespan = lifespan or _without_lifespan
-        self.registry = JobRegistry(middleware=middleware)
+        self.registry = JobRegistry(middleware=middleware, redact=str if redact is None else redact)
         self.observers = ObserverRegistry()
         self.schedules = ScheduleRegistry()
 
@@ -166,6 +176,7 @@ class App:
             start=start,
             timeout=timeout,
             retry=policy,
+            redact=self.registry.redact,
             register=self.observers.add,
         )
 

@@ -1,7 +1,8 @@
-"""Times, durations, numbers and lists as text."""
+"""Times, durations, numbers and lists as text, and other people's text made safe for a terminal."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -9,6 +10,31 @@ from tidelog_events.instants import SECOND, Instant, format_instant
 
 _MOST_NAMED: Final = 5
 _UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
+_UNSAFE: Final = re.compile(
+    "[\x00-\x1f\x7f-\x9f"  # control characters, the escape among them
+    "\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"  # marks of direction, and separators of lines
+    "\ud800-\udfff]"  # surrogates, which cannot be encoded
+)
+
+
+def escape(text: str) -> str:
+    """The text on one line, with control characters as escapes such as `\\x1b`."""
+    return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode("ascii"), text)
+
+
+def escape_lines(text: str) -> str:
+    """As `escape`, but keeps the line breaks."""
+    return "\n".join(map(escape, text.split("\n")))
+
+
+def escape_json(document: str) -> str:
+    """A compact JSON document with the same value, in which `escape` would find nothing."""
+    return _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
+
+
+def indent_lines(text: str) -> str:
+    """As `escape_lines`, and no line after the first starts at the margin, where it could fake a record."""
+    return escape_lines(text).replace("\n", "\n  ")
 
 
 def at(instant: Instant) -> str:

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tidelog.cli.console import print_message
-from tidelog.cli.logs import LogFormat, LogLevel, escape, escape_lines, set_up_logging
+from tidelog.cli.console import print_json, print_message
+from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
+from tidelog.formatting import escape, escape_lines
 
 
 @pytest.fixture(autouse=True)
@@ -83,3 +84,25 @@ def test_control_characters_are_escaped() -> None:
     text = "\x1b[31m \x9b31m \r\n \x00 \x7f \u202e \u2028 \ud800"
     assert escape(text) == r"\x1b[31m \x9b31m \r\n \x00 \x7f \u202e \u2028 \ud800"
     assert escape_lines(text) == escape(text).replace(r"\n", "\n")
+
+
+@pytest.mark.parametrize("log_format", LogFormat)
+def test_no_text_forges_a_record_or_controls_the_terminal(log_format, capsys):
+    forged = "no\n2030-01-01T00:00:00.000Z INFO tidelog.worker: forged \x1b[2J \x9b \u202e \u2028"
+    set_up_logging(LogLevel.INFO, log_format)
+    logger = logging.getLogger("tidelog.worker")
+    logger.error("Job %s", forged, exc_info=ValueError(forged), extra={"wire_name": forged})
+    formatted_before = {"name": logger.name, "levelno": logging.ERROR, "msg": "Job", "exc_text": forged}
+    logger.handle(logging.makeLogRecord(formatted_before))
+    print_message(f"tidelog: {forged}", level=logging.ERROR)
+    lines = capsys.readouterr().err.rstrip("\n").split("\n")
+    assert len([line for line in lines if not line.startswith(" ")]) == 3
+    assert all(line.isprintable() for line in lines)
+    if log_format is LogFormat.JSON:
+        assert json.loads(lines[0])["wire_name"] == forged
+
+
+def test_json_on_a_terminal_has_the_same_value_without_control_characters(capsys, monkeypatch):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    print_json({"wire_name": "é \u202e \x9b2J"})
+    assert capsys.readouterr().out == '{"wire_name":"é \\u202e \\u009b2J"}\n'

@@ -77,3 +77,20 @@ async def test_without_an_sdk_jobs_have_no_context() -> None:
         job = h.job(job_id)
     assert job is not None
     assert job.trace_context is None
+
+
+async def test_spans_have_exceptions_without_their_secrets(spans):
+    leaking = App()
+
+    @leaking.job("call", retry=Retry(1))
+    def call():
+        raise ConnectionError("https://crm.example/?api_key=hunter2") from OSError("password=hunter2")
+
+    async with Harness(leaking) as h:
+        await h.enqueue(call.job())
+        await h.run_until_idle()
+    [span] = [span for span in spans.get_finished_spans() if span.events]
+    assert "hunter2" not in span.to_json()
+    assert span.status.description == "ConnectionError: https://crm.example/?api_key=***"
+    assert span.events[0].attributes["exception.type"] == "ConnectionError"
+    assert "OSError: password=***" in span.events[0].attributes["exception.stacktrace"]

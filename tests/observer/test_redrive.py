@@ -82,3 +82,15 @@ async def test_a_stopped_redrive_resumes(stage: Stage) -> None:
     async with stage.observing(handler):
         await eventually(lambda: len(seen) == 4)
     assert seen.keys() == ["0-0", "0-1", "0-2", "0-3"]
+
+
+async def test_letters_and_logs_have_no_secrets(stage, caplog):
+    def handler(_transition):
+        raise ConnectionError("https://chat.example/?token=hunter2")
+
+    await stage.partitions[0].enqueued(1)
+    async with stage.observing(handler) as observer:
+        await eventually(lambda: observer.counters.dead_lettered == 1)
+    [letter] = await stage.open_letters()
+    assert letter.error == "ConnectionError: https://chat.example/?token=***"
+    assert "hunter2" not in letter.detail + caplog.text

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from tidelog.cli.logs import escape, escape_lines, logs_json
+from tidelog.cli.logs import logs_json
+from tidelog.formatting import escape, escape_json, escape_lines, indent_lines
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -36,7 +37,8 @@ def print_message(message: str, *, level: int = logging.INFO) -> None:
     if logs_json():
         logging.getLogger("tidelog.cli").log(level, "%s", message)
     else:
-        print(escape_lines(message), file=sys.stderr)  # noqa: T201
+        # Errors quote other people's text.
+        print((indent_lines if level >= logging.WARNING else escape_lines)(message), file=sys.stderr)  # noqa: T201
 
 
 def print_line(text: str) -> None:
@@ -45,11 +47,14 @@ def print_line(text: str) -> None:
 
 
 def print_json(value: object) -> None:
-    """Print a JSON document on one line of standard output."""
+    """Print a JSON document on one line of standard output. A pipe gets payloads byte for byte."""
     from tidelog_events.wire import encode
 
+    document = encode(value)
+    if sys.stdout.isatty():
+        document = escape_json(document.decode()).encode()
     sys.stdout.flush()
-    sys.stdout.buffer.write(encode(value) + b"\n")
+    sys.stdout.buffer.write(document + b"\n")
     sys.stdout.buffer.flush()
 
 

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
 from tidelog.cli.exits import UsageError
+from tidelog.redaction import DEFAULT_REDACTOR
 
 if TYPE_CHECKING:
     from tidelog.app import App
@@ -61,7 +62,7 @@ def load_app(target: str) -> App:
 
 def _import_failed(module_name: str, error: Exception) -> str:
     where = _place(error.__traceback__)
-    return f"Importing {module_name!r} failed{where}: {type(error).__name__}: {error}"
+    return f"Importing {module_name!r} failed{where}: {type(error).__name__}: {DEFAULT_REDACTOR(str(error))}"
 
 
 def _place(trace: TracebackType | None) -> str:

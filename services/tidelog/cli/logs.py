@@ -7,7 +7,6 @@ or fake a line, so they are escaped wherever a terminal may show them.
 from __future__ import annotations
 
 import logging
-import re
 import sys
 import time
 from enum import StrEnum
@@ -15,26 +14,13 @@ from typing import Final
 
 import orjson
 
+from tidelog.formatting import escape, escape_json, escape_lines, indent_lines
+
 _KAFKA_CLIENT: Final = "aiokafka"
 _REPEAT_SECONDS: Final = 30.0
 _REMEMBERED: Final = 1_000
 _RECORD_FIELDS: Final = {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"}
 """The fields of every record. All others were passed as `extra`."""
-_UNSAFE: Final = re.compile(
-    "[\x00-\x1f\x7f-\x9f"  # control characters, the escape among them
-    "\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"  # marks of direction, and separators of lines
-    "\ud800-\udfff]"  # surrogates, which cannot be encoded
-)
-
-
-def escape(text: str) -> str:
-    """The text on one line, with control characters as escapes such as `\\x1b`."""
-    return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode("ascii"), text)
-
-
-def escape_lines(text: str) -> str:
-    """As `escape`, but keeps the line breaks."""
-    return "\n".join(map(escape, text.split("\n")))
 
 
 class LogLevel(StrEnum):
@@ -54,18 +40,20 @@ class LogFormat(StrEnum):
 
 
 class _TextFormatter(logging.Formatter):
-    """One line for each record, so that no message can fake another; tracebacks keep their lines."""
+    """One line for each record, so that no message can fake another; tracebacks follow it, indented."""
 
     converter = staticmethod(time.gmtime)
     default_time_format = "%Y-%m-%dT%H:%M:%S"
     default_msec_format = "%s.%03dZ"
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  the name that logging calls
-        record.message = escape(record.message)
-        return super().formatMessage(record)
+    def format(self, record: logging.LogRecord) -> str:
+        record.message, record.asctime = record.getMessage(), self.formatTime(record)
+        parts = (escape(self.formatMessage(record)), self._traceback(record), record.stack_info)
+        return indent_lines("\n".join(filter(None, parts)))
 
-    def formatException(self, ei: object) -> str:  # noqa: N802  the name that logging calls
-        return escape_lines(super().formatException(ei))  # type: ignore[arg-type]
+    def _traceback(self, record: logging.LogRecord) -> str | None:
+        """The worker sets `exc_text` itself, to a traceback without secrets."""
+        return record.exc_text or (self.formatException(record.exc_info) if record.exc_info else None)
 
 
 class _JsonFormatter(_TextFormatter):
@@ -81,12 +69,13 @@ class _JsonFormatter(_TextFormatter):
         for name, value in vars(record).items():
             if name not in _RECORD_FIELDS:
                 line.setdefault(name, value)
-        if record.exc_info:
-            line["exception"] = self.formatException(record.exc_info)
+        if (traceback := self._traceback(record)) is not None:
+            line["exception"] = escape_lines(traceback)
         try:
-            return orjson.dumps(line, default=str, option=orjson.OPT_NON_STR_KEYS).decode()
+            document = orjson.dumps(line, default=str, option=orjson.OPT_NON_STR_KEYS)
         except TypeError:  # not JSON, such as an integer over 64 bits
-            return orjson.dumps({name: _as_text(value) for name, value in line.items()}).decode()
+            document = orjson.dumps({name: _as_text(value) for name, value in line.items()})
+        return escape_json(document.decode())
 
 
 def _as_text(value: object) -> str:

@@ -393,7 +393,7 @@ async def _worker(
     projection = partial(Projection.connect, app_settings.postgres)
     async with (
         Client.using(connection, partitions, projection=projection) as client,
-        Lifespan(app.lifespan(app)) as lifespan,
+        Lifespan(app.lifespan(app), app.registry.redact) as lifespan,
     ):
         worker = Worker(
             registry=app.registry,

@@ -12,6 +12,10 @@ from functools import lru_cache, partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
+from tidelog.handler.failure import failure_text
+from tidelog.handler.tracebacks import redact_error
+from tidelog.redaction import Redact
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Sequence
 
@@ -67,14 +71,16 @@ def current_context() -> str | None:
     return carrier.get("traceparent")
 
 
-def tracing_middleware() -> tuple[Callable[[JobContext[Any], CallNext], Awaitable[None]], ...]:
+def tracing_middleware(redact: Redact) -> tuple[Callable[[JobContext[Any], CallNext], Awaitable[None]], ...]:
     """Middleware that makes a span of each attempt. None if nothing would record it."""
     tracer = _tracer()
-    return () if tracer is None else (partial(_trace_attempt, tracer),)
+    return () if tracer is None else (partial(_trace_attempt, tracer, redact),)
 
 
-async def _trace_attempt(tracer: Tracer, context: JobContext[Any], call_next: CallNext) -> None:
-    from opentelemetry.trace import SpanKind
+async def _trace_attempt(
+    tracer: Tracer, redact: Redact, context: JobContext[Any], call_next: CallNext
+) -> None:
+    from opentelemetry.trace import SpanKind, StatusCode
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     name, attributes = _describe("process", {context.queue})
@@ -82,11 +88,22 @@ async def _trace_attempt(tracer: Tracer, context: JobContext[Any], call_next: Ca
     attributes["tidelog.job.wire_name"] = context.wire_name
     attributes["tidelog.job.attempt"] = context.attempt
     parent = TraceContextTextMapPropagator().extract({"traceparent": context.trace_context or ""})
-    with tracer.start_as_current_span(name, parent, kind=SpanKind.CONSUMER, attributes=attributes) as span:
+    # OpenTelemetry would record the exception with its secrets.
+    with tracer.start_as_current_span(
+        name,
+        parent,
+        kind=SpanKind.CONSUMER,
+        attributes=attributes,
+        record_exception=False,
+        set_status_on_exception=False,
+    ) as span:
         try:
             await call_next()
         except Exception as error:
             span.set_attribute("error.type", type(error).__qualname__)
+            span.set_status(StatusCode.ERROR, failure_text(error, redact).error)
+            if (shown := redact_error(error, redact)) is not None:
+                span.record_exception(shown.exception, {"exception.stacktrace": shown.traceback})
             raise
 
 

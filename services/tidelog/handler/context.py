@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, Unpack
 
 from typing_extensions import TypeVar
 
+from tidelog.handler.failure import MAX_SCANNED_CHARS
+from tidelog.redaction import DEFAULT_REDACTOR, Redact, redacted
 from tidelog_events.bounds import (
     MAX_EXACT_INTEGER,
     MAX_FOLLOW_UPS,
@@ -133,6 +135,7 @@ class JobContext(Generic[StateT_co]):
         on_progress: Callable[[ReadProgress], None] = lambda _: None,
         cancelled: CancelSignal | None = None,
         state: StateT_co | None = None,
+        redact: Redact = DEFAULT_REDACTOR,
     ) -> None:
         self.client = client
         self.sync_client = sync_client
@@ -144,6 +147,7 @@ class JobContext(Generic[StateT_co]):
         self._tags: dict[Tag, None] = {}
         self._follow_ups: dict[str, JsonBytes] = {}
         self._on_progress = on_progress
+        self._redact = redact
         self._progress: tuple[int, int | None, str | None] = (0, None, None)
         self._has_announced_progress = False
 
@@ -299,7 +303,7 @@ class JobContext(Generic[StateT_co]):
         Args:
             done: how much is done, such as a number of rows.
             total: how much there is to do.
-            message: up to 500 bytes of text.
+            message: up to 500 bytes of text. Secrets are removed from it, as from errors.
 
         Raises:
             ValueError: a number is negative or too large.
@@ -358,7 +362,7 @@ class JobContext(Generic[StateT_co]):
         self._has_announced_progress = False  # first, or a change could be missed
         done, total, message = self._progress
         if message is not None:
-            message = cut_text(message.encode(errors="backslashreplace").decode(), MAX_PROGRESS_BYTES)
+            message = cut_text(redacted(self._redact, message[:MAX_SCANNED_CHARS], ""), MAX_PROGRESS_BYTES)
         return Progress(done=done, total=total, message=message)
 
     def renewed_until(self, lease_expiry: Instant) -> None:

@@ -1,7 +1,8 @@
 """Failed attempts: the exceptions that control retries, and the stored description of an exception.
 
 Handlers can raise anything: an exception whose `__str__` raises, a chain of thousands of causes, text that
-UTF-8 cannot encode. Describing it must not fail, so every step has a limit.
+UTF-8 cannot encode. Describing it must not fail, so every step has a limit. Secrets are removed before
+any text is truncated, which could separate them from the name that marks them.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from enum import Enum
 from types import FrameType, TracebackType
 from typing import Final, Literal, TypeAlias
 
+from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply
 from tidelog_events.bounds import MAX_TEXT_BYTES, cut_text
 from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds, later
 
@@ -101,6 +103,8 @@ _MAX_FRAMES = 40
 _MAX_MEMBERS = 10
 _MAX_GROUP_DEPTH = 3
 _MAX_MESSAGE_CHARS = 4_000
+MAX_SCANNED_CHARS: Final = 100_000
+"""Of a longer message, only the beginning and the end are read."""
 _CAUSE = "The exception above was directly caused by:"
 _CONTEXT = "The exception above was raised while this one was handled:"
 
@@ -118,14 +122,18 @@ class FailureText:
     detail: str
 
 
-def failure_text(error: BaseException) -> FailureText:
-    """Describe an exception. Never raises, whatever the exception does."""
+def failure_text(error: BaseException, redact: Redact = DEFAULT_REDACTOR) -> FailureText:
+    """Describe an exception without its secrets: only by its class if `redact` fails. Never raises."""
+    headline = _type_name(error)
     try:
-        detail = "\n".join(_chain_lines(error))
+        headline = _headline(error, redact)
+        detail = "\n".join(_chain_lines(error, redact))
+    except RedactionFailed:
+        headline = detail = _type_name(error)
     except BaseException as broken:  # noqa: BLE001  every attribute may be the handler's code
-        detail = f"{_headline(error)}\n(its details cannot be read: {_type_name(broken)})"
+        detail = f"{headline}\n(its details cannot be read: {_type_name(broken)})"
     return FailureText(
-        error=cut_text(_storable(_headline(error)), MAX_ERROR_BYTES),
+        error=cut_text(_storable(headline), MAX_ERROR_BYTES),
         detail=keep_head_and_tail(_storable(detail)),
     )
 
@@ -155,20 +163,31 @@ def _type_name(error: BaseException) -> str:
     return name if module == "builtins" else f"{module}.{name}"
 
 
-def _message(error: BaseException) -> str:
+def message_of(error: BaseException) -> str:
+    """The message of an exception, not redacted yet. Never raises."""
     try:
-        text = str(error)
-        return text if len(text) <= _MAX_MESSAGE_CHARS else keep_head_and_tail(_storable(text))
+        return _scanned(str(error))
     except BaseException:  # noqa: BLE001  __str__ is the handler's code
         return "(its message cannot be read: __str__ raised)"
 
 
-def _headline(error: BaseException) -> str:
-    message = _message(error)
+def _scanned(text: str) -> str:
+    half = MAX_SCANNED_CHARS // 2
+    return text if len(text) <= MAX_SCANNED_CHARS else f"{text[:half]}\n…\n{text[-half:]}"
+
+
+def shortened(text: str) -> str:
+    """A redacted message, truncated in the middle if it is long."""
+    return text if len(text) <= _MAX_MESSAGE_CHARS else keep_head_and_tail(text)
+
+
+def _headline(error: BaseException, redact: Redact) -> str:
+    # Without the class: `InvalidToken: …` looks like the value of a token.
+    message = shortened(apply(redact, message_of(error)))
     return f"{_type_name(error)}: {message}" if message else _type_name(error)
 
 
-def _chain_lines(error: BaseException) -> list[str]:
+def _chain_lines(error: BaseException, redact: Redact) -> list[str]:
     """The exception first, then its causes. Long chains are shortened in the middle."""
     links = _links(error)
     lines: list[str] = []
@@ -180,7 +199,7 @@ def _chain_lines(error: BaseException) -> list[str]:
             continue
         if why:
             lines += ["", why, ""]
-        lines += _exception_lines(link, depth=0)
+        lines += _exception_lines(link, redact, depth=0)
     return lines
 
 
@@ -200,26 +219,29 @@ def _links(error: BaseException) -> list[tuple[str, BaseException]]:
     return links
 
 
-def _exception_lines(error: BaseException, depth: int) -> list[str]:
-    lines = [_headline(error)]
-    lines += [f"  note: {note}" for note in _notes(error)]
-    lines += _stack_lines(error.__traceback__)
+def _exception_lines(error: BaseException, redact: Redact, depth: int) -> list[str]:
+    lines = [_headline(error, redact)]
+    lines += [f"  note: {shortened(apply(redact, note))}" for note in notes_of(error)]
+    if stack := _stack_lines(error.__traceback__):
+        lines += apply(redact, "\n".join(stack)).split("\n")  # it quotes the source
     if isinstance(error, BaseExceptionGroup):
         members = error.exceptions
         for number, member in enumerate(members[:_MAX_MEMBERS], 1):
             lines.append(f"  [{number} of {len(members)}]")
             if depth < _MAX_GROUP_DEPTH:
-                lines += [f"    {line}" for line in _exception_lines(member, depth + 1)]
+                lines += [f"    {line}" for line in _exception_lines(member, redact, depth + 1)]
             else:
-                lines.append(f"    {_headline(member)}")
+                lines.append(f"    {_headline(member, redact)}")
         if len(members) > _MAX_MEMBERS:
             lines.append(f"  … {len(members) - _MAX_MEMBERS} more …")
     return lines
 
 
-def _notes(error: BaseException) -> list[str]:
+def notes_of(error: BaseException) -> list[str]:
+    """The first notes of an exception, not redacted yet."""
     notes = getattr(error, "__notes__", None)
-    return [note for note in notes[:_MAX_MEMBERS] if isinstance(note, str)] if isinstance(notes, list) else []
+    first = notes[:_MAX_MEMBERS] if isinstance(notes, list) else []
+    return [_scanned(note) for note in first if isinstance(note, str)]
 
 
 def _stack_lines(trace: TracebackType | None) -> list[str]:

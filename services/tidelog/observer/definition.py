@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, NewType, Self, TypeAlias, TypeVar, get_t
 
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, UnknownObserver
+from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.identity import InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS, NotAnInstant, from_datetime
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
@@ -122,6 +123,7 @@ class ObserverDefinition:
         retry: how often a delivery is tried, and the delays.
         is_async: whether the handler runs on an event loop. Otherwise it runs in a thread.
         parameters: what the handler takes, in order.
+        redact: removes secrets from its errors.
     """
 
     observer_id: ObserverId
@@ -132,6 +134,7 @@ class ObserverDefinition:
     retry: RetryPolicy
     is_async: bool
     parameters: tuple[Parameter, ...]
+    redact: Redact = DEFAULT_REDACTOR
 
     async def call(self, context: ObserverContext) -> None:
         """Run the handler on the current event loop. Raises what it raises."""
@@ -194,6 +197,7 @@ def declare_observer(
     start: Start,
     timeout: float = DEFAULT_TIMEOUT,
     retry: RetryPolicy = DEFAULT_RETRY,
+    redact: Redact = DEFAULT_REDACTOR,
     register: Callable[[ObserverDefinition], None],
 ) -> Callable[[HandlerT], HandlerT]:
     """Create the decorator that `App.observer` returns.
@@ -219,6 +223,7 @@ def declare_observer(
                 start=start,
                 timeout=timeout,
                 retry=retry,
+                redact=redact,
                 is_async=_is_async(function),
                 parameters=_parameters_of(function, subject),
             )

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tidelog.clock import Backoff, Clock, pause, wall_clock
+from tidelog.formatting import escape
 from tidelog.handler.failure import FailureText
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer, Record
 from tidelog.log.topics import Topics
@@ -16,6 +17,8 @@ from tidelog.observer.context import FindJob, ObserverContext
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.handlers import Handlers
+from tidelog.redaction import redacted
+from tidelog.shell import suggest
 from tidelog_events.instants import SECOND
 from tidelog_events.transitions import Transition
 
@@ -98,12 +101,12 @@ class Deliveries:
             if definition.retry.is_exhausted(tries):
                 _logger.error(
                     "Observer %s failed at event %s, try %d, and gives up on it. Fix the cause, then run "
-                    "`tidelog observers redrive %s`. Error: %s",
+                    "%s. Error: %s",
                     definition.observer_id,
                     key,
                     tries,
-                    definition.observer_id,
-                    failure.error,
+                    suggest("observers redrive", definition.observer_id),
+                    escape(failure.error),
                 )
                 return await self._give_up(record, event.sequence, failure, tries, stop, redrives)
             on_failure(f"try {tries} of event {key} failed: {failure.error}")
@@ -114,20 +117,21 @@ class Deliveries:
                 key,
                 tries,
                 delay,
-                failure.error,
+                escape(failure.error),
             )
             await pause(stop, delay)
         return False
 
     async def reject(self, record: Record, error: str, stop: asyncio.Event, *, redrives: int = 0) -> bool:
         """Write a dead letter for a record that cannot be parsed, whatever the observer's filter."""
+        error = redacted(self.definition.redact, error, "The record cannot be parsed.")
         _logger.error(
             "Observer %s cannot parse offset %d of %s[%d] and writes it to the dead letters: %s",
             self.definition.observer_id,
             record.offset,
             record.topic,
             record.partition,
-            error,
+            escape(error),
         )
         return await self._give_up(record, None, FailureText(error, error), 0, stop, redrives)
 

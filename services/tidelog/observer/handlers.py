@@ -14,10 +14,12 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Final, TypeAlias
 
+from tidelog.formatting import escape
 from tidelog.handler.failure import FailureText, failure_text
 from tidelog.handler.threads import DaemonThreads
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.definition import ObserverDefinition
+from tidelog.redaction import Redact
 
 _logger: Final = logging.getLogger("tidelog.observer")
 
@@ -56,7 +58,7 @@ class Handlers:
         outcome.set_running_or_notify_cancel()  # else a cancellation of this call would mark it as done
         loop: _HandlerLoop | None = None
         if self._definition.is_async:
-            loop = self._loop = self._loop or _HandlerLoop(self._name)
+            loop = self._loop = self._loop or _HandlerLoop(self._name, self._definition.redact)
             loop.start(outcome, self._definition, context)
         else:
             self._threads.submit(lambda: outcome.set_result(_call(self._definition, context)))
@@ -109,8 +111,9 @@ class Handlers:
 class _HandlerLoop:
     """An event loop in a daemon thread. After `retire` it ends with its last handler."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, redact: Redact) -> None:
         self._name = name
+        self._redact = redact
         self._loop = asyncio.new_event_loop()
         self._tasks: dict[Outcome, asyncio.Task[FailureText | None]] = {}
         self._is_retired = False
@@ -156,8 +159,12 @@ class _HandlerLoop:
         while not self._is_retired or self._tasks:
             try:
                 self._loop.run_forever()
-            except (SystemExit, KeyboardInterrupt):
-                _logger.exception("%s: a task started by a handler tried to end the process.", self._name)
+            except (SystemExit, KeyboardInterrupt) as error:
+                _logger.error(  # noqa: TRY400  the exception may have secrets
+                    "%s: a task started by a handler tried to end the process: %s",
+                    self._name,
+                    escape(failure_text(error, self._redact).detail),
+                )
         self._loop.run_until_complete(_cancel_remaining_tasks())
         self._loop.close()
 
@@ -176,7 +183,7 @@ async def _await(definition: ObserverDefinition, context: ObserverContext) -> Fa
     try:
         await definition.call(context)
     except BaseException as error:  # noqa: BLE001  any exception of a handler is a failed try
-        return failure_text(error)
+        return failure_text(error, definition.redact)
     return None
 
 
@@ -184,5 +191,5 @@ def _call(definition: ObserverDefinition, context: ObserverContext) -> FailureTe
     try:
         definition.call_in_thread(context)
     except BaseException as error:  # noqa: BLE001  any exception of a handler is a failed try
-        return failure_text(error)
+        return failure_text(error, definition.redact)
     return None

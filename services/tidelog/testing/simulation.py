@@ -197,7 +197,7 @@ class Simulation:
                 "The harness was used on another event loop before. Use a new harness for each test, or run "
                 "fixture and test on the same loop."
             )
-        self._lifespan = await Lifespan(self._open_lifespan()).__aenter__()
+        self._lifespan = await Lifespan(self._open_lifespan(), self._registry.redact).__aenter__()
         install(loop)
         self._loop = loop
         self._executor = VirtualExecutor(loop, self._timers, patience=self._patience)

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final, Self
 
 from tidelog.handler.failure import failure_text
+from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.errors import TidelogError
 
 _logger = logging.getLogger("tidelog.worker")
@@ -32,9 +33,14 @@ class Lifespan:
     """
 
     def __init__(
-        self, context: AbstractAsyncContextManager[object], *, leave_seconds: float = _LEAVE_SECONDS
+        self,
+        context: AbstractAsyncContextManager[object],
+        redact: Redact = DEFAULT_REDACTOR,
+        *,
+        leave_seconds: float = _LEAVE_SECONDS,
     ) -> None:
         self._context = context
+        self._redact = redact
         self._leave_seconds = leave_seconds
         self._entered = asyncio.Event()
         self._leaving = asyncio.Event()
@@ -82,7 +88,7 @@ class Lifespan:
         error = asyncio.CancelledError() if self.task.cancelled() else self.task.exception()
         if error is None:
             return None
-        text = failure_text(error)
+        text = failure_text(error, self._redact)
         failure = LifespanFailed(f"The lifespan of the application failed: {text.error}")
         failure.add_note(text.detail)
         return failure

@@ -9,7 +9,11 @@ import logging
 from contextlib import suppress
 from typing import Final, assert_never
 
+from tidelog.formatting import escape
 from tidelog.handler.failure import BY_POLICY, FailureText, NextDue
+from tidelog.handler.tracebacks import redact_error
+from tidelog.redaction import DEFAULT_REDACTOR, Redact
+from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_OUTPUT_BYTES, cut_text
 from tidelog_events.commands import (
     HANDLER_HANGS,
@@ -47,36 +51,41 @@ def is_last(grant: Grant, due: NextDue) -> bool:
 
 
 def log_failure(
-    grant: Grant, error: str, *, due: NextDue = BY_POLICY, exception: BaseException | None = None
+    grant: Grant,
+    error: str,
+    *,
+    due: NextDue = BY_POLICY,
+    exception: BaseException | None = None,
+    redact: Redact = DEFAULT_REDACTOR,
 ) -> None:
     """Log a failed attempt: the last one as an error with its traceback, others as a warning.
 
-    With debug logging, warnings have their traceback too.
+    With debug logging, warnings have their traceback too. `error` is redacted already, `exception` is not.
     """
-    # Log handlers and `__str__` of exceptions are the application's code. They must not prevent the report.
+    level = logging.ERROR if is_last(grant, due) else logging.WARNING
+    if not logger.isEnabledFor(level):
+        return
+    arguments: tuple[object, ...] = (grant.job_id, escape(grant.wire_name), grant.attempt)
+    if level == logging.ERROR:
+        message = (
+            "Job %s (%s) failed at attempt %d and will not be retried. Fix the cause, restart "
+            "the workers if you changed their code, then run %s. Error: %s"
+        )
+        arguments += (suggest("requeue", grant.job_id),)
+    else:
+        message = "Job %s (%s) failed at attempt %d and will be retried. Error: %s"
+    # Log handlers are the application's code. They must not prevent the report.
     with suppress(Exception):
-        if is_last(grant, due):
-            logger.error(
-                "Job %s (%s) failed at attempt %d and will not be retried. Fix the cause, restart "
-                "the workers if you changed their code, then run `tidelog requeue %s`. Error: %s",
-                grant.job_id,
-                grant.wire_name,
-                grant.attempt,
-                grant.job_id,
-                error,
-                exc_info=exception,
-                extra=job_fields(grant),
-            )
-        else:
-            logger.warning(
-                "Job %s (%s) failed at attempt %d and will be retried. Error: %s",
-                grant.job_id,
-                grant.wire_name,
-                grant.attempt,
-                error,
-                exc_info=exception if logger.isEnabledFor(logging.DEBUG) else None,
-                extra=job_fields(grant),
-            )
+        path, line, function, _ = logger.findCaller()
+        arguments += (escape(error),)
+        record = logger.makeRecord(
+            logger.name, level, path, line, message, arguments, None, function, job_fields(grant)
+        )
+        has_traceback = level == logging.ERROR or logger.isEnabledFor(logging.DEBUG)
+        if exception is not None and has_traceback and (shown := redact_error(exception, redact)):
+            record.exc_info = (type(shown.exception), shown.exception, shown.exception.__traceback__)
+            record.exc_text = shown.traceback  # formatters use it, instead of reading the source again
+        logger.handle(record)
 
 
 def succeeded(

@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeAlias
 from tidelog.handler.context import JobContext
 from tidelog.handler.jobs import JOIN, AnyJobDefinition
 from tidelog.handler.signature import DefinitionError
+from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
 
@@ -34,12 +35,18 @@ class JobRegistry:
 
     Attributes:
         middleware: runs around each attempt. The first one is the outermost.
+        redact: removes secrets from errors and progress messages.
     """
 
     def __init__(
-        self, definitions: Iterable[AnyJobDefinition] = (), *, middleware: Iterable[Middleware] = ()
+        self,
+        definitions: Iterable[AnyJobDefinition] = (),
+        *,
+        middleware: Iterable[Middleware] = (),
+        redact: Redact = DEFAULT_REDACTOR,
     ) -> None:
         self.middleware = tuple(middleware)
+        self.redact = redact
         self._definitions: dict[str, AnyJobDefinition] = {}
         for definition in definitions:
             self.add(definition)

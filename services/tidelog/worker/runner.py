@@ -21,11 +21,14 @@ from tidelog.client.newjob import new_follow_up
 from tidelog.client.sync import SyncClient
 from tidelog.client.tracing import tracing_middleware
 from tidelog.clock import wall_clock
+from tidelog.formatting import escape
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.failure import BY_POLICY, failure_text, next_due
 from tidelog.handler.jobs import AnyJobDefinition
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
 from tidelog.handler.threads import CallQueue, DaemonThreads, Work
+from tidelog.redaction import Redact, redacted
+from tidelog.shell import suggest
 from tidelog.worker import outcomes
 from tidelog.worker.messages import (
     Action,
@@ -100,6 +103,7 @@ class _Run:
     grant: Grant
     definition: AnyJobDefinition
     context: JobContext
+    redact: Redact
     lock: threading.Lock = field(default_factory=threading.Lock)
     has_begun: bool = False
     began_at: float = 0.0
@@ -137,7 +141,7 @@ class Runner:
         metrics: WorkerMetrics | None = None,
     ) -> None:
         self._registry = registry
-        self._middleware = (*tracing_middleware(), *registry.middleware)
+        self._middleware = (*tracing_middleware(registry.redact), *registry.middleware)
         self._loop = loop
         self._calls = CallQueue(loop)
         self._cancel_by_exception = cancel_by_exception
@@ -178,8 +182,9 @@ class Runner:
             on_progress=lambda read: self._on_event(Progressed(key, read)),
             cancelled=self._executor.cancel_signal(grant),
             state=self._state,
+            redact=self._registry.redact,
         )
-        run = self._runs[key] = _Run(key, grant, definition, context)
+        run = self._runs[key] = _Run(key, grant, definition, context, self._registry.redact)
         if not (definition.signature.is_async or self._middleware):
             self._executor.submit(grant, lambda: self._run_in_thread(run))
         elif not self._calls.call_soon(lambda: self._run_on_loop(run)):
@@ -323,7 +328,7 @@ class Runner:
 
     def _unroutable(self, grant: Grant, error: UnroutableJob) -> Outcome:
         """Return a job that no handler accepts, for a while: a newer release may run it during a deploy."""
-        reason = str(error).encode(errors="backslashreplace").decode()
+        reason = redacted(self._registry.redact, str(error), "UnroutableJob")
         returns = grant.returned or 0
         if sum(map(_return_delay, range(returns))) >= self._quarantine_after:
             return _unroutable(grant, reason)
@@ -335,7 +340,7 @@ class Runner:
             grant.job_id,
             grant.wire_name,
             delay,
-            reason,
+            escape(reason),
             extra=job_fields(grant),
         )
         due = later(self._executor.now(), from_seconds(delay))
@@ -352,7 +357,9 @@ class Runner:
                 f"OutputNotStored: {error}. The handler finished. Make it return plain JSON values, or a "
                 "reference to data stored elsewhere."
             )
-            outcome: Outcome = outcomes.not_stored(run.grant, message, tags)
+            outcome: Outcome = outcomes.not_stored(
+                run.grant, redacted(run.redact, message, "OutputNotStored"), tags
+            )
         else:
             outcome = outcomes.succeeded(run.grant, output, tags, run.context.follow_ups)
         if isinstance(outcome, Failure):
@@ -368,7 +375,7 @@ class Runner:
         due = next_due(error, now)
         if due is BY_POLICY and run.stop is None:
             due = run.definition.rules.due_after(error, run.grant, now)
-        text = failure_text(error)
+        text = failure_text(error, run.redact)
         # Client libraries turn a cancellation into errors of their own, such as "connection interrupted".
         # `GiveUp` and `TryAgain` are deliberate: the handler knows what another attempt would do.
         if run.stop is StopReason.LEASE_LOST or (run.stop is StopReason.SHUT_DOWN and due is BY_POLICY):
@@ -377,12 +384,12 @@ class Runner:
                 run.grant.job_id,
                 run.grant.wire_name,
                 run.grant.attempt,
-                text.error,
+                escape(text.error),
                 extra=job_fields(run.grant),
             )
             return _stopped_outcome(run, error)
         self._executor.raised(run.grant, error)
-        log_failure(run.grant, text.error, due=due, exception=error)
+        log_failure(run.grant, text.error, due=due, exception=error, redact=run.redact)
         return outcomes.failed(run.grant, text, run.context.added_tags, due=due)
 
 
@@ -441,12 +448,12 @@ def _arguments(run: _Run) -> dict[str, object]:
 
 def _unroutable(grant: Grant, reason: str) -> Outcome:
     logger.error(
-        "Job %s (%s) is quarantined: %s. Deploy a worker that can run it, then run `tidelog requeue %s`. If "
+        "Job %s (%s) is quarantined: %s. Deploy a worker that can run it, then run %s. If "
         "the payload is wrong, enqueue a corrected job instead.",
         grant.job_id,
         grant.wire_name,
-        reason,
-        grant.job_id,
+        escape(reason),
+        suggest("requeue", grant.job_id),
         extra=job_fields(grant),
     )
     return outcomes.unroutable(grant, reason)
@@ -459,7 +466,7 @@ def _stopped_outcome(run: _Run, error: BaseException | None = None) -> Outcome |
             return outcomes.cancelled(run.grant)
         case StopReason.TIMED_OUT:
             outcome = outcomes.timed_out(run.grant, run.definition.timeout or 0.0, run.context.added_tags)
-            log_failure(run.grant, outcome.error, exception=error)
+            log_failure(run.grant, outcome.error, exception=error, redact=run.redact)
             return outcome
         case StopReason.LEASE_LOST:
             return None
