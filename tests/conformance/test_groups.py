@@ -34,6 +34,27 @@ async def test_partitions_are_shared_by_the_members(cluster: Cluster, log: Log) 
     await until(lambda: covers(5, third), third)
 
 
+async def test_a_rebalance_moves_only_the_partitions_that_it_must(cluster: Cluster) -> None:
+    topic = await cluster.new_topic(12)
+    members: list[Member] = []
+
+    async def count_moves(*, leaving: Member | None = None) -> int:
+        """Let a member join or leave, and count the partitions that the others lose."""
+        if leaving is not None:
+            members.remove(leaving)
+        before = {member: member.assignment for member in members}
+        if leaving is None:
+            members.append(await (await cluster.connect()).join("sticky", topic))
+        else:
+            await leaving.close()
+        await until(lambda: covers(12, *members), *members)
+        return sum(len(share - member.assignment) for member, share in before.items())
+
+    assert [await count_moves() for _ in range(4)] == [0, 6, 4, 3]
+    assert await count_moves(leaving=members[0]) == 0
+    assert await count_moves() == 3
+
+
 async def test_a_member_may_have_no_partitions(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic(1)
     first = await log.join("group", topic)

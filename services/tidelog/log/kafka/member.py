@@ -12,10 +12,10 @@ from typing import TypeVar
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener
-from aiokafka.coordinator.assignors.range import RangePartitionAssignor
 from aiokafka.errors import OffsetMetadataTooLargeError
 
 from tidelog.log.adapter import SignalledMember, process_name
+from tidelog.log.kafka.assignor import StickyAssignor
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, stop
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError
 from tidelog_events.bounds import cut_text
@@ -148,8 +148,7 @@ class KafkaMember(SignalledMember):
             **self._connection.options(),
             group_id=self._group,
             client_id=f"tidelog-{process_name()}",  # the prefix of the member id
-            # The result does not depend on which member leads the group.
-            partition_assignment_strategy=[RangePartitionAssignor],
+            partition_assignment_strategy=[StickyAssignor()],
             session_timeout_ms=_SESSION_TIMEOUT_MS,
             heartbeat_interval_ms=_HEARTBEAT_MS,
             rebalance_timeout_ms=_REBALANCE_TIMEOUT_MS,

@@ -1,0 +1,70 @@
+"""Assigns the partitions of a consumer group so that a rebalance moves as few as possible."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import msgspec
+from aiokafka.cluster import ClusterMetadata
+from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
+
+from tidelog.log.adapter import assign
+
+_VERSION: Final = 0
+
+
+class _Share(msgspec.Struct):
+    """The partitions that a member got, and the number of that rebalance. Of two claims, the later counts."""
+
+    rebalance: int = 0
+    partitions: list[int] = []
+
+
+class StickyAssignor:
+    """The assignor of one member. Each member tells the group's leader which partitions it has.
+
+    It has the name of Kafka's range assignor, which releases before 0.3 use. A group needs a name that all
+    its members know, and aiokafka joins once for each name that it offers, so it cannot offer two. An older
+    leader ignores the shares and assigns ranges; an older member reports no share.
+    """
+
+    name = "range"
+
+    def __init__(self) -> None:
+        self._share = _Share()
+
+    def metadata(self, topics: Iterable[str]) -> ConsumerProtocolMemberMetadata:
+        """What this member sends when it joins."""
+        return ConsumerProtocolMemberMetadata(_VERSION, list(topics), msgspec.json.encode(self._share))
+
+    def assign(
+        self, cluster: ClusterMetadata, members: Mapping[str, ConsumerProtocolMemberMetadata]
+    ) -> dict[str, ConsumerProtocolMemberAssignment]:
+        """The assignment of each member. Only the leader computes it."""
+        shares = {name: _read(member.user_data) for name, member in members.items()}
+        oldest_first = sorted(members, key=lambda name: shares[name].rebalance)
+        assigned: dict[str, dict[str, list[int]]] = {name: {} for name in members}
+        for topic in {topic for member in members.values() for topic in member.subscription}:
+            names = [name for name in oldest_first if topic in members[name].subscription]
+            current = {partition: name for name in names for partition in shares[name].partitions}
+            owners = assign(len(cluster.partitions_for_topic(topic) or ()), names, current)
+            for partition, name in sorted(owners.items()):
+                assigned[name].setdefault(topic, []).append(partition)
+        rebalance = msgspec.json.encode(_Share(shares[oldest_first[-1]].rebalance + 1))
+        return {
+            name: ConsumerProtocolMemberAssignment(_VERSION, list(by_topic.items()), rebalance)
+            for name, by_topic in assigned.items()
+        }
+
+    def on_assignment(self, assignment: ConsumerProtocolMemberAssignment) -> None:
+        """Remember this member's share for the next rebalance."""
+        partitions = [tp.partition for tp in assignment.partitions()]
+        self._share = _Share(_read(assignment.user_data).rebalance, partitions)
+
+
+def _read(user_data: bytes | None) -> _Share:
+    try:
+        return msgspec.json.decode(user_data or b"", type=_Share)
+    except msgspec.DecodeError:
+        return _Share()
