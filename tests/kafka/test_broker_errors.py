@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import struct
+
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
+from aiokafka.conn import AIOKafkaConnection, CloseReason
+from aiokafka.protocol.fetch import FetchRequest
+from aiokafka.protocol.transaction import EndTxnRequest
+from aiokafka.record.util import calc_crc32c
 from tests.conformance.cluster import SECONDS, KafkaCluster, append, read_to_end, record, until, values
 
+from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.port import Isolation, Log, OutcomeUnknown, RecordTooLarge, TopicPartition, UnknownTopic
 
 _TOO_LARGE = "x" * 5_000
@@ -86,3 +93,61 @@ async def test_an_offset_is_committed_without_a_note_that_the_broker_rejects(
     assert await member.committed(0) == 3
     [group] = await log.groups(topic)
     assert group.notes == {}
+
+
+async def test_a_commit_without_a_response_ends_the_writer(
+    cluster: KafkaCluster, log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The request may arrive late, and would then commit a part of the writer's next transaction."""
+    topic = await cluster.new_topic()
+    writer = await log.writer(topic)
+    send = AIOKafkaConnection.send
+
+    def send_and_break(connection, request, **options):
+        response = send(connection, request, **options)
+        if isinstance(request, EndTxnRequest):
+            monkeypatch.undo()
+            connection.close(CloseReason.CONNECTION_BROKEN)
+        return response
+
+    monkeypatch.setattr(AIOKafkaConnection, "send", send_and_break)
+    with pytest.raises(OutcomeUnknown, match="did not confirm a commit"):
+        await writer.append([record(topic, "unconfirmed")], timeout=SECONDS)
+    with pytest.raises(OutcomeUnknown, match="Open a new writer"):
+        await writer.append([record(topic, "refused")], timeout=SECONDS)
+    await (await log.writer(topic)).append([record(topic, "next")], timeout=SECONDS)
+    assert values(await read_to_end(log, topic)) == ["unconfirmed", "next"]
+
+
+def _empty_markers(batches: bytes) -> bytes:
+    """Remove the record from each control batch, as compaction may."""
+    is_control, header_bytes, result = 0x20, 61, b""
+    while batches:
+        offset, length = struct.unpack_from(">qi", batches)
+        batch, batches = batches[: 12 + length], batches[12 + length :]
+        if batch[22] & is_control:
+            checked = batch[21 : header_bytes - 4] + bytes(4)  # ends with the number of records
+            start = struct.pack(">qi5sI", offset, header_bytes - 12, batch[12:17], calc_crc32c(checked))
+            batch = start + checked
+        result += batch
+    return result
+
+
+async def test_a_transaction_marker_that_compaction_has_emptied_is_skipped(
+    cluster: KafkaCluster, log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await cluster.new_topic()
+    writer = await log.writer(topic)
+    for value in ("one", "two"):
+        await writer.append([record(topic, value)], timeout=SECONDS)
+    send = BrokerClient.send
+
+    async def send_and_compact(client, node_id, request, **options):
+        response = await send(client, node_id, request, **options)
+        if isinstance(request, FetchRequest):
+            for _, partitions in response.topics:
+                partitions[:] = [(*fields, _empty_markers(batches)) for *fields, batches in partitions]
+        return response
+
+    monkeypatch.setattr(BrokerClient, "send", send_and_compact)
+    assert values(await read_to_end(log, topic)) == ["one", "two"]

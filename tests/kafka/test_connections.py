@@ -79,6 +79,21 @@ async def test_cancelling_open_closes_the_connection() -> None:
             await broker.disconnected.wait()
 
 
+async def test_every_client_connects_although_bootstrap_servers_are_silent(
+    cluster: KafkaCluster, kafka_address: str
+) -> None:
+    topic = await cluster.new_topic()
+    async with (
+        FakeBroker(sends_metadata=False).listening() as one,
+        FakeBroker(sends_metadata=False).listening() as two,
+        await KafkaLog.open(f"{one.address},{two.address},{kafka_address}") as log,
+    ):
+        tp = TopicPartition(topic, 0)
+        opening = [log.producer(), log.writer(topic), log.reader({tp: 0}), log.join(topic, topic)]
+        *_, end = await asyncio.gather(*opening, log.end_offset(tp))
+        assert end == 0
+
+
 async def test_a_cluster_without_brokers_is_unavailable() -> None:
     async with (
         FakeBroker(sends_metadata=True).listening() as broker,

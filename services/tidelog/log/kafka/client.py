@@ -1,29 +1,63 @@
-"""All that Tidelog changes in aiokafka. It applies to its own producers and consumers only."""
+"""What Tidelog changes in aiokafka's clients.
+
+A host that loses its power or its network sends no reset: its connections stay open, and nothing comes back.
+Kafka notices that within about ten seconds, elects other leaders, and no longer lists the broker. A client
+here follows within about two seconds, because:
+
+- A request that any broker can answer never depends on one. If the first is slow, the next is asked as well.
+- While a broker keeps a request or a new connection waiting, the client reloads the metadata every second. If
+  the broker is no longer listed, everything that waits for it fails, and aiokafka retries at the new leader.
+
+So a broker that is only slow keeps its connections for the whole request timeout.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
-from traceback import walk_tb
-from typing import Final, TypeAlias
+import logging
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeAlias
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
-from aiokafka.client import AIOKafkaClient
+from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
-from aiokafka.conn import AIOKafkaConnection
-from aiokafka.errors import ConcurrentTransactions, KafkaError
+from aiokafka.conn import AIOKafkaConnection, CloseReason, create_conn
+from aiokafka.consumer.fetcher import PartitionRecords
+from aiokafka.errors import (
+    ConcurrentTransactions,
+    KafkaConnectionError,
+    KafkaError,
+    NodeNotReadyError,
+    RequestTimedOutError,
+    for_code,
+)
 from aiokafka.protocol.api import Request, Response
+from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
-from aiokafka.protocol.transaction import AddPartitionsToTxnRequest
+from aiokafka.protocol.transaction import AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest
 
 _UNREACHABLE_SECONDS: Final = 0.2
 _MARKER_SECONDS: Final = 0.001
 _CANCEL_SECONDS: Final = 1.0
+_NEXT_BROKER_SECONDS: Final = 0.5
+_WATCH_SECONDS: Final = 1.0
+"""Longer than a fetch waits for records."""
+
+_logger: Final = logging.getLogger("aiokafka")
+
+_Key: TypeAlias = tuple[int, int]
+"""A broker's id and a connection group. Requests to coordinators have a connection of their own."""
 
 
 class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no types
     """aiokafka's network client, which each producer and consumer has inside, with these differences:
 
+    - It gets past a silent broker, as described above.
     - A metadata request does not create topics. aiokafka allows it, and brokers then create a topic that was
       deleted with one partition and a retention of a week.
     - A transaction starts without delay. For some milliseconds after a commit, brokers answer the next
@@ -31,78 +65,246 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
     - After a failed connection attempt it waits. aiokafka has one retry interval for busy and for unreachable
       brokers, and a writer needs a short one.
     - It leaves no connection open if it is cancelled or closed while connecting.
+
+    Attributes:
+        has_unanswered_commit: whether an `EndTxn` request got no response. It may still be on its way.
     """
 
-    is_closed = False
+    def __init__(self, **options: object) -> None:
+        super().__init__(**options)
+        self.add_own_state()
+
+    def add_own_state(self) -> None:
+        """Add the attributes that aiokafka's client lacks."""
+        self.is_closed = False
+        self.has_unanswered_commit = False
+        self._connecting: dict[_Key, asyncio.Task[None]] = {}
+        self._slow_brokers: set[int] = set()
+        self._watching: asyncio.Task[None] | None = None
 
     async def bootstrap(self) -> None:
-        """Ask one of the bootstrap servers for the brokers. Raises `KafkaError`."""
-        try:
-            await super().bootstrap()
-        except BaseException as error:
-            for frame, _ in walk_tb(error.__traceback__):  # aiokafka has the connection in a local variable
-                if connection := frame.f_locals.get("bootstrap_conn"):
-                    connection.close()
-            raise
+        """Ask the bootstrap servers for the brokers. Raises `KafkaError`."""
+        self.cluster.update_metadata(await self._ask_bootstrap_servers(MetadataRequest([])))
+        if self._watching is None and not self.is_closed:
+            self._sync_task = asyncio.create_task(self._md_synchronizer())
+            self._watching = asyncio.create_task(self._watch())
 
-    async def ready(self, node_id: int, **options: int) -> bool:
+    async def ready(self, node_id: int, *, group: int = ConnectionGroup.DEFAULT) -> bool:
         """Connect to a broker, if there is no connection yet."""
-        is_ready: bool = await super().ready(node_id, **options)
+        is_ready = await self._get_conn(node_id, group=group) is not None
         if not is_ready and not self.is_closed:
             await asyncio.sleep(_UNREACHABLE_SECONDS)
         return is_ready
 
-    async def send(self, node_id: int, request: Request, **options: int) -> Response:
+    async def send(self, node_id: int, request: Request, *, group: int = ConnectionGroup.DEFAULT) -> Response:
         """Send a request and return the response. Raises `KafkaError`."""
-        response = await super().send(node_id, request, **options)
-        while isinstance(request, AddPartitionsToTxnRequest) and _is_concurrent(response):
-            await asyncio.sleep(_MARKER_SECONDS)
-            response = await super().send(node_id, request, **options)
+        began = time.monotonic()
+        while _is_concurrent(request, response := await self._send_once((node_id, group), request)):
+            # If a broker has failed, the transaction before takes many seconds to end.
+            waited = time.monotonic() - began
+            await asyncio.sleep(min(max(_MARKER_SECONDS, waited / 10), _UNREACHABLE_SECONDS))
         return response
+
+    async def ask_any(self, request: Request) -> Response:
+        """Send a request that changes nothing, and return the first response. Raises `KafkaError`."""
+        brokers = [broker.nodeId for broker in self.cluster.brokers()]
+        if not brokers:  # one that has just started may not know itself yet
+            self.force_metadata_update()
+        random.shuffle(brokers)
+        brokers.sort(key=self._slow_brokers.__contains__)
+        return await _first_response(partial(self.send, broker, request) for broker in brokers)
+
+    async def coordinator_lookup(self, coordinator_type: int, coordinator_key: str) -> int:
+        """The broker that coordinates a group or a transactional id. Raises `KafkaError`."""
+        response = await self.ask_any(FindCoordinatorRequest(coordinator_key, coordinator_type))
+        if response.error_code:
+            raise for_code(response.error_code)()
+        return int(response.coordinator_id)
 
     async def close(self) -> None:
         """Close all connections."""
         self.is_closed = True
-        await super().close()
+        tasks = [task for task in (self._watching, self._sync_task, *self._connecting.values()) if task]
+        for task in tasks:
+            task.cancel()
+        closed = [_abort(connection, CloseReason.SHUTDOWN) for connection in self._conns.values()]
+        if tasks or closed:
+            await asyncio.wait([*tasks, *closed], timeout=_CANCEL_SECONDS)
 
-    async def _get_conn(self, node_id: int, **options: int) -> AIOKafkaConnection | None:
-        connection = None if self.is_closed else await super()._get_conn(node_id, **options)
-        if connection is not None and self.is_closed:  # `close` was called while connecting
-            await connection.close()
-            return None
-        return connection
+    async def _send_once(self, key: _Key, request: Request) -> Response:
+        node_id, group = key
+        if not await self.ready(node_id, group=group):
+            raise NodeNotReadyError(f"there is no connection to broker {node_id}")
+        connection = self._conns[key]
+        try:
+            return await connection.send(request)
+        except BaseException as error:
+            self.has_unanswered_commit |= isinstance(request, EndTxnRequest)
+            if isinstance(error, TimeoutError):
+                _abort(connection, CloseReason.CONNECTION_TIMEOUT)
+                raise RequestTimedOutError from error
+            raise
+
+    async def _get_conn(self, node_id: int, *, group: int) -> AIOKafkaConnection | None:
+        """The connection to a broker, or None. aiokafka has one lock for connecting to all brokers."""
+        key = (node_id, group)
+        if not self._is_connected(key) and not self.is_closed:
+            if key not in self._connecting:
+                self._connecting[key] = asyncio.create_task(self._connect(key))
+                self._connecting[key].add_done_callback(lambda _: self._connecting.pop(key))
+            await asyncio.wait([self._connecting[key]])
+        return self._conns[key] if self._is_connected(key) else None
+
+    def _is_connected(self, key: _Key) -> bool:
+        return key in self._conns and bool(self._conns[key].connected())
+
+    async def _connect(self, key: _Key) -> None:
+        if (broker := self.cluster.broker_metadata(key[0])) is not None:
+            try:
+                self._conns[key] = await self._open(broker.host, broker.port, self._on_connection_closed)
+            except (OSError, KafkaError) as error:
+                _logger.warning("Cannot connect to the broker %s:%d: %r", broker.host, broker.port, error)
+            else:
+                return
+        self.force_metadata_update()
+
+    async def _open(self, host: str, port: int, on_close: object = None) -> AIOKafkaConnection:
+        return await create_conn(
+            host,
+            port,
+            on_close=on_close,
+            client_id=self._client_id,
+            request_timeout_ms=self._request_timeout_ms,
+            max_idle_ms=self._connections_max_idle_ms,
+            security_protocol=self._security_protocol,
+            ssl_context=self._ssl_context,
+            sasl_mechanism=self._sasl_mechanism,
+            sasl_plain_username=self._sasl_plain_username,
+            sasl_plain_password=self._sasl_plain_password,
+            sasl_oauth_token_provider=self._sasl_oauth_token_provider,
+        )
+
+    async def _ask_bootstrap_servers(self, request: Request) -> Response:
+        async def ask(host: str, port: int) -> Response:
+            try:
+                connection = await self._open(host, port)
+                try:
+                    return await connection.send(request)
+                finally:
+                    _abort(connection, CloseReason.SHUTDOWN)
+            except (OSError, KafkaError) as error:
+                _logger.warning("Cannot connect to the bootstrap server %s:%d: %r", host, port, error)
+                raise KafkaConnectionError(f"{host}:{port}") from error
+
+        return await _first_response(partial(ask, host, port) for host, port, _ in self.hosts)  # shuffled
 
     async def _metadata_update(self, cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
-        brokers = cluster.brokers()
-        if not topics or not brokers:  # a request for all topics creates none
-            updated: bool = await super()._metadata_update(cluster, topics)
-            return updated
-        request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
-        for broker in brokers:
+        request = MetadataRequest(None if topics is None else list(topics), allow_auto_topic_creation=False)
+        try:
             try:
-                metadata = await self.send(broker.nodeId, request)
-            except KafkaError:
-                continue
-            if metadata.brokers:  # a broker that has just started may not know itself yet
-                cluster.update_metadata(metadata)
-            return bool(metadata.brokers)
-        cluster.failed_update(None)
+                metadata = await self.ask_any(request)
+            except KafkaError:  # the brokers that were listed last may all have been replaced
+                metadata = await self._ask_bootstrap_servers(request)
+        except KafkaError:
+            cluster.failed_update(None)
+            return False
+        if metadata.brokers:
+            cluster.update_metadata(metadata)
+        return bool(metadata.brokers)
+
+    async def _watch(self) -> None:
+        """Stop waiting for brokers that have left the cluster.
+
+        It also ends a connection whose requests were all cancelled before they timed out. It counts rounds,
+        not seconds, so that a busy event loop does not look like a silent broker.
+        """
+        rounds: Counter[tuple[_Key, object]] = Counter()
+        while True:
+            await asyncio.sleep(_WATCH_SECONDS)
+            waiting: list[tuple[_Key, object]] = [*self._connecting.items()]
+            waiting += [(key, one._requests[0][2]) for key, one in self._conns.items() if one._requests]  # noqa: SLF001 - the future of the oldest request
+            rounds = Counter({one: rounds[one] + 1 for one in waiting})
+            self._slow_brokers = {key[0] for (key, _), count in rounds.items() if count > 1}
+            if self._slow_brokers:
+                self.force_metadata_update()
+            for (key, _), count in rounds.items():
+                is_overdue = (count - 1) * _WATCH_SECONDS * 1_000 > self._request_timeout_ms
+                if is_overdue or (count > 1 and self.cluster.broker_metadata(key[0]) is None):
+                    _logger.warning("Broker %d does not respond. Closing the connection to it.", key[0])
+                    if key in self._connecting:
+                        self._connecting[key].cancel()
+                    else:
+                        _abort(self._conns[key], CloseReason.CONNECTION_TIMEOUT)
+
+
+async def _first_response(requests: Iterable[Callable[[], Coroutine[Any, Any, Response]]]) -> Response:
+    """Start each request when the one before has failed or is slow. If all fail, raise the last error."""
+    left = list(requests)
+    running: set[asyncio.Task[Response]] = set()
+    error: BaseException = KafkaConnectionError("the cluster has no broker")
+    try:
+        while left or running:
+            if left:
+                running.add(asyncio.create_task(left.pop(0)()))
+            done, running = await asyncio.wait(
+                running, timeout=_NEXT_BROKER_SECONDS if left else None, return_when=asyncio.FIRST_COMPLETED
+            )
+            for task, failure in [(task, task.exception()) for task in done]:
+                if failure is None:
+                    return task.result()
+                error = failure
+        raise error
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+
+
+def _abort(connection: AIOKafkaConnection, reason: CloseReason) -> asyncio.Future[None]:
+    """Close a connection without waiting for the broker to take unsent bytes, or to end TLS."""
+    if (writer := connection._writer) is not None:  # noqa: SLF001 - there is no public name for it
+        writer.transport.abort()
+    closed: asyncio.Future[None] = connection.close(reason)
+    return closed
+
+
+def _is_concurrent(request: Request, response: Response) -> bool:
+    """Whether the request has to wait until the transaction before it has ended."""
+    if isinstance(request, AddPartitionsToTxnRequest):
+        return any(
+            code == ConcurrentTransactions.errno for _, errors in response.errors for _, code in errors
+        )
+    return isinstance(request, InitProducerIdRequest) and response.error_code == ConcurrentTransactions.errno
+
+
+def _skip_empty_control_batches() -> None:
+    """Skip a transaction marker that compaction has emptied, as Kafka's own client does (KAFKA-7467).
+
+    aiokafka raises an error there, so the partition could never be read. This is the only change that also
+    applies to the application's own consumers, since aiokafka offers no way to change one alone.
+    """
+    contains_abort_marker = PartitionRecords._contains_abort_marker  # noqa: SLF001 - as said above
+
+    def replacement(records: PartitionRecords, batch: object) -> bool:
+        with suppress(KafkaError):
+            return bool(contains_abort_marker(records, batch))
         return False
 
+    PartitionRecords._contains_abort_marker = replacement  # noqa: SLF001
 
-def _is_concurrent(response: Response) -> bool:
-    return any(code == ConcurrentTransactions.errno for _, errors in response.errors for _, code in errors)
 
+_skip_empty_control_batches()
 
 Client: TypeAlias = AIOKafkaProducer | AIOKafkaConsumer | BrokerClient
 
 
 def use_broker_client(client: Client) -> None:
     """Make a new producer or consumer use `BrokerClient`. aiokafka has no parameter for that."""
-    if isinstance(client, AIOKafkaProducer):
-        client.client.__class__ = BrokerClient
-    elif isinstance(client, AIOKafkaConsumer):
-        client._client.__class__ = BrokerClient  # noqa: SLF001 - consumers have no public name for it
+    if not isinstance(client, BrokerClient):
+        # Consumers have no public name for it.
+        inner = client.client if isinstance(client, AIOKafkaProducer) else client._client  # noqa: SLF001
+        inner.__class__ = BrokerClient
+        inner.add_own_state()
 
 
 async def cancel_tasks(client: Client) -> None:

@@ -20,6 +20,7 @@ from aiokafka.errors import (
 )
 
 from tidelog.log.kafka.client import BrokerClient, Client, cancel_tasks, use_broker_client
+from tidelog.log.kafka.client_logs import limited_logs
 from tidelog.log.kafka.options import KafkaSecurity
 from tidelog.log.port import LogUnavailable
 
@@ -111,7 +112,8 @@ class Connection:
     def explain_errors(self, action: str) -> Iterator[None]:
         """Raise `LogUnavailable` for errors in a block that appends nothing."""
         try:
-            yield
+            with limited_logs():
+                yield
         except (TimeoutError, OSError, KafkaError) as error:
             raise self.unavailable(action, error) from error
 
@@ -132,9 +134,6 @@ class Connection:
         try:
             async with self.request(action):
                 await (client.bootstrap() if isinstance(client, BrokerClient) else client.start())
-        except AssertionError as error:  # aiokafka asserts that the cluster has a broker
-            await stop(client, seconds=0)
-            raise self.unavailable(action) from error
         except BaseException:
             await stop(client, seconds=0)
             raise
@@ -143,7 +142,8 @@ class Connection:
 async def stop(client: Client, *, seconds: float = CLOSE_SECONDS) -> None:
     """Stop a client. If that takes longer than `seconds`, cancel whatever it is still doing."""
     # In a task, because a consumer that is stopped while it starts raises a CancelledError.
-    stopping = asyncio.ensure_future(client.close() if isinstance(client, BrokerClient) else client.stop())
+    with limited_logs():
+        stopping = asyncio.create_task(client.close() if isinstance(client, BrokerClient) else client.stop())
     try:
         await asyncio.wait([stopping], timeout=seconds)
     finally:

@@ -135,6 +135,13 @@ class KafkaWriter(Writer):
                 f"{self._connection.address} no longer accepts records from {self._name}. Its last"
                 f" transaction may have been committed: {error}"
             ) from error
+        if self._client.client.has_unanswered_commit:
+            # The request may still arrive, and would then commit a part of the next transaction (KIP-890).
+            # A new writer has a new epoch, which makes it harmless.
+            raise OutcomeUnknown(
+                f"{self._connection.address} did not confirm a commit of {self._name}. The transaction may"
+                " have been committed."
+            )
 
     async def _abort(self) -> None:
         """Abort the transaction now, because readers wait for its end."""
