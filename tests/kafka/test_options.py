@@ -6,15 +6,13 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from aiokafka.admin import AIOKafkaAdminClient
-from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from tests.conformance.cluster import SECONDS, read_to_end, record, until, values
 from tests.providers.kafka_broker import Broker, JavaBroker
 from tests.providers.kafka_secured import SecuredListener
 
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity, WrongKafkaOptions
-from tidelog.log.port import Cleanup, LogUnavailable, TopicSpec
+from tidelog.log.port import LogUnavailable, TopicSpec
 
 
 @pytest.fixture
@@ -97,27 +95,3 @@ def test_replication_depends_on_the_number_of_brokers(
 def test_impossible_replication_is_rejected(asked: KafkaReplication, match: str) -> None:
     with pytest.raises(WrongKafkaOptions, match=match):
         asked.for_brokers(3)
-
-
-async def test_topics_are_created_with_their_settings(
-    kafka_address: str, kafka_admin: AIOKafkaAdminClient
-) -> None:
-    state, replies, kept = (f"topic-{uuid4().hex}" for _ in range(3))
-    async with await KafkaLog.open(kafka_address) as log:
-        await log.create_topics(
-            [
-                TopicSpec(state, 1, Cleanup.COMPACT),
-                TopicSpec(replies, 1, retention_seconds=3_600),
-                TopicSpec(kept, 1),
-            ]
-        )
-    found: dict[str, dict[str, str]] = {}
-    for name in (state, replies, kept):
-        (answer,) = await kafka_admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, name)])
-        found[name] = {entry[0]: entry[1] for entry in answer.resources[0][4]}
-    assert found[state]["cleanup.policy"] == "compact"
-    assert found[replies]["cleanup.policy"] == found[kept]["cleanup.policy"] == "delete"
-    assert found[replies]["retention.ms"] == "3600000"
-    assert int(found[replies]["segment.ms"]) < 3_600_000
-    assert found[kept]["retention.ms"] == "-1"
-    assert {settings["max.message.bytes"] for settings in found.values()} == {"1048588"}

@@ -20,6 +20,11 @@ _MAX_COUNTED: Final = 1_000
 _READ_SECONDS: Final = 1.0
 _REASON_CHARS: Final = 200
 
+_ALTER: Final = (
+    "For each topic, run `kafka-configs.sh --bootstrap-server BROKER --alter --topic TOPIC --add-config "
+    "{setting}={wanted}`."
+)
+
 # `{place}` is where the setting is changed.
 _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
     TopicSetting.PARTITIONS: (
@@ -39,6 +44,18 @@ _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
     TopicSetting.RETENTION: (
         Health.WARNING,
         "The log may delete records before they are processed. Raise the retention {place}.",
+    ),
+    TopicSetting.RETENTION_BYTES: (
+        Health.WARNING,
+        f"A partition of that size deletes its oldest records, even if they are not processed yet. {_ALTER}",
+    ),
+    TopicSetting.TOMBSTONES: (
+        Health.WARNING,
+        f"An engine that takes over a partition may miss deletions, and bring deleted jobs back. {_ALTER}",
+    ),
+    TopicSetting.UNCLEAN_ELECTION: (
+        Health.WARNING,
+        f"A replica that is behind may become the leader, and acknowledged jobs are then lost. {_ALTER}",
     ),
     TopicSetting.REPLICATION: (
         Health.WARNING,
@@ -100,9 +117,10 @@ def judge_topics(
 def _by_setting(wrong: Sequence[TopicDifference], place: str) -> Iterator[Finding]:
     """One finding for all topics with the same problem."""
     for setting, (health, advice) in _MEANING.items():
-        those = [str(difference) for difference in wrong if difference.setting is setting]
+        those = [difference for difference in wrong if difference.setting is setting]
         if those:
-            yield Finding(TOPICS, health, "; ".join(those), advice.format(place=place))
+            remedy = advice.format(place=place, setting=setting.value, wanted=those[0].wanted)
+            yield Finding(TOPICS, health, "; ".join(map(str, those)), remedy)
 
 
 def _replicas(topic: TopicDescription) -> Iterator[Finding]:

@@ -40,6 +40,9 @@ NO_NOTES: Final[Mapping[int, str]] = MappingProxyType({})
 TRANSACTION_SECONDS = 15.0
 """The default timeout of a writer's transactions."""
 
+TOMBSTONE_SECONDS: Final = 24 * 3_600.0
+"""How long a new compacted topic in Kafka keeps tombstones."""
+
 TRUNCATED_KEY_BYTES: Final = 1_024
 
 
@@ -177,19 +180,22 @@ class ReplicaState:
 
     Attributes:
         factor: the replication factor; the lowest, if partitions differ.
-        min_insync: the number of replicas that must have a record before an append is confirmed.
+        min_insync: the number of replicas that must have a record before an append is confirmed. None
+            if the brokers have no such setting.
         leaderless: partitions that can be neither read nor written now.
         below_min_insync: partitions that can be read, but not written now.
         missing_copies: partitions with a replica that is offline or behind.
         takes_largest: whether the topic accepts records of `MAX_RECORD_BYTES`.
+        allows_unclean_election: whether a replica that lacks confirmed records may become the leader.
     """
 
     factor: int
-    min_insync: int
+    min_insync: int | None
     leaderless: tuple[int, ...]
     below_min_insync: tuple[int, ...]
     missing_copies: tuple[int, ...]
     takes_largest: bool
+    allows_unclean_election: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +206,8 @@ class TopicDescription:
         cleanup: the policy, as the log names it. Kafka has others beside those of `Cleanup`.
         retention_seconds: None keeps records forever.
         replicas: None for a log without replicas.
+        retention_bytes: the size above which a partition deletes records, however new. None without a limit.
+        tombstone_seconds: how long compaction keeps tombstones. None if the log has no setting for it.
     """
 
     name: str
@@ -207,6 +215,8 @@ class TopicDescription:
     cleanup: str
     retention_seconds: float | None
     replicas: ReplicaState | None = None
+    retention_bytes: int | None = None
+    tombstone_seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

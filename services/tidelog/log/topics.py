@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum
 
-from tidelog.log.port import Cleanup, TopicDescription, TopicSpec
+from tidelog.log.port import TOMBSTONE_SECONDS, Cleanup, TopicDescription, TopicSpec
 
 DEFAULT_PREFIX = "tidelog"
 DEFAULT_PARTITIONS = 12
@@ -112,6 +112,9 @@ class TopicSetting(Enum):
     PARTITIONS = "partitions"
     CLEANUP = "cleanup.policy"
     RETENTION = "retention.ms"
+    RETENTION_BYTES = "retention.bytes"
+    TOMBSTONES = "delete.retention.ms"
+    UNCLEAN_ELECTION = "unclean.leader.election.enable"
     REPLICATION = "replication factor"
     MIN_INSYNC = "min.insync.replicas"
 
@@ -157,11 +160,18 @@ def compare_topic(
             _milliseconds(found.retention_seconds),
             _milliseconds(spec.retention_seconds),
         )
+    if spec.cleanup is Cleanup.DELETE and found.retention_bytes is not None:
+        yield difference(TopicSetting.RETENTION_BYTES, found.retention_bytes, -1)
+    tombstones = found.tombstone_seconds
+    if spec.cleanup is Cleanup.COMPACT and tombstones is not None and tombstones < TOMBSTONE_SECONDS:
+        yield difference(TopicSetting.TOMBSTONES, _milliseconds(tombstones), _milliseconds(TOMBSTONE_SECONDS))
+    if found.replicas is not None and found.replicas.allows_unclean_election:
+        yield difference(TopicSetting.UNCLEAN_ELECTION, "true", "false")
     if found.replicas is not None and replication is not None:
         factor, min_insync = replication
         if found.replicas.factor < factor:
             yield difference(TopicSetting.REPLICATION, found.replicas.factor, factor)
-        if found.replicas.min_insync < min_insync:
+        if found.replicas.min_insync is not None and found.replicas.min_insync < min_insync:
             yield difference(TopicSetting.MIN_INSYNC, found.replicas.min_insync, min_insync)
 
 

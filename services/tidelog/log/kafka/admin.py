@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Final, TypedDict, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypedDict, TypeVar
 
 from aiokafka.admin.config_resource import ConfigResourceType
 from aiokafka.client import CoordinationType
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
 from aiokafka.errors import (
     GroupIdNotFound,
+    InvalidConfigurationError,
     InvalidReplicationFactorError,
+    InvalidRequestError,
     InvalidTopicError,
     KafkaError,
     LeaderNotAvailableError,
     NonEmptyGroup,
+    PolicyViolationError,
     TopicAlreadyExistsError,
     UnknownTopicOrPartitionError,
     for_code,
@@ -41,8 +44,17 @@ from tidelog.log.adapter import (
     unknown_topic,
 )
 from tidelog.log.kafka.client import BrokerClient
-from tidelog.log.kafka.connection import REQUEST_SECONDS, Connection
-from tidelog.log.kafka.options import KafkaReplication
+from tidelog.log.kafka.connection import REQUEST_SECONDS, Connection, logger
+from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaReplication
+from tidelog.log.kafka.topic_configs import (
+    CLEANUP,
+    DESCRIBED,
+    MIN_INSYNC,
+    RETENTION,
+    PartitionMetadata,
+    describe_topic,
+    topic_configs,
+)
 from tidelog.log.port import (
     Cleanup,
     GroupDescription,
@@ -50,39 +62,33 @@ from tidelog.log.port import (
     LogDescription,
     LogError,
     NewRecord,
-    ReplicaState,
     TopicDescription,
     TopicPartition,
     TopicSpec,
 )
 
-MAX_MESSAGE_BYTES: Final = 1_048_588
-"""The largest batch that Tidelog's topics accept: Kafka's default, enough for `MAX_RECORD_BYTES`."""
 _RETRY_SECONDS: Final = 0.05
-_COMPACT_SEGMENT_BYTES: Final = 64 * 1024 * 1024
-_SHORTEST_SEGMENT_MS: Final = 60_000
 _FENCED: Final = "currently fenced"
 """Part of the message for a broker that is rejoining the cluster and cannot hold new topics yet. It has the
 same error code as a wrong replication factor."""
 _NO_ERROR: Final = 0
 _UNKNOWN_TOPIC: Final = frozenset({UnknownTopicOrPartitionError.errno, InvalidTopicError.errno})
-_CLEANUP, _RETENTION = "cleanup.policy", "retention.ms"
-_MIN_INSYNC, _MAX_BYTES = "min.insync.replicas", "max.message.bytes"
+_REFUSED: Final = frozenset(
+    {InvalidConfigurationError.errno, InvalidRequestError.errno, PolicyViolationError.errno}
+)
 _CONSUMER_GROUP: Final = "consumer"
 _STABLE: Final = frozenset({"Stable", "Empty"})
 """Groups of Kafka 4's own protocol are listed, but show as Dead: aiokafka can only read their offsets."""
 
 _T = TypeVar("_T")
+_NewTopics: TypeAlias = Mapping[TopicSpec, dict[str, str]]
 
 
-class _Partition(TypedDict):
-    """A partition in a metadata response. The leader is negative if there is none."""
+class _Result(NamedTuple):
+    """The response for one topic that was to be created."""
 
-    error_code: int
-    partition: int
-    leader: int
-    replicas: Sequence[int]
-    isr: Sequence[int]
+    code: int
+    message: str | None
 
 
 class _Topic(TypedDict):
@@ -90,7 +96,7 @@ class _Topic(TypedDict):
 
     error_code: int
     topic: str
-    partitions: Sequence[_Partition]
+    partitions: Sequence[PartitionMetadata]
 
 
 class KafkaAdmin:
@@ -131,7 +137,7 @@ class KafkaAdmin:
         for topic in {record.topic for record in records if record.key is None}:
             if topic not in self._policies:
                 configs = await self._read_configs([topic])
-                self._policies[topic] = configs[topic][_CLEANUP]
+                self._policies[topic] = configs[topic][CLEANUP]
             if Cleanup.COMPACT.value in self._policies[topic]:
                 raise missing_key(topic)
 
@@ -161,7 +167,7 @@ class KafkaAdmin:
         """As `Log.describe_topics`."""
         topics = await self._read_metadata(names)
         configs = await self._read_configs(list(topics))
-        return {name: _describe_topic(name, topics[name]["partitions"], configs[name]) for name in topics}
+        return {name: describe_topic(name, topics[name]["partitions"], configs[name]) for name in topics}
 
     async def groups(self, prefix: str) -> list[GroupDescription]:
         """As `Log.groups`."""
@@ -200,40 +206,95 @@ class KafkaAdmin:
         counts = await self._count_partitions(list(by_name))
         configs = await self._read_configs(list(counts))
         for name, count in counts.items():
-            spec, cleanup = by_name[name], configs[name][_CLEANUP]
+            spec, cleanup = by_name[name], configs[name][CLEANUP]
             if (count, cleanup) != (spec.partitions, spec.cleanup.value):
                 raise topic_mismatch(spec, count, cleanup)
         return [name for name in by_name if name not in counts]
 
     async def _create(self, specs: Sequence[TopicSpec]) -> list[str]:
-        factor, min_insync = self._replication.for_brokers(await self._count_brokers())
-        new: list[tuple[object, ...]] = [
-            (spec.name, spec.partitions, factor, [], list(_topic_configs(spec, min_insync).items()))
-            for spec in specs
-        ]
-        created: list[str] = []
+        factor, min_insync = await self._choose_replication(specs)
+        configs = {spec: topic_configs(spec, min_insync) for spec in specs}
+        results = await self._request_topics(configs, factor)
+        if refused := {spec: configs[spec] for spec in specs if results[spec.name].code in _REFUSED}:
+            results |= await self._request_topics(await self._keep_accepted(refused, factor), factor)
+        for name, (code, message) in results.items():
+            if code not in (_NO_ERROR, TopicAlreadyExistsError.errno):
+                raise LogError(
+                    f"{self._connection.address} could not create the topic {name!r}:"
+                    f" {message or for_code(code).__name__}."
+                )
+        return [spec.name for spec in specs if results[spec.name].code == _NO_ERROR]
+
+    async def _choose_replication(self, specs: Sequence[TopicSpec]) -> tuple[int, int]:
+        """The replication factor and `min.insync.replicas` of new topics.
+
+        Brokers that are down count, or the topics would have too few replicas for good. Metadata omits
+        them, but a KRaft controller places replicas on them. So it is asked which factor it would accept.
+        """
+        running = await self._count_brokers()
+        for factor in range(self._replication.factor or DEFAULT_REPLICATION, running, -1):
+            results = await self._request_topics({spec: {} for spec in specs}, factor, validate_only=True)
+            if any(result.code == _NO_ERROR for result in results.values()):
+                return self._replication.for_brokers(factor)
+        return self._replication.for_brokers(running)
+
+    async def _keep_accepted(self, wanted: _NewTopics, factor: int) -> _NewTopics:
+        """The settings without those that the cluster refuses, as managed services do."""
+        required = {CLEANUP, RETENTION} | ({MIN_INSYNC} if self._replication.min_insync else set())
+        accepted = {
+            spec: {key: value for key, value in configs.items() if key in required}
+            for spec, configs in wanted.items()
+        }
+        dropped: list[str] = []
+        for key in dict.fromkeys(
+            key for configs in wanted.values() for key in configs if key not in required
+        ):
+            trial = {
+                spec: accepted[spec] | {key: wanted[spec][key]} for spec in wanted if key in wanted[spec]
+            }
+            results = await self._request_topics(trial, factor, validate_only=True)
+            passed = {spec: trial[spec] for spec in trial if results[spec.name].code not in _REFUSED}
+            accepted |= passed
+            if passed != trial:
+                dropped.append(key)
+        if dropped:
+            logger.warning(
+                "%s refuses the topic settings %s, so its own defaults apply. `tidelog doctor` checks them.",
+                self._connection.address,
+                ", ".join(dropped),
+            )
+        return accepted
+
+    async def _request_topics(
+        self, topics: _NewTopics, factor: int, *, validate_only: bool = False
+    ) -> dict[str, _Result]:
+        """Create topics with their settings, or only ask whether that would succeed."""
+        results: dict[str, _Result] = {}
 
         async def request() -> None:
+            new: list[tuple[object, ...]] = [
+                (spec.name, spec.partitions, factor, [], list(configs.items()))
+                for spec, configs in topics.items()
+                if spec.name not in results
+            ]
             controller = self._client.cluster.controller
-            response = await self._send(
-                CreateTopicsRequest(new, timeout=round(REQUEST_SECONDS * 1_000), validate_only=False),
-                None if controller is None else controller.nodeId,
+            response = await self._client.send(
+                self._client.get_random_node() if controller is None else controller.nodeId,
+                CreateTopicsRequest(new, timeout=round(REQUEST_SECONDS * 1_000), validate_only=validate_only),
             )
+            temporary: KafkaError | None = None
             for name, code, message in response.topic_errors:
-                if code == _NO_ERROR:
-                    created.append(name)
-                elif code == InvalidReplicationFactorError.errno and _FENCED in (message or ""):
-                    raise LeaderNotAvailableError(message)
+                if code == InvalidReplicationFactorError.errno and _FENCED in (message or ""):
+                    temporary = LeaderNotAvailableError(message)
                 elif for_code(code).retriable:
-                    raise for_code(code)(message)
-                elif code != TopicAlreadyExistsError.errno:
-                    raise LogError(
-                        f"{self._connection.address} could not create the topic {name!r}:"
-                        f" {message or for_code(code).__name__}."
-                    )
+                    temporary = for_code(code)(message)
+                else:
+                    results[name] = _Result(code, message)
+            if temporary is not None:
+                raise temporary
 
-        await self._retry(f"creating the topics {', '.join(spec.name for spec in specs)}", request)
-        return created
+        await self._retry(f"creating the topics {', '.join(spec.name for spec in topics)}", request)
+        return results
 
     async def _count_brokers(self) -> int:
         async def request() -> int:
@@ -271,15 +332,14 @@ class KafkaAdmin:
         """The settings of topics that exist."""
         if not names:
             return {}
-        keys = [_CLEANUP, _RETENTION, _MIN_INSYNC, _MAX_BYTES]
 
         async def request() -> dict[str, Mapping[str, str]]:
-            resources = [(ConfigResourceType.TOPIC, name, keys) for name in names]
+            resources = [(ConfigResourceType.TOPIC, name, list(DESCRIBED)) for name in names]
             response = await self._send(DescribeConfigsRequest(resources))
             found: dict[str, Mapping[str, str]] = {}
             for code, message, _type, name, entries in response.resources:
                 _raise_for(code, message)
-                found[name] = {entry[0]: entry[1] for entry in entries}
+                found[name] = {entry[0]: entry[1] for entry in entries if entry[1] is not None}
             return found
 
         return await self._retry(f"reading the settings of the topics {', '.join(names)}", request)
@@ -303,7 +363,7 @@ class KafkaAdmin:
 
     async def _send(self, request: Request, broker: int | None = None) -> Response:
         """Send a request to a broker, by default to any."""
-        return await self._client.send(self._client.get_random_node() if broker is None else broker, request)
+        return await (self._client.ask_any(request) if broker is None else self._client.send(broker, request))
 
     async def _retry(self, action: str, request: Callable[[], Awaitable[_T]]) -> _T:
         """Repeat a request after temporary errors, until the time is up or the log is closed."""
@@ -327,46 +387,6 @@ class KafkaAdmin:
 def _raise_for(code: int, detail: object) -> None:
     if code != _NO_ERROR:
         raise for_code(code)(detail)
-
-
-def _topic_configs(spec: TopicSpec, min_insync: int) -> dict[str, str]:
-    """Kafka's settings for a new topic."""
-    configs = {_CLEANUP: spec.cleanup.value, _MAX_BYTES: str(MAX_MESSAGE_BYTES), _MIN_INSYNC: str(min_insync)}
-    if spec.cleanup is Cleanup.COMPACT:
-        # The active segment is never compacted, and a takeover reads all of it. The default is 1 GiB.
-        configs["segment.bytes"] = str(_COMPACT_SEGMENT_BYTES)
-        return configs
-    retention_ms = -1 if spec.retention_seconds is None else int(spec.retention_seconds * 1_000)
-    configs[_RETENTION] = str(retention_ms)
-    if retention_ms > 0:
-        # Retention deletes whole segments, once their newest record is old enough.
-        configs["segment.ms"] = str(max(retention_ms // 4, _SHORTEST_SEGMENT_MS))
-    return configs
-
-
-def _describe_topic(
-    name: str, partitions: Sequence[_Partition], configs: Mapping[str, str]
-) -> TopicDescription:
-    retention_ms = int(configs[_RETENTION])
-    min_insync = int(configs[_MIN_INSYNC])
-
-    def select(condition: Callable[[_Partition], bool]) -> tuple[int, ...]:
-        return tuple(sorted(part["partition"] for part in partitions if condition(part)))
-
-    return TopicDescription(
-        name,
-        len(partitions),
-        configs[_CLEANUP],
-        None if retention_ms < 0 else retention_ms / 1_000,
-        ReplicaState(
-            factor=min((len(part["replicas"]) for part in partitions), default=0),
-            min_insync=min_insync,
-            leaderless=select(lambda part: part["leader"] < 0),
-            below_min_insync=select(lambda part: len(part["isr"]) < min_insync),
-            missing_copies=select(lambda part: len(part["isr"]) < len(part["replicas"])),
-            takes_largest=int(configs[_MAX_BYTES]) >= MAX_MESSAGE_BYTES,
-        ),
-    )
 
 
 def _group_member(described: tuple[str, str, str, bytes, bytes]) -> GroupMember:

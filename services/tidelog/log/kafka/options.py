@@ -8,7 +8,7 @@ from typing import Literal
 
 from tidelog.log.port import LogError
 
-_REPLICATION = 3
+DEFAULT_REPLICATION = 3
 """The default replication factor. Two brokers may fail without loss, and one without interruption."""
 
 Protocol = Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]
@@ -94,7 +94,7 @@ class KafkaReplication:
         Raises:
             WrongKafkaOptions: the cluster has fewer brokers, or `min_insync` is larger than the factor.
         """
-        factor = self.factor if self.factor is not None else min(_REPLICATION, brokers)
+        factor = self.factor if self.factor is not None else min(DEFAULT_REPLICATION, brokers)
         min_insync = self.min_insync if self.min_insync is not None else max(1, factor - 1)
         if not 1 <= factor <= brokers:
             raise WrongKafkaOptions(

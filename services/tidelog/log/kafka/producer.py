@@ -19,8 +19,9 @@ from aiokafka.producer.message_accumulator import BatchBuilder
 from aiokafka.structs import RecordMetadata
 
 from tidelog.log.adapter import check_sizes
-from tidelog.log.kafka.admin import MAX_MESSAGE_BYTES, KafkaAdmin
+from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
+from tidelog.log.kafka.topic_configs import MAX_MESSAGE_BYTES
 from tidelog.log.port import Fenced, LogError, NewRecord, OutcomeUnknown, Producer, RecordTooLarge
 
 MAX_BATCH_BYTES = 1_000_000

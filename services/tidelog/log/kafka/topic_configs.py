@@ -1,0 +1,91 @@
+"""Kafka's settings of a topic: those that new topics get, and what those of existing topics mean."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, TypedDict
+
+from tidelog.log.port import TOMBSTONE_SECONDS, Cleanup, ReplicaState, TopicDescription, TopicSpec
+
+MAX_MESSAGE_BYTES: Final = 1_048_588
+"""The largest batch that Tidelog's topics accept: Kafka's default, enough for `MAX_RECORD_BYTES`."""
+_COMPACT_SEGMENT_BYTES: Final = 64 * 1024 * 1024
+_SHORTEST_SEGMENT_MS: Final = 60_000
+
+CLEANUP: Final = "cleanup.policy"
+RETENTION: Final = "retention.ms"
+MIN_INSYNC: Final = "min.insync.replicas"
+_MAX_BYTES: Final = "max.message.bytes"
+_RETENTION_BYTES: Final = "retention.bytes"
+_TOMBSTONES: Final = "delete.retention.ms"
+_UNCLEAN: Final = "unclean.leader.election.enable"
+DESCRIBED: Final = (CLEANUP, RETENTION, MIN_INSYNC, _MAX_BYTES, _RETENTION_BYTES, _TOMBSTONES, _UNCLEAN)
+"""The settings that `describe_topic` reads."""
+
+
+class PartitionMetadata(TypedDict):
+    """A partition in a metadata response. The leader is negative if there is none."""
+
+    error_code: int
+    partition: int
+    leader: int
+    replicas: Sequence[int]
+    isr: Sequence[int]
+
+
+def topic_configs(spec: TopicSpec, min_insync: int) -> dict[str, str]:
+    """The settings of a new topic. Whatever could lose records is set, since clusters differ in defaults."""
+    configs = {
+        CLEANUP: spec.cleanup.value,
+        MIN_INSYNC: str(min_insync),
+        _UNCLEAN: "false",
+        _MAX_BYTES: str(MAX_MESSAGE_BYTES),
+    }
+    if spec.cleanup is Cleanup.COMPACT:
+        configs[_TOMBSTONES] = str(round(TOMBSTONE_SECONDS * 1_000))
+        # The active segment is never compacted, and a takeover reads all of it. The default is 1 GiB.
+        configs["segment.bytes"] = str(_COMPACT_SEGMENT_BYTES)
+        return configs
+    retention_ms = -1 if spec.retention_seconds is None else int(spec.retention_seconds * 1_000)
+    configs[RETENTION] = str(retention_ms)
+    configs[_RETENTION_BYTES] = "-1"
+    if retention_ms > 0:
+        # Retention deletes whole segments, once their newest record is old enough.
+        configs["segment.ms"] = str(max(retention_ms // 4, _SHORTEST_SEGMENT_MS))
+    return configs
+
+
+def describe_topic(
+    name: str, partitions: Sequence[PartitionMetadata], configs: Mapping[str, str]
+) -> TopicDescription:
+    """Describe a topic. Brokers other than Apache Kafka lack some settings, which then restrict nothing."""
+
+    def number(key: str) -> int | None:
+        value = int(configs.get(key, -1))
+        return None if value < 0 else value
+
+    def seconds(key: str) -> float | None:
+        milliseconds = number(key)
+        return None if milliseconds is None else milliseconds / 1_000
+
+    def select(condition: Callable[[PartitionMetadata], bool]) -> tuple[int, ...]:
+        return tuple(sorted(part["partition"] for part in partitions if condition(part)))
+
+    min_insync = number(MIN_INSYNC)
+    return TopicDescription(
+        name,
+        len(partitions),
+        configs[CLEANUP],
+        seconds(RETENTION),
+        ReplicaState(
+            factor=min((len(part["replicas"]) for part in partitions), default=0),
+            min_insync=min_insync,
+            leaderless=select(lambda part: part["leader"] < 0),
+            below_min_insync=select(lambda part: len(part["isr"]) < (min_insync or 0)),
+            missing_copies=select(lambda part: len(part["isr"]) < len(part["replicas"])),
+            takes_largest=(number(_MAX_BYTES) or MAX_MESSAGE_BYTES) >= MAX_MESSAGE_BYTES,
+            allows_unclean_election=configs.get(_UNCLEAN, "").lower() == "true",
+        ),
+        retention_bytes=number(_RETENTION_BYTES),
+        tombstone_seconds=seconds(_TOMBSTONES),
+    )
