@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from tidelog.handler.context import JobContext
     from tidelog.handler.failure import GiveUp, TryAgain
     from tidelog.handler.jobs import JobRequest, Retry
-    from tidelog.handler.signature import DefinitionError
+    from tidelog.handler.signature import DefinitionError, InvalidArguments
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
     from tidelog.redaction import Redactor
@@ -86,6 +86,7 @@ __all__ = [
     "DependencyMode",
     "Duplicate",
     "GiveUp",
+    "InvalidArguments",
     "InvalidCommand",
     "JobChanged",
     "JobContext",

@@ -157,7 +157,8 @@ class JobDefinition(Generic[CallP, P, R_co]):
 
         Raises:
             TypeError: an argument is missing or unknown.
-            InvalidArguments: an argument does not match its type hint, or cannot be converted to JSON.
+            InvalidArguments: an argument does not match its type hint, is a secret, or would not reach the
+                handler equal.
         """
         payload = self.signature.encode_arguments(args, kwargs)
         return JobRequest(self.wire_name, payload, self.queue, self.retry)

@@ -1,12 +1,14 @@
 """Converts a handler's arguments and result to JSON and back, by its type hints.
 
-The signature is checked when the job is declared, so mistakes are found at import.
+The signature is checked when the job is declared, so mistakes are found at import. What the hints leave open
+is checked for each value: a handler receives the arguments that were given, or they are refused.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+import logging
+from collections.abc import Callable, Iterator, Mapping
 from difflib import get_close_matches
 from typing import Annotated, Any, Final, get_origin, get_type_hints
 
@@ -19,11 +21,15 @@ from pydantic import (
     ValidationError,
     create_model,
 )
-from pydantic_core import PydanticSerializationError, PydanticUndefined
+from pydantic_core import PydanticUndefined
 
 from tidelog.handler.context import JobContext
+from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
+from tidelog.handler.roundtrip import NOT_ENCRYPTED, difference, is_json, omission
 from tidelog_events.errors import TidelogError
-from tidelog_events.jsontext import NULL, JsonBytes, NotStorable, from_python
+from tidelog_events.jsontext import NULL, JsonBytes, from_python
+
+_logger = logging.getLogger(__name__)
 
 
 class DefinitionError(TidelogError):
@@ -31,7 +37,10 @@ class DefinitionError(TidelogError):
 
 
 class InvalidArguments(TidelogError):
-    """The arguments of `handler.job(...)` do not match the type hints, or cannot be converted to JSON."""
+    """An argument of `handler.job(...)` does not match its type hint, or would not reach the handler equal.
+
+    The message names the argument and the remedy, but not the value.
+    """
 
 
 class PayloadUndecodable(TidelogError):
@@ -39,7 +48,7 @@ class PayloadUndecodable(TidelogError):
 
 
 class OutputNotJson(TidelogError):
-    """The return value of a handler cannot be converted to JSON."""
+    """The return value of a handler cannot be converted to JSON, or not all of it."""
 
 
 _MAX_MESSAGE_CHARS = 500
@@ -50,6 +59,15 @@ _UNSUPPORTED: Final[dict[Any, str]] = {
 }
 # By default pydantic writes NaN as null. "constants" keeps it, so that it is rejected with a message.
 _CONFIG = ConfigDict(extra="forbid", ser_json_inf_nan="constants", hide_input_in_errors=True)
+_DUMPS: Final[tuple[dict[str, Any], ...]] = (
+    {"by_alias": True},  # has computed fields, which other readers of the payload may use
+    {"by_alias": True, "round_trip": True},  # for `Json[...]`, and models that forbid their computed fields
+    {"by_alias": False, "round_trip": True},  # for an alias that is only written
+    {"by_alias": True, "round_trip": True, "exclude_unset": True},  # for defaults that are not valid input
+)
+"""The options of `model_dump`. The payload is the first dump that comes back equal."""
+_MAX_PARSED_DEPTH: Final = 200
+"""pydantic reads fewer levels of JSON than it writes."""
 
 
 class HandlerSignature:
@@ -77,28 +95,106 @@ class HandlerSignature:
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
         self._model = _model(arguments, hints, what)
         self._result = _result_model(hints.get("return", Any), what)
+        checks = {field: check_of(schema) for field, schema in _field_schemas(self._model).items()}
+        self._checks = {field: check for field, check in checks.items() if check}
 
     def encode_arguments(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> JsonBytes:
         """The payload for these arguments: a JSON object. Defaults are left out; the worker fills them in.
 
         Raises:
             TypeError: an argument is missing or unknown.
-            InvalidArguments: an argument does not match its type hint, or cannot be converted to JSON.
+            InvalidArguments: an argument does not match its type hint, or would not arrive equal.
         """
         given = self._bind(args, kwargs) if args else kwargs
         try:
             model = self._model.model_validate(given)
-            fields = model.model_dump(
-                mode="json", by_alias=True, include=model.model_fields_set, warnings=False
-            )
-            return from_python(fields)
         except ValidationError as error:
             self._bind(args, kwargs)  # raises a TypeError if an argument is missing or unknown
             raise InvalidArguments(f"The arguments of {self._what} are wrong: {_first(error)}") from None
-        except (PydanticSerializationError, NotStorable) as error:
-            raise InvalidArguments(
-                f"An argument of {self._what} cannot be converted to JSON: {error}"
+        if not self._checks:
+            return self._dump(model, _DUMPS[0])[1]
+        return self._checked_payload(model)
+
+    def _checked_payload(self, model: BaseModel) -> JsonBytes:
+        sent = {field: getattr(model, field) for field in self._checks if field in model.model_fields_set}
+        iterators = [field for field, value in sent.items() if isinstance(value, Iterator)]
+        sent |= {field: self._items(field, sent[field]) for field in iterators}
+        refusals: list[InvalidArguments] = []
+        for options in _DUMPS:
+            for field in iterators:  # each dump uses them up
+                setattr(model, field, iter(sent[field]))
+            dumped, payload = self._dump(model, options)
+            try:
+                self._check_arrival(sent, dumped, payload)
+            except InvalidArguments as refusal:
+                refusals.append(refusal)
+            else:
+                return payload
+        raise refusals[1]  # that of the dump which is meant for a round trip
+
+    def _items(self, field: str, iterator: Iterator[object]) -> list[object]:
+        try:
+            return list(iterator)
+        except ValidationError as error:  # pydantic validates the items as they are read
+            raise self._refusal(self._names[field], f"is wrong: item {_first(error)}") from None
+
+    def _dump(self, model: BaseModel, options: Mapping[str, Any]) -> tuple[dict[str, Any], JsonBytes]:
+        """The given arguments as JSON values by name, and as text. Raises `InvalidArguments`."""
+        try:
+            dumped = model.__pydantic_serializer__.to_python(
+                model, mode="json", include=model.model_fields_set, warnings=False, **options
+            )
+            if not options["by_alias"]:
+                dumped = {self._names[field]: value for field, value in dumped.items()}
+            return dumped, from_python(dumped)
+        except (TypeError, ValueError, RuntimeError) as error:
+            names = [self._names[f] for f in sorted(model.model_fields_set) if not _can_dump(model, f)]
+            raise self._refusal(
+                names[0] if names else ", ".join(self._names.values()),
+                f"cannot be converted to JSON: {error}. Pass plain data, or an id to look it up",
             ) from None
+
+    def _check_arrival(self, sent: Mapping[str, object], dumped: Mapping[str, Any], payload: bytes) -> None:
+        """Read the payload as a worker will. Raises `InvalidArguments` unless that gives what was sent."""
+        doubtful = [
+            field
+            for field, value in sent.items()
+            if self._checks[field] is Check.ROUND_TRIP or not is_json(value, dumped[self._names[field]])
+        ]
+        if not doubtful and payload.count(b"[") + payload.count(b"{") < _MAX_PARSED_DEPTH:
+            return
+        field, loss = next(iter(doubtful or sent), "a0"), None
+        try:
+            model = self._model.model_validate_json(payload)
+            for field in doubtful:
+                received = getattr(model, field)
+                loss = difference(sent[field], list(received) if isinstance(received, Iterator) else received)
+                if loss is not None:
+                    break
+        except Exception as error:  # noqa: BLE001  validators and `__eq__` are the application's
+            raise self._unreadable(sent, dumped, self._names[field], error) from None
+        if loss is not None:
+            raise self._refusal(self._names[field], loss.reason, loss.path)
+
+    def _unreadable(
+        self, sent: Mapping[str, object], dumped: Mapping[str, Any], name: str, error: Exception
+    ) -> InvalidArguments:
+        for field, value in sent.items():  # asterisks or nulls are the cause, if there are any
+            loss = omission(value, dumped.get(self._names[field]))
+            if loss is not None:
+                return self._refusal(self._names[field], loss.reason, loss.path)
+        detail = type(error).__name__
+        if isinstance(error, ValidationError):
+            detail, place = _first(error), error.errors()[0]["loc"]
+            name = str(place[0]) if place and place[0] in self._signature.parameters else name
+        return self._refusal(
+            name,
+            f"could not be read from its JSON by the handler ({detail}). Use a simpler type, or give it a "
+            "serializer and a validator that undo each other",
+        )
+
+    def _refusal(self, name: str, reason: str, path: str = "") -> InvalidArguments:
+        return InvalidArguments(f"The argument {name + path!r} of {self._what} {reason}.")
 
     def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Mapping[str, object]:
         """The arguments by name. Raises `TypeError`, for an unknown one before a missing one."""
@@ -126,15 +222,22 @@ class HandlerSignature:
         """The return value as JSON, by its type hint.
 
         Raises:
-            OutputNotJson: it cannot be converted: NaN, a lone surrogate, an unsupported type.
+            OutputNotJson: it cannot be converted (NaN, a lone surrogate, an unsupported type), or the JSON
+                would lack a part of it, such as a secret or the fields of a subclass.
         """
         if value is None:
             return NULL
         try:
-            result = self._result.model_construct(value=value)
-            return from_python(result.model_dump(mode="json", warnings=False)["value"])
+            dumped = self._result.model_construct(value=value).model_dump(mode="json", warnings=False)[
+                "value"
+            ]
+            output = from_python(dumped)
+            loss = None if is_json(value, dumped) else omission(value, dumped)
         except Exception as error:  # noqa: BLE001  serializers may be the application's
             raise OutputNotJson(f"the output of {self._what} is not valid JSON: {error}") from None
+        if loss is not None:
+            raise OutputNotJson(f"the output{loss.path} of {self._what} {loss.reason}")
+        return output
 
 
 def _hints(function: Callable[..., object], what: str) -> dict[str, Any]:
@@ -167,7 +270,9 @@ def _model(parameters: list[inspect.Parameter], hints: Mapping[str, Any], what: 
             raise DefinitionError(
                 f"The JobContext of {what} must come first; it is the parameter {parameter.name!r}."
             )
-        _check_hint(hint, f"the argument {parameter.name!r} of {what}")
+        schema = _schema_of(hint, f"the argument {parameter.name!r} of {what}")
+        if parameter.default is inspect.Parameter.empty:
+            _check_required(parameter.name, schema, what)
         # None only marks the argument as optional; the function's own default applies.
         default = PydanticUndefined if parameter.default is inspect.Parameter.empty else None
         fields[f"a{number}"] = (Annotated[hint, Field(alias=parameter.name)], default)
@@ -175,19 +280,53 @@ def _model(parameters: list[inspect.Parameter], hints: Mapping[str, Any], what: 
     return model
 
 
+def _check_required(name: str, schema: Schema, what: str) -> None:
+    """Raise `DefinitionError` if no payload can give this argument."""
+    if (path := required_object(schema)) is not None:
+        raise DefinitionError(
+            f"The argument {name + path!r} of {what} is a function, class or object that no JSON can give. "
+            "Take its name or id instead."
+        )
+    if (path := required_secret(schema)) is not None:
+        # No error: the handler can still read payloads that were written without `.job(...)`.
+        _logger.warning(
+            "The argument %r of %s %s. `.job(...)` will refuse it.", name + path, what, NOT_ENCRYPTED
+        )
+
+
+def _field_schemas(model: type[BaseModel]) -> Mapping[str, Schema]:
+    if not model.__pydantic_complete__:
+        return dict.fromkeys(model.model_fields, UNKNOWN)
+    schema: Schema = model.__pydantic_core_schema__
+    while "fields" not in schema:
+        schema = schema["schema"]
+    fields: Mapping[str, Schema] = schema["fields"]
+    return fields
+
+
+def _can_dump(model: BaseModel, field: str) -> bool:
+    try:
+        from_python(model.model_dump(mode="json", include={field}, warnings=False))
+    except (TypeError, ValueError, RuntimeError):
+        return False
+    return True
+
+
 def _result_model(hint: Any, what: str) -> type[BaseModel]:
     """A model around the result, since `_CONFIG` needs one."""
-    _check_hint(hint, f"the result of {what}")
+    if (path := required_secret(_schema_of(hint, f"the result of {what}"))) is not None:
+        raise DefinitionError(f"The result{path} of {what} {NOT_ENCRYPTED}.")
     model: type[BaseModel] = create_model(f"Result of {what}", __config__=_CONFIG, value=(hint, ...))
     return model
 
 
-def _check_hint(hint: Any, what: str) -> None:
+def _schema_of(hint: Any, what: str) -> Schema:
     try:
-        TypeAdapter(hint)
+        schema = TypeAdapter(hint).core_schema
     except (PydanticUserError, TypeError, NameError) as error:
         reason = str(error).partition("\n")[0]
         raise DefinitionError(f"pydantic cannot convert the type hint of {what} to JSON: {reason}") from None
+    return schema if isinstance(schema, dict) else UNKNOWN
 
 
 def _first(error: ValidationError) -> str:

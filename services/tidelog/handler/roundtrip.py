@@ -1,0 +1,182 @@
+"""Finds what a value loses on its way through JSON (contract section 8, Arguments and outputs).
+
+`==` alone would not do. It takes a time with a zone for one without, compares private attributes, and knows
+nothing about classes without `__eq__`. Messages name places and types, never values, which may be secret.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, time
+from math import isfinite
+from typing import Any, Final, NamedTuple
+
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+
+NOT_ENCRYPTED: Final = (
+    "is a secret, and the log is not encrypted. Pass its name or id, and look it up where it is needed"
+)
+_SECRETS: Final = (Secret, SecretStr, SecretBytes)
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+_ZONE: Final = "would lose its time zone. Use a fixed offset, and a separate field for the name of the zone"
+_NOT_FINITE: Final = "is NaN or infinite, which JSON lacks. Use None or a string"
+_CHANGED: Final = (
+    "would arrive with another value. Check that its field is not excluded, that its serializer keeps "
+    "everything, and that its validator can run twice"
+)
+_KEYS: Final = (
+    "would arrive with other keys or items. Give them a type hint, such as dict[int, str], or use strings"
+)
+
+
+class Loss(NamedTuple):
+    """Where a value changes, such as `.lines[0].price`, and a sentence about it with the remedy."""
+
+    path: str
+    reason: str
+
+
+def difference(sent: Any, received: Any) -> Loss | None:
+    """The first place where what a handler receives is not what was sent."""
+    if type(sent) in _SCALARS and type(received) is type(sent) and sent == received:
+        return None
+    if isinstance(sent, _SECRETS):
+        return None if _equal(sent, received) else Loss("", NOT_ENCRYPTED)
+    if isinstance(sent, Iterator):
+        return Loss("", "is an iterator, which can be read only once. Declare it as a list")
+    if (fields := _fields(sent)) is not None:
+        if _class_of(sent) is not _class_of(received):
+            return _other_type(sent, received)
+        # Compared on their own, because an extra field may have the name of a declared one.
+        extras = [getattr(each, "__pydantic_extra__", None) or {} for each in (sent, received)]
+        return _difference_of_fields(fields, _fields(received) or {}) or _difference_of_fields(*extras)
+    if isinstance(sent, Mapping) and isinstance(received, Mapping):
+        if sent.keys() != received.keys():
+            return Loss("", _KEYS)
+        return _first(("[…]", difference(value, received[key])) for key, value in sent.items())
+    if _is_array(sent) and _is_array(received):
+        # A tuple may stand for a list, unless its items have names.
+        if type(sent) is not type(received) and (type(received) is not list or hasattr(sent, "_fields")):
+            return None if _equal(sent, received) else _other_type(sent, received)
+        if len(sent) != len(received):
+            return Loss("", _CHANGED)
+        return _first(
+            (f"[{n}]", difference(*pair)) for n, pair in enumerate(zip(sent, received, strict=True))
+        )
+    return _difference_of_values(sent, received)
+
+
+def _difference_of_fields(sent: Mapping[str, Any], received: Mapping[str, Any]) -> Loss | None:
+    if odd := sent.keys() ^ received.keys():
+        return Loss(f".{min(odd)}", _CHANGED)
+    return _first((f".{name}", difference(value, received[name])) for name, value in sent.items())
+
+
+def _difference_of_values(sent: Any, received: Any) -> Loss | None:
+    if isinstance(sent, datetime | time) and isinstance(received, datetime | time):
+        if sent.utcoffset() != received.utcoffset() or (sent.tzinfo is None) != (received.tzinfo is None):
+            return Loss("", _ZONE)
+        # In the hour that a zone repeats, its times equal none of another zone.
+        sent, received = sent.replace(tzinfo=None), received.replace(tzinfo=None)
+    if _equal(sent, received):
+        return None
+    if isinstance(sent, float) and not isfinite(sent):
+        return Loss("", _NOT_FINITE)
+    if type(sent) is not type(received):
+        return Loss("", _CHANGED) if received is None else _other_type(sent, received)
+    if not any("__eq__" in vars(cls) for cls in type(sent).__mro__[:-1]):
+        return difference(object.__getstate__(sent), object.__getstate__(received))
+    return Loss("", _KEYS if isinstance(sent, set | frozenset) else _CHANGED)
+
+
+def _equal(one: Any, other: Any) -> bool:
+    try:
+        return bool(one == other or (one != one and other != other))  # NaN
+    except (TypeError, ValueError):  # the arrays of NumPy and its kin compare item by item
+        return type(one) is type(other) and difference(list(one), list(other)) is None
+
+
+def _other_type(sent: object, received: object) -> Loss:
+    given, arrives = type(sent).__name__, type(received).__name__
+    remedy = f"Name {given} in the type hint"
+    if _fields(received) is not None and not isinstance(sent, type(received)):
+        remedy = "Give each class of the union a Literal field that tells it from the others"
+    elif _fields(received) is None:
+        remedy += f", outside of a union with {arrives}, or convert the value yourself"
+    return Loss("", f"has the type {given}, but would arrive as {arrives}. {remedy}")
+
+
+def omission(value: Any, dumped: Any) -> Loss | None:
+    """The first place where the JSON of an output lacks something. Its readers get JSON, not the types."""
+    if isinstance(value, _SECRETS):
+        return Loss("", NOT_ENCRYPTED) if value.get_secret_value() and dumped == str(value) else None
+    if isinstance(value, float):
+        return Loss("", _NOT_FINITE) if dumped is None else None
+    if isinstance(value, time):
+        return Loss("", _ZONE) if value.tzinfo is not None and value.utcoffset() is None else None
+    if isinstance(value, RootModel):
+        return omission(value.root, dumped)
+    if isinstance(dumped, dict) and (fields := _fields(value)) is not None:
+        return _omission_of_fields(value, fields, dumped)
+    if isinstance(dumped, dict) and isinstance(value, Mapping):
+        if len(value) > len(dumped) and len(set(map(str, value))) < len(value):
+            return Loss("", "has keys that are the same as strings. Use strings as keys")
+        pairs: Iterable[tuple[Any, Any]] = ((value[key], dumped[key]) for key in value if key in dumped)
+        if len(value) == len(dumped) and value.keys() != dumped.keys():  # the keys have become strings
+            pairs = zip(value.values(), dumped.values(), strict=True)
+        return _first(("[…]", omission(*pair)) for pair in pairs)
+    if isinstance(dumped, list) and isinstance(value, Sequence | set | frozenset):
+        return _first((f"[{n}]", omission(*pair)) for n, pair in enumerate(zip(value, dumped, strict=False)))
+    return None
+
+
+def _omission_of_fields(value: Any, fields: Mapping[str, Any], dumped: Mapping[str, Any]) -> Loss | None:
+    declared = getattr(type(value), "__pydantic_fields__", {})
+    has_own_form = bool(getattr(getattr(value, "__pydantic_decorators__", None), "model_serializers", None))
+    for name, item in fields.items():
+        field = declared.get(name)
+        key = name if name in dumped or field is None else field.serialization_alias
+        if key in dumped:
+            if loss := _first([(f".{name}", omission(item, dumped[key]))]):
+                return loss
+        elif item is not None and not has_own_form and name in getattr(value, "model_fields_set", fields):
+            return Loss(
+                f".{name}",
+                f"would be left out. Name {type(value).__name__} in the type hint and do not exclude the "
+                "field, or return a value without it",
+            )
+    return None
+
+
+def is_json(value: object, dumped: object) -> bool:
+    """Whether a value is plain JSON already, so that its dump has lost nothing."""
+    try:
+        return bool(dumped == value)
+    except (TypeError, ValueError):  # see `_equal`
+        return False
+
+
+def _fields(value: Any) -> dict[str, Any] | None:
+    """The fields of a model or dataclass, without private attributes. None for other values."""
+    if isinstance(value, BaseModel):
+        names = type(value).model_fields
+        return (value.model_extra or {}) | {name: item for name, item in vars(value).items() if name in names}
+    if dataclasses.is_dataclass(type(value)):
+        kept = [field.name for field in dataclasses.fields(value) if field.init or field.compare]
+        return {name: getattr(value, name) for name in kept if hasattr(value, name)}
+    return None
+
+
+def _class_of(value: object) -> type:
+    """The class, without the parameters of a generic model."""
+    origin: type | None = getattr(value, "__pydantic_generic_metadata__", {}).get("origin")
+    return origin or type(value)
+
+
+def _is_array(value: object) -> bool:
+    return isinstance(value, Sequence) and not isinstance(value, str | bytes | bytearray)
+
+
+def _first(losses: Iterable[tuple[str, Loss | None]]) -> Loss | None:
+    return next((Loss(step + loss.path, loss.reason) for step, loss in losses if loss is not None), None)
