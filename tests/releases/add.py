@@ -1,0 +1,53 @@
+"""Records a release for the tests of this folder: `make release VERSION=0.3.0 COMMIT=…`.
+
+The modules of `recording` run with the release's own code and dependencies. Files that exist are kept,
+because what a release has promised never changes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.releases.checkout import ROOT, install
+from tests.releases.stored import FOLDER, migrations
+
+_RECORDINGS = {"installation": "installation.json"}
+"""Each module of `recording`, and the last file that it writes."""
+
+
+def _record(module: str, release: Path, target: Path) -> None:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("TIDELOG_")}
+    environment |= {"PYTHONPATH": str(ROOT), "RELEASE_SOURCE": str(release / "source")}
+    with TemporaryDirectory(prefix="tidelog-release-") as folder:
+        command = [release / "venv/bin/python", "-m", f"tests.releases.recording.{module}", target]
+        subprocess.run(command, cwd=folder, env=environment, check=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="make release", description=__doc__)
+    parser.add_argument("version")
+    parser.add_argument("commit")
+    arguments = parser.parse_args()
+    resolve = ["git", "rev-parse", "--verify", "--short=7", f"{arguments.commit}^{{commit}}"]
+    commit = subprocess.run(resolve, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    target = FOLDER / arguments.version
+    description = target / "release.json"
+    if description.exists() and (known := json.loads(description.read_bytes())["commit"]) != commit:
+        parser.error(f"{arguments.version} is the commit {known}, not {commit}")
+    release = install(commit)
+    target.mkdir(exist_ok=True)
+    for module, file in _RECORDINGS.items():
+        if not (target / file).exists():
+            _record(module, release, target)
+    checksums = migrations(release / "source")
+    description.write_text(json.dumps({"commit": commit, "migrations": checksums}, indent=1) + "\n")
+    print(f"Recorded {arguments.version} in {target.relative_to(ROOT)}. Run `make test`, and commit it.")  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()

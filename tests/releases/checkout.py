@@ -1,0 +1,35 @@
+"""Installs a release from the git history, in a virtualenv of its own under `.cache/releases`."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+_EXTRAS = {"embedded", "faust", "jwt", "kafka", "mcp", "otel", "webhook"}
+
+
+def install(commit: str) -> Path:
+    """Return a folder with the `source` of a commit and its `venv`. Installs them the first time."""
+    folder = ROOT / ".cache" / "releases" / commit
+    source, venv, ready = folder / "source", folder / "venv", folder / "ready"
+    if ready.exists():
+        return folder
+    shutil.rmtree(folder, ignore_errors=True)
+    source.mkdir(parents=True)
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+    subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
+    project = tomllib.loads((source / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    extras = ",".join(sorted(_EXTRAS.intersection(project["optional-dependencies"])))
+    pins = source / "requirements-dev.txt"
+    if not pins.exists():  # 0.1.0
+        pins = ROOT / pins.name
+    uv = [sys.executable, "-m", "uv", "--quiet"]
+    subprocess.run([*uv, "venv", "--python", sys.executable, venv], check=True)
+    packages = [f"{source}[{extras}]", "pytest", "pytest-asyncio", "httpx"]
+    subprocess.run([*uv, "pip", "install", "--python", venv, "--constraint", pins, *packages], check=True)
+    ready.touch()
+    return folder

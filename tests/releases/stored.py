@@ -1,0 +1,95 @@
+"""What was recorded of each release, and how a test restores its installation."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import json
+import sqlite3
+import time
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import asyncpg
+from rocksdict import Options, Rdict
+
+FOLDER = Path(__file__).parent
+
+KEEP_EVERYTHING = {
+    f"TIDELOG_{name}": "1000000000"
+    for name in (
+        "RETENTION_SUCCEEDED",
+        "RETENTION_CANCELLED",
+        "RETENTION_DEAD_LETTERED",
+        "RETENTION_QUARANTINED",
+        "REMEMBER",
+    )
+}
+"""Without these settings, an engine purges the ended jobs of a stored installation, which is years old."""
+
+
+def migrations(source: Path) -> dict[str, str]:
+    """The SHA-256 of each migration in a source tree."""
+    files = sorted(
+        file for part in ("projections", "services") for file in (source / part).rglob("schema/*.sql")
+    )
+    return {str(file.relative_to(source)): hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
+
+
+@dataclass(frozen=True)
+class Release:
+    version: str
+
+    def __str__(self) -> str:
+        return self.version
+
+    def text(self, name: str) -> str:
+        content = (FOLDER / self.version / name).read_bytes()
+        return (gzip.decompress(content) if name.endswith(".gz") else content).decode()
+
+    def json(self, name: str):
+        return json.loads(self.text(name))
+
+    def has(self, name: str) -> bool:
+        return (FOLDER / self.version / name).exists()
+
+    async def restore(self, dsn: str, folder: Path) -> None:
+        """Restore tables and log into an empty database. The SQLite log of 0.1.0 goes to `folder/.tidelog`.
+
+        The newest record of the log is dated now, or retention would delete commands that wait.
+        """
+        now = time.time_ns() // 1_000_000
+        connection = await asyncpg.connect(dsn)
+        try:
+            await connection.execute(self.text("postgres.sql.gz"))
+            if not self.has("sqlite.sql.gz"):
+                await connection.execute(_redate("tidelog_log.records", now))
+        finally:
+            await connection.close()
+        if self.has("sqlite.sql.gz"):
+            (folder / ".tidelog").mkdir(parents=True, exist_ok=True)
+            with closing(sqlite3.connect(folder / ".tidelog/log.db")) as log:
+                log.executescript(f"{self.text('sqlite.sql.gz')}\n{_redate('records', now)};")
+
+    def restore_stores(self, log_address: str, folder: Path) -> None:
+        """Restore the engine's stores as if they were saved now, from this log. Older ones are not used."""
+        for name, entries in self.json("stores.json.gz").items():
+            path = folder / ".tidelog/store" / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with closing(Rdict(str(path), Options(raw_mode=True))) as store:
+                for key, value in entries.items():
+                    store[bytes.fromhex(key)] = bytes.fromhex(value)
+                mark = json.loads(store[b"@"])
+                mark |= {"source": mark["source"].format(log=log_address), "saved_at": time.time()}
+                store[b"@"] = json.dumps(mark).encode()
+
+
+def _redate(table: str, now: int) -> str:
+    return f"UPDATE {table} SET appended_at = appended_at + {now} - (SELECT max(appended_at) FROM {table})"  # noqa: S608
+
+
+RELEASES = sorted(
+    (Release(file.parent.name) for file in FOLDER.glob("*/release.json")),
+    key=lambda release: [int(part) for part in release.version.split(".")],
+)

@@ -1,0 +1,139 @@
+"""An installation that a release has stored opens whole, and each of its waiting jobs runs exactly once."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections import Counter
+from datetime import UTC, datetime
+
+import asyncpg
+import pytest
+from tests.cli.running import Installation, wait_until
+from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES
+
+from tidelog import App, Duplicate, Settings
+from tidelog.log.address import open_log
+
+TICKS = "orders/every-minute@"
+THROUGHPUT = "SELECT * FROM public.throughput ORDER BY queue"
+
+
+@pytest.fixture(params=RELEASES[1:], ids=str)
+def release(request):
+    return request.param
+
+
+@pytest.fixture
+async def installation(release, postgres_dsn, tmp_path, monkeypatch):
+    await release.restore(postgres_dsn, tmp_path)
+    if release.has("stores.json.gz"):
+        async with await open_log(postgres_dsn) as log:
+            release.restore_stores(log.address, tmp_path)
+    shutil.copy(FOLDER / "shop.py", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    return Installation(tmp_path, KEEP_EVERYTHING).having(postgres=postgres_dsn)
+
+
+def lines(file):
+    """The job ids in a journal of `shop.py`, without the jobs of the schedule that keeps ticking."""
+    found = file.read_text(encoding="utf-8").split() if file.exists() else []
+    return Counter(job_id for job_id in found if not job_id.startswith(TICKS))
+
+
+def assert_contains(found, stored, path="the document"):
+    """Later releases may add fields."""
+    if isinstance(stored, dict):
+        for name, value in stored.items():
+            assert name in found, f"{path} has lost {name}"
+            assert_contains(found[name], value, f"{path}.{name}")
+    elif isinstance(stored, list):
+        assert len(found) == len(stored), path
+        for index, value in enumerate(stored):
+            assert_contains(found[index], value, f"{path}[{index}]")
+    else:
+        assert found == stored, path
+
+
+def assert_reads_as_stored(installation, stored):
+    for job_id, job in stored["jobs"].items():
+        assert_contains(installation.job(job_id), job, job_id)
+    for name in ("queues", "schedules", "observers"):
+        # These depend on the time of the question.
+        timeless = [
+            {
+                field: value
+                for field, value in item.items()
+                if field not in ("lag_seconds", "due", "oldest_due")
+            }
+            for item in stored[name]
+        ]
+        assert_contains(installation.json(name)[name], timeless, name)
+
+
+def next_tick(installation):
+    return datetime.fromisoformat(installation.json("schedule", "orders/every-minute")["next_due"])
+
+
+async def query(dsn, text):
+    connection = await asyncpg.connect(dsn)
+    try:
+        return [tuple(row) for row in await connection.fetch(text)]
+    finally:
+        await connection.close()
+
+
+async def run_waiting_jobs(dsn, jobs, waiting):
+    """Opens every gate that the stored jobs wait at. Returns their outputs."""
+    async with App(Settings(postgres=dsn)).client() as client:
+        await client.resume_queue("reports", timeout=60)
+        for job_id in ("orders/later", "billing/postponed"):
+            await client.reschedule(job_id)
+        for job_id in ("billing/paid", "orders/purged") if "orders/paused" in jobs else ("billing/paid",):
+            queue, key = job_id.split("/")
+            with pytest.raises(Duplicate):
+                await client.enqueue("echo", {"text": "again"}, queue=queue, key=key, on_duplicate="raise")
+        if "orders/paused" in jobs:
+            await client.resume_job("orders/paused")
+            await client.close_batch("billing/open-batch")
+            assert await client.signal("approval", queue="orders") == 1
+        triggered = await client.trigger_schedule("orders/leap-day")
+        ended = {job_id: await client.wait(job_id, 60) for job_id in (*waiting, triggered)}
+    assert {job_id: job.state for job_id, job in ended.items()} == dict.fromkeys(ended, "Succeeded")
+    return {job_id: job.output_value for job_id, job in ended.items()}
+
+
+def test_a_stored_installation_opens_whole_and_its_waiting_jobs_run_once(release, installation, postgres_dsn):
+    stored = release.json("installation.json")
+    jobs = stored["jobs"]
+    assert len({job["state"] for job in jobs.values()}) == 7
+    throughput = asyncio.run(query(postgres_dsn, THROUGHPUT))
+    assert throughput
+
+    initialised = installation.run("init")
+    assert initialised.exit_code == 0, initialised.output
+    assert_reads_as_stored(installation, stored)
+    assert set(throughput) <= set(asyncio.run(query(postgres_dsn, THROUGHPUT)))
+
+    waiting = [job_id for job_id, job in jobs.items() if not job["terminal_at"]] + stored["undecided"]
+    started = datetime.now(UTC)
+    with installation.start(
+        "up", "shop:app", "--no-monitor", "--queues", "orders,billing,mail,reports"
+    ) as process:
+        process.expect("Tidelog is up")
+        outputs = asyncio.run(run_waiting_jobs(postgres_dsn, jobs, waiting))
+        assert installation.run("observers", "redrive", "audit").exit_code == 0
+        ran = {job_id for job_id in outputs if not job_id.startswith(TICKS)}
+        succeeded = {job_id for job_id, job in jobs.items() if job["state"] == "Succeeded"}
+        to_observe = {*ran, *succeeded, "billing/declined"}.difference(stored["observed"])
+        wait_until(lambda: to_observe <= lines(installation.folder / "events.txt").keys())
+        wait_until(lambda: next_tick(installation) > started)
+        process.stop()
+
+    assert lines(installation.folder / "runs.txt") == Counter(ran)
+    assert lines(installation.folder / "events.txt") == Counter(to_observe)
+    assert outputs["mail/receipt"] == "> first"
+    assert installation.job("billing/leased")["attempt"] == 2
+    for job_id, job in jobs.items():
+        if job["terminal_at"]:
+            assert_contains(installation.job(job_id), job, job_id)
