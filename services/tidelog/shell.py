@@ -24,6 +24,11 @@ def suggest(command: str, *arguments: object, **options: object) -> str:
     return f"`{' '.join(['tidelog', command, *rest])}`"
 
 
+def plain(text: str) -> str:
+    """A user's text for a sentence that suggests commands. No part of it looks like a suggestion."""
+    return text.replace("`tidelog", "'tidelog")
+
+
 def _quote(text: str) -> str:
     """One word for a POSIX shell, which also survives being shown.
 

@@ -14,6 +14,7 @@ from tidelog.cli.console import console, print_json, print_line, print_message, 
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
 from tidelog.cli.session import catch_up, open_log, open_projection, read_settings
+from tidelog.shell import suggest
 
 if TYPE_CHECKING:
     from tidelog.doctor.findings import Finding
@@ -91,7 +92,7 @@ async def create_outbox(settings: Settings, *, is_log_new: bool = False) -> None
     except (HoldsLog, LogMoved) as error:
         if is_log_new and settings.kafka is not None:
             raise LogNotMoved(
-                f"The jobs of this installation are in Postgres. Run `tidelog move-log {settings.log}` to"
+                f"The jobs of this installation are in Postgres. Run {suggest('move-log', settings.log)} to"
                 " move them. To start without them, set TIDELOG_POSTGRES to another database."
             ) from None
         print_message(f"tidelog: {error}")

@@ -22,6 +22,7 @@ from tidelog.cli.console import (
 from tidelog.cli.exits import CommandFailed, ExitCode
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
 from tidelog.cli.session import catch_up, open_client, open_log, open_projection, read_settings
+from tidelog.shell import suggest
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
@@ -115,7 +116,7 @@ def _not_found(job_id: JobId) -> CommandFailed:
     return CommandFailed(
         "NotFound",
         f"There is no job {job_id!r}. It was never enqueued, or it was purged after it ended. To "
-        f"search the log: `tidelog history {job_id} --from-log`.",
+        f"search the log: {suggest('history', job_id, from_log=True)}.",
     )
 
 

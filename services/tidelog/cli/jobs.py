@@ -46,6 +46,7 @@ from tidelog.cli.options import (
 )
 from tidelog.cli.queues import check_queue
 from tidelog.cli.session import catch_up, open_client, open_projection, read_settings
+from tidelog.shell import suggest
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.states import DependencyMode
@@ -272,7 +273,7 @@ def _for_many(
         )
         if (job_id is None) is not bool(filters) or (job_id is not None and (dry_run or limit)):
             raise UsageError(
-                f"`tidelog {name}` needs either a job id, or filters such as --queue mail. --limit and "
+                f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit and "
                 "--dry-run need filters."
             )
         settings = read_settings()

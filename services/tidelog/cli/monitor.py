@@ -22,6 +22,7 @@ from tidelog.cli.options import (
 )
 from tidelog.cli.processes import stop_on_signals
 from tidelog.cli.session import read_settings
+from tidelog.shell import suggest
 
 if TYPE_CHECKING:
     from tidelog.cli.threads import Role
@@ -73,7 +74,7 @@ async def open_monitor(
         if any_port and served.port != port:
             print_message(
                 f"Port {port} is taken, so the dashboard uses {served.port}. For another link: "
-                f"`tidelog monitor link --port {served.port}`."
+                f"{suggest('monitor link', port=served.port)}."
             )
         yield served.run
 

@@ -11,6 +11,7 @@ from tidelog.client.errors import NotOpen
 from tidelog.client.many import without_blocking
 from tidelog.client.newjob import JobOptions, NewJob, new_job
 from tidelog.handler.jobs import JobRequest
+from tidelog.shell import suggest
 
 if TYPE_CHECKING:
     from tidelog.client.client import Client
@@ -82,8 +83,8 @@ class Batch:
         else:
             error.add_note(
                 f"The batch {self.job_id} stays open, so it does not run. Continue it with "
-                f"client.continue_batch, or run `tidelog batch {self.job_id} --close` or `tidelog cancel "
-                f"{self.job_id}`."
+                f"client.continue_batch, or run {suggest('batch', self.job_id, close=True)} or "
+                f"{suggest('cancel', self.job_id)}."
             )
 
     def _member(self, job: JobRequest | NewJob | str, payload: object, options: JobOptions) -> NewJob:

@@ -48,6 +48,7 @@ from tidelog.handler.jobs import JobRequest
 from tidelog.handler.threads import wait_in_thread
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.log.topics import Topics
+from tidelog.shell import suggest
 from tidelog.why import Why, ask_why
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import (
@@ -1166,9 +1167,9 @@ def _accept_duplicates(
 def _how_to_check(command: Command) -> str:
     """The command line that shows whether a command took effect."""
     if isinstance(command, JobCommand):
-        return f"`tidelog job {command.job_id}`"
+        return suggest("job", command.job_id)
     if isinstance(command, ScheduleCommand):
-        return f"`tidelog schedule {command.schedule_id}`"
+        return suggest("schedule", command.schedule_id)
     if isinstance(command, SendSignal):
-        return f"`tidelog jobs --queue {command.queue} --state {JobState.AWAITING_PARENT}`"
+        return suggest("jobs", queue=command.queue, state=JobState.AWAITING_PARENT)
     return "`tidelog queues`"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
@@ -135,11 +136,11 @@ class Duplicate(CommandRefused):
             message = f"{job_id} has ended and was purged. To run it again, use another key."
         elif state in REQUEUEABLE_STATES:
             message = (
-                f"{job_id} exists already and is {state}, so it will not run. To run it again: `tidelog"
-                f" requeue {job_id}`."
+                f"{job_id} exists already and is {state}, so it will not run. To run it again: "
+                f"{suggest('requeue', job_id)}."
             )
         else:
-            message = f"{job_id} exists already. `tidelog job {job_id}` shows its state."
+            message = f"{job_id} exists already. {suggest('job', job_id)} shows its state."
         super().__init__(message)
         self.job_id = job_id
         self.state = state

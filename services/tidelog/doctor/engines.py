@@ -15,6 +15,7 @@ from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health
 from tidelog.formatting import listed, plural
 from tidelog.log.port import GroupDescription, TopicPartition
 from tidelog.log.tail import newest_records
+from tidelog.shell import suggest
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.inspection import Inspection
@@ -70,7 +71,7 @@ def judge_owners(role: GroupRole, partitions: int, group: GroupDescription | Non
     """Which member of a group serves which partitions."""
     if group is None or not group.members:
         message = f"no {role.name} runs, so {role.impact}"
-        return Finding(OWNERS, Health.ERROR, message, f"Start one: `tidelog {role.name}`.")
+        return Finding(OWNERS, Health.ERROR, message, f"Start one: {suggest(role.name)}.")
     if not group.is_stable:
         message = f"the {role.name}s are rebalancing their partitions"
         return Finding(OWNERS, Health.WARNING, message, "Run this check again in a few seconds.")

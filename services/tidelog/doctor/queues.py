@@ -9,6 +9,7 @@ from typing import Final
 from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.formatting import ago, first_few, plural, seconds, span
 from tidelog.inspection import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
+from tidelog.shell import suggest
 from tidelog_events.identity import Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
@@ -105,7 +106,7 @@ def judge_failing(
                 f"job type {wire_name}: {plural(failed, 'attempt')} failed in the last "
                 f"{seconds(RECENT_SECONDS)}, usually {normal:.0f}. The newest error is "
                 f"{reason.error.rstrip('.')}",
-                f"See the jobs: `tidelog jobs --failure {reason.failure_group}`.",
+                f"See the jobs: {suggest('jobs', failure=reason.failure_group)}.",
                 failure_group=reason.failure_group,
             )
         )
@@ -154,7 +155,7 @@ def judge_failures(loads: Collection[QueueLoad]) -> Finding:
         FAILURES,
         Health.WARNING,
         f"failed jobs: {first_few(failed)}",
-        f"List them: `tidelog jobs --state {state.value}`. To run one again: `tidelog requeue ID`.",
+        f"List them: {suggest('jobs', state=state.value)}. To run one again: `tidelog requeue ID`.",
     )
 
 
@@ -254,8 +255,8 @@ def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
         Health.ERROR if now - oldest > ACTIVE_SECONDS * SECOND else Health.WARNING,
         f"queue {queue}: {load.due.of('due job')}, but no worker asks for them; the oldest has been due for "
         f"{span(oldest, now)}",
-        f"Start a worker: `tidelog worker MODULE:APP --queues {queue}`. The others do not serve this queue, "
-        "or are busy with queues that they prefer. If its name is a typo, cancel the jobs.",
+        f"Start a worker: {suggest('worker', 'MODULE:APP', queues=queue)}. The others do not serve "
+        "this queue, or are busy with queues that they prefer. If its name is a typo, cancel the jobs.",
         queue=queue,
     )
 
@@ -274,9 +275,9 @@ def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Acti
     )
     if limit is not None and running >= limit:
         message += f". It runs {plural(limit, 'job')} at once, which is its limit"
-        advice = f"Raise the limit: `tidelog limit {settings.queue} N`."
+        advice = f"Raise the limit: {suggest('limit', settings.queue, 'N')}."
     elif settings.rate_limit is not None:
-        advice = f"Check its rate limit: `tidelog rate {settings.queue} N/min`. Or start more workers."
+        advice = f"Check its rate limit: {suggest('rate', settings.queue, 'N/min')}. Or start more workers."
     else:
         advice = "Start more workers, or raise their `--concurrency`."
     return [Finding(QUEUES, Health.WARNING, message, advice, queue=settings.queue)]

@@ -14,6 +14,7 @@ from tidelog.inspection import PartitionLag, committed_lag, find_mismatches, par
 from tidelog.log.port import GroupDescription, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.observer.status import ObserverStatus, observer_statuses
+from tidelog.shell import suggest
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.errors import MISMATCH_ADVICE
@@ -219,8 +220,8 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
                 OBSERVERS,
                 Health.ERROR,
                 f"{observer} is stopped in {listed(status.lost)}: retention has deleted its next event",
-                f"Stop its process, then choose where it resumes: `tidelog observers seek {observer} "
-                "beginning|now|TIME`.",
+                "Stop its process, then choose where it resumes: "
+                f"{suggest('observers seek', observer, 'now')}; or `beginning`, or a time.",
             )
         )
     findings += [
@@ -240,7 +241,7 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
                 Health.WARNING,
                 f"{observer} has {plural(status.dead_letters, 'dead letter')}. The newest: "
                 f"{(status.last_error or '')[:_ERROR_CHARS]}",
-                f"Fix the cause, then deliver them again: `tidelog observers redrive {observer}`.",
+                f"Fix the cause, then deliver them again: {suggest('observers redrive', observer)}.",
             )
         )
     return findings
@@ -257,7 +258,7 @@ def _judge_observer_lag(status: ObserverStatus, now: Instant) -> Finding:
             Health.WARNING,
             f"{message}, and no process runs it",
             "Start one: `tidelog observe MODULE:APP`. If it is not needed any more: "
-            f"`tidelog observers forget {status.observer_id}`.",
+            f"{suggest('observers forget', status.observer_id)}.",
         )
     if seconds <= _LATE_SECONDS:
         return Finding(OBSERVERS, Health.OK, message)

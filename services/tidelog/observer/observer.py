@@ -24,6 +24,7 @@ from tidelog.observer.errors import OffsetNotInLog
 from tidelog.observer.handlers import Handlers
 from tidelog.observer.partition import PartitionConsumer
 from tidelog.observer.redrive import Redriver
+from tidelog.shell import suggest
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
 
@@ -235,8 +236,8 @@ class Observer:
                 OffsetNotInLog(
                     f"its next event is at offset {consumer.read_to} of {tp.topic}[{tp.partition}], but the "
                     f"log has {start} to {end}. Retention deleted undelivered events, or this is another "
-                    "log. Stop the observer, and set where it resumes with `tidelog observers seek "
-                    f"{self._observer_id} beginning|now|TIME`"
+                    "log. Stop the observer, and set where it resumes with "
+                    f"{suggest('observers seek', self._observer_id, 'now')}; or `beginning`, or a time"
                 )
             )
 

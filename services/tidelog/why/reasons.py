@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, assert_never
 
 from tidelog.formatting import ago, at, first_few, optional, plural, span, when
 from tidelog.inspection import ACTIVE_SECONDS, ActiveWorkers, PartitionLag
+from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND, Instant, to_seconds
@@ -149,7 +150,7 @@ def _awaiting_parents(snapshot: Snapshot, job: JobRecord) -> Reason:
     named = first_few([f"{parent.job_id} ({parent.state or 'unknown'})" for parent in waiting])
     return Reason(
         ReasonCode.AWAITING_PARENTS,
-        f"Waiting for {count}: {named}. Next: `tidelog why {waiting[0].job_id}`.",
+        f"Waiting for {count}: {named}. Next: {suggest('why', waiting[0].job_id)}.",
         details,
     )
 
@@ -158,8 +159,8 @@ def _awaiting_signal(job: JobRecord, signal: JobSignal) -> Reason:
     timeout = None if signal.timeout_seconds is None else to_seconds(signal.timeout_seconds)
     return Reason(
         ReasonCode.AWAITING_SIGNAL,
-        f"Waiting for the signal {signal.key!r}. To send it: `tidelog signal {signal.key} --queue "
-        f"{job.queue}`.",
+        f"Waiting for the signal {plain(signal.key)!r}. To send it: "
+        f"{suggest('signal', signal.key, queue=job.queue)}.",
         {"key": signal.key, "queue": job.queue, "timeout_seconds": timeout},
     )
 
@@ -176,8 +177,8 @@ def _awaiting_members(job: JobRecord, batch: BatchCounts, left: MembersLeft) -> 
     if left.in_cycle is not None:
         sentence = (
             f"The batch waits for its member {left.in_cycle}, which itself waits for the batch, directly or "
-            f"through other jobs. So neither can run. To break the cycle, cancel one: `tidelog cancel "
-            f"{left.in_cycle}`."
+            f"through other jobs. So neither can run. To break the cycle, cancel one: "
+            f"{suggest('cancel', left.in_cycle)}."
         )
         return Reason(ReasonCode.AWAITING_MEMBERS, sentence, details)
     sentences = []
@@ -185,11 +186,13 @@ def _awaiting_members(job: JobRecord, batch: BatchCounts, left: MembersLeft) -> 
         count = f"{left.count:,}{' or more' if left.count == MAX_MEMBERS_LEFT else ''}"
         named = first_few([f"{member.job_id} ({member.state})" for member in left.first])
         noun = "member" if left.count == 1 else "members"
-        sentences.append(f"Waiting for {count} {noun}: {named}. Next: `tidelog why {left.first[0].job_id}`.")
+        sentences.append(
+            f"Waiting for {count} {noun}: {named}. Next: {suggest('why', left.first[0].job_id)}."
+        )
     if batch.open:
         sentences.append(
-            "The batch is open, so it waits for more members. To close it: `tidelog batch "
-            f"{job.job_id} --close`."
+            "The batch is open, so it waits for more members. To close it: "
+            f"{suggest('batch', job.job_id, close=True)}."
         )
     return Reason(ReasonCode.AWAITING_MEMBERS, " ".join(sentences), details)
 
@@ -201,7 +204,7 @@ def _paused(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
         yield Reason(
             ReasonCode.JOB_PAUSED,
             f"The job was paused{'' if actor is None else f' by {actor}'}{when(moment)}. To resume it: "
-            f"`tidelog resume {job.job_id}`.",
+            f"{suggest('resume', job.job_id)}.",
             {"paused_by": actor, "paused_at": optional(moment)},
         )
     queue = snapshot.diagnostics.queue
@@ -210,7 +213,7 @@ def _paused(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
         yield Reason(
             ReasonCode.QUEUE_PAUSED,
             f"Queue {job.queue} was paused{by}{when(queue.paused_at)}. To resume it: "
-            f"`tidelog resume {job.queue}`.",
+            f"{suggest('resume', job.queue)}.",
             {"queue": job.queue, "paused_by": queue.paused_by, "paused_at": optional(queue.paused_at)},
         )
 
@@ -225,7 +228,7 @@ def _not_due(snapshot: Snapshot, job: JobRecord) -> Reason:
     ended = "was returned" if error.type == "returned" else "failed"
     return Reason(
         ReasonCode.NOT_DUE,
-        f"Attempt {error.attempt} {ended}: {error.error.rstrip('.')}. The next attempt is {due}."
+        f"Attempt {error.attempt} {ended}: {plain(error.error).rstrip('.')}. The next attempt is {due}."
         f"{_traceback(snapshot)}",
         {**details, "last_error": error.error},
     )
@@ -237,7 +240,7 @@ def _limit_reached(snapshot: Snapshot, queue: QueueRow) -> Reason:
     return Reason(
         ReasonCode.LIMIT_REACHED,
         f"Queue {queue.queue} has reached its concurrency limit of {queue.concurrency_limit}. Running: "
-        f"{named}. To change the limit: `tidelog limit {queue.queue} N`.",
+        f"{named}. To change the limit: {suggest('limit', queue.queue, 'N')}.",
         {
             "queue": queue.queue,
             "limit": queue.concurrency_limit,
@@ -261,15 +264,15 @@ def _limited(snapshot: Snapshot, job: JobRecord, queue: QueueRow) -> Iterator[Re
         yield Reason(
             ReasonCode.KEY_LIMIT_REACHED,
             f"{plural(running, 'job')} with the concurrency key {job.concurrency_key!r} run, and queue "
-            f"{queue.queue} allows {queue.key_limit}. To change that: `tidelog limit {queue.queue} N "
-            "--per-key`.",
+            f"{queue.queue} allows {queue.key_limit}. To change that: "
+            f"{suggest('limit', queue.queue, 'N', per_key=True)}.",
             {"queue": queue.queue, "key": job.concurrency_key, "limit": queue.key_limit},
         )
     if queue.rate_limit is not None:
         yield Reason(
             ReasonCode.RATE_LIMITED,
             f"Queue {queue.queue} starts at most {plural(queue.rate_limit, 'job')} in "
-            f"{queue.rate_window:g} s. To change that: `tidelog rate {queue.queue} N/min`.",
+            f"{queue.rate_window:g} s. To change that: {suggest('rate', queue.queue, 'N/min')}.",
             {"queue": queue.queue, "limit": queue.rate_limit, "window_seconds": queue.rate_window},
         )
 
@@ -304,7 +307,7 @@ def _without_worker(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
         yield Reason(
             ReasonCode.NO_WORKER,
             f"No worker has claimed jobs from queue {queue} in the last {ACTIVE_SECONDS} s.{active} Start "
-            f"one: `tidelog worker MODULE:APP --queues {queue}`.",
+            f"one: {suggest('worker', 'MODULE:APP', queues=queue)}.",
             {"queue": queue, "within_seconds": ACTIVE_SECONDS, "other_workers": list(others)},
         )
 
@@ -395,17 +398,19 @@ def _cancel_requested(snapshot: Snapshot, consequence: str) -> Reason:
 def _ended(snapshot: Snapshot, job: JobRecord) -> Reason:
     next_step = ""
     if job.state is JobState.DEAD_LETTERED:
-        next_step = f"{_traceback(snapshot)} To run it again: `tidelog requeue {job.job_id}`."
+        next_step = f"{_traceback(snapshot)} To run it again: {suggest('requeue', job.job_id)}."
     elif job.state is JobState.QUARANTINED:
         next_step = (
-            f" Deploy a worker that can run it, then run `tidelog requeue {job.job_id}`. If the payload is "
+            f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
             "wrong, enqueue a corrected job instead."
         )
     elif job.is_revivable:
         others = "parents" if job.batch is None else "failed members"
-        next_step = f" To run it after all, requeue its {others} and then run `tidelog revive {job.job_id}`."
+        next_step = (
+            f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
+        )
     if job.workflow_id is not None and (job.state in REQUEUEABLE_STATES or job.is_revivable):
-        next_step += f" To repair the whole workflow: `tidelog workflow {job.workflow_id} --repair`."
+        next_step += f" To repair the whole workflow: {suggest('workflow', job.workflow_id, repair=True)}."
     return Reason(
         ReasonCode.ENDED,
         _end_of(job) + next_step,
@@ -421,7 +426,7 @@ def _traceback(snapshot: Snapshot) -> str:
     """How to see the traceback of the last failed attempt, if it has one."""
     error = snapshot.diagnostics.last_error
     has_traceback = error is not None and error.traceback is not None
-    return f" To see the traceback: `tidelog job {snapshot.job_id}`." if has_traceback else ""
+    return f" To see the traceback: {suggest('job', snapshot.job_id)}." if has_traceback else ""
 
 
 def _purged(archived: ArchivedJob) -> Reason:
@@ -456,7 +461,7 @@ def cancelled_because(cause: str) -> str | None:
 def _end_of(job: JobRecord) -> str:
     """`Cancelled by ann at 2026-01-31T09:00:00Z.`"""
     ended = when(job.terminal_at)
-    cause = (job.terminal_cause or "").rstrip(".")
+    cause = plain(job.terminal_cause or "").rstrip(".")
     because = cancelled_because(cause)
     if job.state is JobState.CANCELLED and because is not None:
         return f"Cancelled{ended} because {because}."
@@ -469,7 +474,7 @@ def _unknown(job_id: JobId) -> Reason:
     return Reason(
         ReasonCode.UNKNOWN_JOB,
         f"There is no job {job_id}. It was never enqueued, its enqueue is still pending, or it was purged. "
-        f"To search the log: `tidelog history {job_id} --from-log`.",
+        f"To search the log: {suggest('history', job_id, from_log=True)}.",
         {},
     )
 
