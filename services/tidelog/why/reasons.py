@@ -159,7 +159,7 @@ def _awaiting_signal(job: JobRecord, signal: JobSignal) -> Reason:
     timeout = None if signal.timeout_seconds is None else to_seconds(signal.timeout_seconds)
     return Reason(
         ReasonCode.AWAITING_SIGNAL,
-        f"Waiting for the signal {plain(signal.key)!r}. To send it: "
+        f"Waiting for the signal {plain(repr(signal.key))}. To send it: "
         f"{suggest('signal', signal.key, queue=job.queue)}.",
         {"key": signal.key, "queue": job.queue, "timeout_seconds": timeout},
     )
