@@ -15,7 +15,8 @@ from typing import Final, NewType
 from cronsim import CronSim, CronSimError
 
 from tidelog_events.bounds import MAX_CRON_CHARS
-from tidelog_events.zones import DAY
+from tidelog_events.spellings import expand_cron
+from tidelog_events.zones import BUNDLED, DAY
 
 LocalTime = NewType("LocalTime", int)
 """What the clocks of a time zone show, as whole seconds since they showed 1970-01-01 00:00:00."""
@@ -27,6 +28,7 @@ _ANY_DAY: Final = datetime(2000, 1, 1)  # noqa: DTZ001  cronsim requires a start
 _BLANKS: Final = " \t"
 _FIELDS: Final = ("second", "minute", "hour", "day-of-month", "month", "day-of-week")
 _INVALID_CHARACTER: Final = re.compile(r"[^0-9A-Za-z*,/#-]", re.ASCII)
+_NO_NAME: Final = "for an interval write for example '*/5 * * * *', or every(minutes=5) in Python"
 _SAMPLE_YEARS: Final = range(2000, 2028)
 """These include all 14 kinds of years: January 1st on each weekday, with and without a leap day."""
 
@@ -181,9 +183,16 @@ def _split(expression: str) -> list[str]:
     if not all(char.isprintable() or char in _BLANKS for char in expression):
         raise NotACron("must be one line: 5 fields, or 6 with leading seconds, separated by blanks")
     fields = re.findall(f"[^{_BLANKS}]+", expression)
+    _reject_zone(fields)
     if fields and fields[0].startswith("@"):
+        same = expand_cron(expression)
         raise NotACron(
-            "must have 5 fields, or 6 with leading seconds; names such as @daily are not supported"
+            "must have 5 fields, or 6 with leading seconds; "
+            + (
+                f"commands do not take names such as @daily. Write {same!r}"
+                if same != expression
+                else _NO_NAME
+            )
         )
     if len(fields) not in (5, 6):
         raise NotACron(f"must have 5 fields, or 6 with leading seconds, and has {len(fields)}")
@@ -191,6 +200,17 @@ def _split(expression: str) -> list[str]:
         if _INVALID_CHARACTER.search(field) is not None:
             raise NotACron(_invalid_field(name, field))
     return fields if len(fields) == 6 else ["0", *fields]
+
+
+def _reject_zone(fields: Sequence[str]) -> None:
+    """Raise `NotACron` for a time zone where other schedulers have it: before or after the fields."""
+    for field in (*fields[:1], *fields[-1:]):
+        prefix, _, zone = field.rpartition("=")
+        if prefix.upper() in ("TZ", "CRON_TZ") or zone in BUNDLED.keys:
+            raise NotACron(
+                f"has a time zone in it. Remove {field!r}, and pass time_zone={zone!r} instead. Without that "
+                "the schedule runs in UTC"
+            )
 
 
 def _parse(fields: Sequence[str]) -> CronSim:

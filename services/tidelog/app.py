@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from datetime import timedelta
 
 from tidelog.client.blocking import ClientThread
 from tidelog.client.client import Client
@@ -31,6 +32,7 @@ from tidelog.worker.registry import JobRegistry, Middleware
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.retry import DEFAULT_RETRY
 from tidelog_events.specs import DEFAULT_PRIORITY
+from tidelog_events.spellings import in_seconds
 from tidelog_events.states import CatchUp
 from tidelog_projections.projection import Projection
 
@@ -100,7 +102,7 @@ class App:
         *,
         queue: str = DEFAULT_QUEUE,
         retry: Retry | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> JobDecorator:
         """Declare a function as the handler of a job type.
 
@@ -117,6 +119,7 @@ class App:
             DefinitionError: an argument is wrong, the wire name is taken, or the type hints of the function
                 cannot be converted to JSON.
         """
+        timeout = in_seconds(timeout)
         return declare(wire_name, queue=queue, retry=retry, timeout=timeout, register=self.registry.add)
 
     def observer(
@@ -130,7 +133,7 @@ class App:
         queues: Iterable[str] | None = None,
         tags: Iterable[TagFilter] = (),
         start: Start = "now",
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
         retry: Retry | None = None,
     ) -> Callable[[HandlerT], HandlerT]:
         """Declare a function as an observer, which is called for events of jobs.
@@ -157,6 +160,7 @@ class App:
         Raises:
             BadObserver: an argument is wrong, or the id is taken.
         """
+        timeout = in_seconds(timeout)
         if queue is not None and queues is not None:
             raise BadObserver(f"Observer {observer_id!r} has both queue and queues. Use one of them.")
         try:

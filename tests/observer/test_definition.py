@@ -28,7 +28,7 @@ async def takes_transition(transition: Transition) -> None:
         (
             "a",
             {"states": ["Dead"]},
-            "states of observer 'a' contain 'Dead', which is invalid. Valid are: AwaitingParent",
+            "states of observer 'a': 'Dead' is not a state of a job. Use Scheduled, Await",
         ),
         ("a", {"states": "DeadLettered"}, "must be a list"),
         ("a", {"states": []}, "would get no event"),

@@ -44,6 +44,13 @@ def test_all_options_are_in_the_command() -> None:
     assert (command.catch_up, command.no_overlap) == (CatchUp.COALESCE, True)
 
 
+def test_a_name_stands_for_its_fields() -> None:
+    names = ["@hourly", "@daily", "@midnight", "@weekly", "@monthly", "@yearly", " @Annually "]
+    assert [App().schedule("billing/a", name, JOB).command().cron for name in names] == [
+        *("0 * * * *", "0 0 * * *", "0 0 * * *", "0 0 * * 0", "0 0 1 * *", "0 0 1 1 *", "0 0 1 1 *")
+    ]
+
+
 def test_defaults_are_those_of_the_contract() -> None:
     command = App().schedule("any/where", "0 3 * * *", "resize", {"w": 80}, retry=Retry(2)).command()
     assert (command.time_zone, command.catch_up, command.no_overlap) == ("UTC", CatchUp.SKIP, False)
@@ -56,7 +63,14 @@ def test_defaults_are_those_of_the_contract() -> None:
         ({"cron": "0 3 * *"}, "cron"),
         ({"cron": "60 * * * *"}, "minute"),
         ({"cron": "0 0 30 2 *"}, "never fires"),
-        ({"cron": "@daily"}, "cron"),
+        ({"cron": "@every 5m"}, "every(minutes=5)"),
+        ({"cron": "0 5 * * * Europe/Amsterdam"}, "pass time_zone='Europe/Amsterdam'"),
+        ({"cron": "0 0 5 * * * UTC"}, "pass time_zone='UTC'"),
+        (
+            {"cron": "CRON_TZ=Asia/Tokyo 0 5 * * *"},
+            "Remove 'CRON_TZ=Asia/Tokyo', and pass time_zone='Asia/Tokyo'",
+        ),
+        ({"cron": "TZ=Asia/Tokyo @daily"}, "pass time_zone='Asia/Tokyo'"),
         ({"cron": "*/5 2 * 3 0L", "time_zone": "Europe/Berlin"}, "never fires in Europe/Berlin"),
         ({"time_zone": "Europe/Berlim"}, "time_zone 'Europe/Berlim' is not in the IANA"),
         ({"time_zone": "+02:00"}, "is an offset, not a time zone"),

@@ -22,6 +22,7 @@ from tidelog.handler.signature import DefinitionError
         (every(minutes=120), "0 */2 * * *"),
         (every(hours=24), "0 0 * * *"),
         (daily("03:00"), "0 3 * * *"),
+        (daily("3:00"), "0 3 * * *"),
         (daily("23:59:07"), "7 59 23 * * *"),
         (weekly("mon", "03:00"), "0 3 * * mon"),
         (weekly(["fri", "mon"], "18:30"), "30 18 * * mon,fri"),
@@ -60,7 +61,7 @@ def test_invalid_intervals_are_rejected(interval: dict[str, int]) -> None:
 
 
 def test_invalid_times_and_days_are_rejected() -> None:
-    for at in ("3:00", "24:00", "03:60", "03:00 ", "\u0660\u0663:00", "noon"):
+    for at in ("3:0", "24:00", "03:60", "03:00 ", "\u0660\u0663:00", "noon"):
         with pytest.raises(DefinitionError, match=r"is not a time of day\. Use HH:MM"):
             daily(at)
     for days in ("monday", ["mon", "Tue"], []):

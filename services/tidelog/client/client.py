@@ -92,6 +92,7 @@ from tidelog_events.jsontext import Json, loads
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Reply, Result, SignalReply, TriggerReply
 from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
 from tidelog_events.transitions import MEMBER_FAILURE, PARENT_FAILURE
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
@@ -107,8 +108,9 @@ _logger = logging.getLogger(__name__)
 class Client:
     """Enqueues and controls jobs, and reads them back. `App.client()` opens one.
 
-    A client belongs to the event loop that opened it. Any number of tasks can share it. Timeouts are in
-    seconds. Cancelling a call leaves nothing behind in the client, but engines may still process the command.
+    A client belongs to the event loop that opened it. Any number of tasks can share it. Timeouts are
+    seconds or timedeltas. Cancelling a call leaves nothing behind in the client, but engines may still
+    process the command.
 
     Each method that sends a command may raise these errors, besides those in its own description:
         LogUnavailable: the log cannot be reached. Nothing was sent.
@@ -214,7 +216,7 @@ class Client:
         payload: object = None,
         *,
         on_duplicate: OnDuplicate = "return",
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
         **options: Unpack[JobOptions],
     ) -> str:
         """Enqueue a job. Returns its id once an engine has accepted it.
@@ -240,6 +242,7 @@ class Client:
             ReplyTimeout: no engine replied. It is safe to repeat the call with its `command_id` and key.
             ValueError: the options contradict each other, or a time has no time zone.
         """
+        timeout = in_seconds(timeout)
         _check_on_duplicate(on_duplicate)
         new = new_job(job, payload, options)
         with send_span([new]):
@@ -254,7 +257,7 @@ class Client:
         job: JobRequest | NewJob | str,
         payload: object = None,
         *,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
         **options: Unpack[JobOptions],
     ) -> str:
         """Send a job. Returns its id once the log has it, without waiting for an engine.
@@ -266,6 +269,7 @@ class Client:
             SendUnconfirmed: the log did not confirm in time. It is safe to repeat the call with its
                 `command_id` and key.
         """
+        timeout = in_seconds(timeout)
         new = new_job(job, payload, options)
         with send_span([new]):
             results = await counted([new], self._send([new], timeout))
@@ -275,7 +279,7 @@ class Client:
         return result
 
     async def send_many(
-        self, jobs: Iterable[JobRequest | NewJob], *, timeout: float = DEFAULT_TIMEOUT
+        self, jobs: Iterable[JobRequest | NewJob], *, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> list[str]:
         """Send many jobs. Returns their ids in input order, once the log has all of them.
 
@@ -290,6 +294,7 @@ class Client:
             BatchIncomplete: the log did not confirm some jobs; it has the result of each. It is safe to
                 repeat the call with the same `NewJob`s.
         """
+        timeout = in_seconds(timeout)
         given = [job if isinstance(job, NewJob) else NewJob(job) async for job in without_blocking(jobs)]
         return await self._enqueue_in_order(given, lambda batch: self._send(batch, timeout), atomic=True)
 
@@ -299,7 +304,7 @@ class Client:
         *,
         atomic: bool = False,
         on_duplicate: OnDuplicate = "return",
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> list[str]:
         """Enqueue many jobs, and return their ids in input order.
 
@@ -324,6 +329,7 @@ class Client:
             UnknownParent: the jobs have a circular dependency. Nothing was sent.
             ValueError: two jobs have the same `command_id`. Nothing was sent.
         """
+        timeout = in_seconds(timeout)
         _check_on_duplicate(on_duplicate)
         given = [job if isinstance(job, NewJob) else NewJob(job) async for job in without_blocking(jobs)]
         return await self._enqueue_many(given, timeout, on_duplicate, atomic=atomic)
@@ -335,7 +341,7 @@ class Client:
         job: JobRequest | str,
         payload: object = None,
         *,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
         **options: Unpack[JobOptions],
     ) -> Batch:
         """Enqueue a job that runs after any number of other jobs, its members.
@@ -352,15 +358,17 @@ class Client:
             options: those of `enqueue`, without `parents` and `signal`. With the default `mode`, the job is
                 cancelled if a member does not succeed. With a `key`, the block can be repeated.
         """
+        timeout = in_seconds(timeout)
         new = new_job(job, payload, {**options, "batch": True})
         return Batch(self, new.job_id, new, timeout)
 
-    def continue_batch(self, job_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> Batch:
+    def continue_batch(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Batch:
         """Add members to an open batch, and close it at the end of the block, as `batch` does."""
+        timeout = in_seconds(timeout)
         return Batch(self, check_job_id(job_id), None, timeout)
 
     async def members(
-        self, batch_id: str, *, sequence: int | None = None, timeout: float = DEFAULT_TIMEOUT
+        self, batch_id: str, *, sequence: int | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> AsyncIterator[JobRecord]:
         """Read the members of a batch from Postgres, in the order of their enqueues. Reads 500 at a time.
 
@@ -372,6 +380,7 @@ class Client:
         Raises:
             ProjectionBehind: as for `get`.
         """
+        timeout = in_seconds(timeout)
         known = check_job_id(batch_id)
         partition = self._partition(queue_of(known))
         needed = NO_SEQUENCE if sequence is None else EventSequence(sequence)
@@ -389,13 +398,14 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Accept no more members in a batch. It runs when all have ended. Takes the arguments of `cancel`.
 
         Raises:
             NotOpen: the job is not an open batch.
         """
+        timeout = in_seconds(timeout)
         await self._control(CloseBatch, job_id, Result.CLOSED, timeout, actor, command_id, repeat=True)
 
     # Controlling jobs and queues
@@ -407,7 +417,7 @@ class Client:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> CancelResult:
         """Cancel a job. A running job is asked to stop.
 
@@ -426,6 +436,7 @@ class Client:
             NotCancellable: the job has already ended or does not exist.
             JobChanged: the job has another version than `if_version`.
         """
+        timeout = in_seconds(timeout)
         command = check_command(
             Cancel, actor=actor, command_id=command_id, job_id=check_job_id(job_id), if_version=if_version
         )
@@ -443,7 +454,7 @@ class Client:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Run a dead-lettered or quarantined job again, now. Takes the arguments of `cancel`.
 
@@ -451,6 +462,7 @@ class Client:
             NotRequeueable: the job is in another state or does not exist.
             JobChanged: as for `cancel`.
         """
+        timeout = in_seconds(timeout)
         await self._control(
             Requeue, job_id, Result.REQUEUED, timeout, actor, command_id, if_version=if_version
         )
@@ -462,7 +474,7 @@ class Client:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Make a job wait again that was cancelled because a parent, or a member of its batch, failed.
 
@@ -474,6 +486,7 @@ class Client:
                 `unique_key` is taken, or the job, a parent or a failed member does not exist.
             JobChanged: as for `cancel`.
         """
+        timeout = in_seconds(timeout)
         await self._control(Revive, job_id, Result.REVIVED, timeout, actor, command_id, if_version=if_version)
 
     async def pause_job(
@@ -483,7 +496,7 @@ class Client:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Do not start a job until it is resumed. Takes the arguments of `cancel`.
 
@@ -491,6 +504,7 @@ class Client:
             NotPausable: the job is running, has ended or does not exist.
             JobChanged: as for `cancel`.
         """
+        timeout = in_seconds(timeout)
         await self._control(
             PauseJob, job_id, Result.PAUSED, timeout, actor, command_id, if_version=if_version
         )
@@ -502,7 +516,7 @@ class Client:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """End the pause of a job. Takes the arguments of `cancel`.
 
@@ -510,6 +524,7 @@ class Client:
             NotPaused: the job is not paused or does not exist.
             JobChanged: as for `cancel`.
         """
+        timeout = in_seconds(timeout)
         await self._control(
             ResumeJob, job_id, Result.RESUMED, timeout, actor, command_id, if_version=if_version
         )
@@ -523,7 +538,7 @@ class Client:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Change when a job is due. Takes `delay` and `due` as `enqueue` does, and the arguments of `cancel`.
 
@@ -531,6 +546,7 @@ class Client:
             NotReschedulable: the job is running, has ended or does not exist.
             JobChanged: as for `cancel`.
         """
+        timeout = in_seconds(timeout)
         due_time = due_instant(delay, due)
         await self._control(
             Reschedule,
@@ -550,7 +566,7 @@ class Client:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Delete a job that has ended, before its retention time is over. Takes the arguments of `cancel`.
 
@@ -560,6 +576,7 @@ class Client:
             NotPurgeable: the job has not ended or does not exist.
             JobChanged: as for `cancel`.
         """
+        timeout = in_seconds(timeout)
         await self._control(Purge, job_id, Result.PURGED, timeout, actor, command_id, if_version=if_version)
 
     async def signal(
@@ -569,7 +586,7 @@ class Client:
         *,
         queue: str = DEFAULT_QUEUE,
         actor: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> int:
         """Send a signal to all jobs of a queue that wait for it. Returns how many it has reached.
 
@@ -585,6 +602,7 @@ class Client:
         Raises:
             InvalidCommand: an argument is malformed, or the payload is too large.
         """
+        timeout = in_seconds(timeout)
         value = loads(request_of("signal", payload).payload)
         command = check_command(SendSignal, actor=actor, queue=queue, key=key, payload=value)
         count = 0
@@ -603,9 +621,10 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`."""
+        timeout = in_seconds(timeout)
         command = check_command(PauseQueue, actor=actor, command_id=command_id, queue=queue)
         await self._expect_ok(command, f"pause of {queue}", timeout)
 
@@ -615,9 +634,10 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Start jobs from a paused queue again. Takes the arguments of `cancel`."""
+        timeout = in_seconds(timeout)
         command = check_command(ResumeQueue, actor=actor, command_id=command_id, queue=queue)
         await self._expect_ok(command, f"resume of {queue}", timeout)
 
@@ -628,9 +648,10 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs of a queue run at once, over all workers. None removes the limit."""
+        timeout = in_seconds(timeout)
         command = check_command(
             SetConcurrencyLimit, actor=actor, command_id=command_id, queue=queue, limit=limit
         )
@@ -643,9 +664,10 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs with the same `concurrency_key` run at once. None removes the limit."""
+        timeout = in_seconds(timeout)
         command = check_command(SetKeyLimit, actor=actor, command_id=command_id, queue=queue, limit=limit)
         await self._expect_ok(command, f"key limit of {queue}", timeout)
 
@@ -654,16 +676,18 @@ class Client:
         queue: str,
         limit: int | None,
         *,
-        per: float = 1.0,
+        per: float | timedelta = 1.0,
         burst: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs of a queue start within `per` seconds. None removes the limit.
 
         `burst` is how many may start at once after a pause; by default the same as `limit`.
         """
+        per = in_seconds(per)
+        timeout = in_seconds(timeout)
         command = check_command(
             SetRateLimit,
             actor=actor,
@@ -675,16 +699,17 @@ class Client:
         )
         await self._expect_ok(command, f"rate limit of {queue}", timeout)
 
-    async def execute(self, command: Command, *, timeout: float = DEFAULT_TIMEOUT) -> Reply:
+    async def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
         """Send any command, and return the reply of the engine, also if that rejects it.
 
         For programs that pass on the commands of others. An `Enqueue` must have a `job_id`.
         """
+        timeout = in_seconds(timeout)
         is_safe = isinstance(command, Enqueue | TriggerSchedule)
         return await self._request(command, f"the command {command.TYPE}", timeout, repeat=is_safe)
 
     async def execute_enqueues(
-        self, commands: list[Enqueue], *, timeout: float = DEFAULT_TIMEOUT
+        self, commands: list[Enqueue], *, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> list[Reply]:
         """Send several enqueues, all or none, and return the replies in the same order.
 
@@ -694,6 +719,7 @@ class Client:
             BatchTooLarge: nothing was sent.
             OutcomeUnknown: the log has all of them or none. It is safe to repeat the call.
         """
+        timeout = in_seconds(timeout)
         if len(commands) > MAX_ATOMIC_JOBS:
             raise BatchTooLarge(len(commands))
         records = {
@@ -724,13 +750,14 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Create a schedule, or replace the one with the same id.
 
         Nothing changes if the schedule exists with the same definition. Ticks that the old definition missed
         are handled by its `catch_up` first. Takes the options of `cancel`.
         """
+        timeout = in_seconds(timeout)
         command = schedule.command(actor=actor, command_id=command_id)
         await self._expect_ok(command, f"put of schedule {schedule.schedule_id}", timeout)
 
@@ -740,13 +767,14 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Remove a schedule. The jobs that it has enqueued stay. Takes the options of `cancel`.
 
         Raises:
             ScheduleNotFound: the schedule does not exist.
         """
+        timeout = in_seconds(timeout)
         command = check_command(RemoveSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
         await self._expect_ok(command, f"removal of schedule {schedule_id}", timeout)
 
@@ -756,7 +784,7 @@ class Client:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> str:
         """Enqueue a job of a schedule now, in addition to its ticks, and return the job's id.
 
@@ -765,6 +793,7 @@ class Client:
         Raises:
             ScheduleNotFound: the schedule does not exist.
         """
+        timeout = in_seconds(timeout)
         command = check_command(TriggerSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
         what = f"trigger of schedule {schedule_id}"
         reply = await self._request(command, what, timeout, repeat=True)
@@ -776,7 +805,7 @@ class Client:
 
     # Reading
 
-    async def get(self, job_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> JobRecord | None:
+    async def get(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord | None:
         """Read a job from Postgres. None if it does not exist.
 
         The result includes the effects of this client's earlier commands.
@@ -784,16 +813,18 @@ class Client:
         Raises:
             ProjectionBehind: Postgres did not show these effects within `timeout` seconds.
         """
+        timeout = in_seconds(timeout)
         known = check_job_id(job_id)
         return await self._jobs.get(known, self._partition(queue_of(known)), timeout=timeout)
 
-    async def wait(self, job_id: str, timeout: float = DEFAULT_TIMEOUT) -> JobRecord:
+    async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until a job has ended, successfully or not: check its `state`.
 
         Raises:
             WaitTimeout: the job did not end within `timeout` seconds, or is not in Postgres.
             ProjectionBehind: as for `get`.
         """
+        timeout = in_seconds(timeout)
         known = check_job_id(job_id)
         return await self._jobs.wait(known, self._partition(queue_of(known)), timeout=timeout)
 
@@ -834,15 +865,19 @@ class Client:
         partition = None if wanted.queue is None else self._partition(wanted.queue)
         return JobList(wanted, partial(self._jobs.page, partition=partition), self._control_all)
 
-    async def schedule(self, schedule_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> ScheduleView | None:
+    async def schedule(
+        self, schedule_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> ScheduleView | None:
         """Read a schedule from Postgres, as `get` reads a job."""
+        timeout = in_seconds(timeout)
         known = check_schedule_id(schedule_id)
         return await self._jobs.schedule(known, self._partition(queue_of(known)), timeout=timeout)
 
     async def schedules(
-        self, queue: str | None = None, *, timeout: float = DEFAULT_TIMEOUT
+        self, queue: str | None = None, *, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> list[ScheduleView]:
         """Read the schedules of one queue or of all, ordered by id, as `get` reads a job."""
+        timeout = in_seconds(timeout)
         if queue is None:
             return await self._jobs.schedules(None, None, timeout=timeout)
         known = check_queue(queue)
@@ -850,7 +885,9 @@ class Client:
 
     # Workflows
 
-    async def start_workflow(self, workflow: Workflow, *, timeout: float = DEFAULT_TIMEOUT) -> str:
+    async def start_workflow(
+        self, workflow: Workflow, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> str:
         """Enqueue all steps of a workflow, or none. Returns its id.
 
         If a workflow with the same name and `key` was started before, its steps stay as they are.
@@ -859,21 +896,26 @@ class Client:
             BatchTooLarge: more than 10,000 steps or 16 MiB. Nothing was sent.
             BatchIncomplete, BatchUnconfirmed: as for `enqueue_many`. It is safe to repeat the call.
         """
+        timeout = in_seconds(timeout)
         await self._enqueue_many(workflow.jobs, timeout, atomic=True, complete_batches=workflow.batches)
         return workflow.id
 
-    async def workflow(self, workflow_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> WorkflowRecord | None:
+    async def workflow(
+        self, workflow_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> WorkflowRecord | None:
         """Read a workflow from Postgres, as `get` reads a job. None if it has no jobs, or all were purged."""
+        timeout = in_seconds(timeout)
         return await self._jobs.workflow(workflow_id, timeout=timeout)
 
     async def cancel_workflow(
-        self, workflow_id: str, *, actor: str | None = None, timeout: float = DEFAULT_TIMEOUT
+        self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> list[str]:
         """Cancel all jobs of a workflow that have not ended, and ask running ones to stop. Returns their ids.
 
         Raises:
             ReplyTimeout: it is safe to repeat the call.
         """
+        timeout = in_seconds(timeout)
         cancelled: list[str] = []
         while True:  # a job that succeeds in the meantime may start others
             live = await self._jobs.workflow_jobs(workflow_id, LIVE_STATES, timeout=timeout)
@@ -884,7 +926,7 @@ class Client:
             cancelled += await self._control_steps(Cancel, jobs, actor, timeout)
 
     async def repair_workflow(
-        self, workflow_id: str, *, actor: str | None = None, timeout: float = DEFAULT_TIMEOUT
+        self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> Repair:
         """Continue a workflow where it broke, after the cause was fixed.
 
@@ -894,6 +936,7 @@ class Client:
         Raises:
             ReplyTimeout: it is safe to repeat the call.
         """
+        timeout = in_seconds(timeout)
 
         ended = await self._jobs.workflow_jobs(
             workflow_id, REQUEUEABLE_STATES | {JobState.CANCELLED}, timeout=timeout

@@ -37,6 +37,7 @@ from tidelog_events.instants import (
 from tidelog_events.jsontext import Json, JsonBytes, NotStorable, dumps, from_python, loads
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
 from tidelog_events.specs import DEFAULT_PRIORITY
+from tidelog_events.spellings import in_seconds
 from tidelog_events.states import DependencyMode
 from tidelog_events.wire import to_wire
 
@@ -60,7 +61,7 @@ class Signal:
     """
 
     key: str | None = None
-    timeout: float | None = None
+    timeout: float | timedelta | None = None
 
 
 class _SharedOptions(TypedDict, total=False):
@@ -199,7 +200,7 @@ class NewJob:
         if concurrency_key is not None:
             options["concurrency_key"] = concurrency_key
         if signal is not None:
-            options["signal"] = {"key": signal.key, "timeout_seconds": signal.timeout}
+            options["signal"] = {"key": signal.key, "timeout_seconds": in_seconds(signal.timeout)}
         if batch or member_of is not None:
             options |= {"batch": batch, "member_of": member_of, "job_id": self.job_id}
         due_time = due_instant(delay, due)
@@ -339,7 +340,7 @@ def due_instant(delay: float | timedelta | None, due: datetime | None) -> Instan
             raise ValueError(f"due: {error}") from None
     if delay is None:
         return None
-    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    seconds = in_seconds(delay)
     if not 0 <= seconds <= MAX_SECONDS:  # false for NaN too
         raise ValueError(f"delay is {seconds} s; it must be 0 to {MAX_SECONDS} s")
     return later(now(), from_seconds(seconds))

@@ -14,6 +14,7 @@ from tidelog_events.cron import read_cron
 from tidelog_events.identity import QueueName, ScheduleId, queue_of
 from tidelog_events.jsontext import Json, loads
 from tidelog_events.specs import DEFAULT_PRIORITY
+from tidelog_events.spellings import expand_cron
 from tidelog_events.states import CatchUp
 from tidelog_events.wire import to_wire
 
@@ -26,7 +27,7 @@ class Schedule:
     Args:
         schedule_id: `<queue>/<name>`. The jobs run on this queue, which must be the handler's.
         cron: five fields, or six with leading seconds. `every`, `daily`, `weekly` and `monthly` return such
-            expressions.
+            expressions. `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly` are replaced by theirs.
         job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
         payload: any JSON value. Only with a wire name.
         time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`.
@@ -59,6 +60,7 @@ class Schedule:
         priority: PriorityName | int = DEFAULT_PRIORITY,
     ) -> None:
         request = request_of(job, payload)
+        cron = expand_cron(cron)
         self._fields: dict[str, Json] = {
             "schedule_id": schedule_id,
             "cron": cron,

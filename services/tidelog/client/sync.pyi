@@ -40,7 +40,7 @@ class SyncClient:
         payload: object = None,
         *,
         on_duplicate: OnDuplicate = "return",
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
         **options: Unpack[JobOptions],
     ) -> str:
         """Enqueue a job. Returns its id once an engine has accepted it.
@@ -70,7 +70,7 @@ class SyncClient:
         job: JobRequest | NewJob | str,
         payload: object = None,
         *,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
         **options: Unpack[JobOptions],
     ) -> str:
         """Send a job. Returns its id once the log has it, without waiting for an engine.
@@ -82,7 +82,7 @@ class SyncClient:
             SendUnconfirmed: the log did not confirm in time. It is safe to repeat the call with its
                 `command_id` and key."""
     def send_many(
-        self, jobs: Iterable[JobRequest | NewJob], *, timeout: float = DEFAULT_TIMEOUT
+        self, jobs: Iterable[JobRequest | NewJob], *, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> list[str]:
         """Send many jobs. Returns their ids in input order, once the log has all of them.
 
@@ -102,7 +102,7 @@ class SyncClient:
         *,
         atomic: bool = False,
         on_duplicate: OnDuplicate = "return",
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> list[str]:
         """Enqueue many jobs, and return their ids in input order.
 
@@ -131,7 +131,7 @@ class SyncClient:
         job: JobRequest | str,
         payload: object = None,
         *,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
         **options: Unpack[JobOptions],
     ) -> SyncBatch:
         """Enqueue a job that runs after any number of other jobs, its members.
@@ -147,10 +147,10 @@ class SyncClient:
             timeout: seconds to wait for each reply.
             options: those of `enqueue`, without `parents` and `signal`. With the default `mode`, the job is
                 cancelled if a member does not succeed. With a `key`, the block can be repeated."""
-    def continue_batch(self, job_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> SyncBatch:
+    def continue_batch(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> SyncBatch:
         """Add members to an open batch, and close it at the end of the block, as `batch` does."""
     def members(
-        self, batch_id: str, *, sequence: int | None = None, timeout: float = DEFAULT_TIMEOUT
+        self, batch_id: str, *, sequence: int | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> Iterator[JobRecord]:
         """Read the members of a batch from Postgres, in the order of their enqueues. Reads 500 at a time.
 
@@ -167,7 +167,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Accept no more members in a batch. It runs when all have ended. Takes the arguments of `cancel`.
 
@@ -180,7 +180,7 @@ class SyncClient:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> CancelResult:
         """Cancel a job. A running job is asked to stop.
 
@@ -205,7 +205,7 @@ class SyncClient:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Run a dead-lettered or quarantined job again, now. Takes the arguments of `cancel`.
 
@@ -219,7 +219,7 @@ class SyncClient:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Make a job wait again that was cancelled because a parent, or a member of its batch, failed.
 
@@ -237,7 +237,7 @@ class SyncClient:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Do not start a job until it is resumed. Takes the arguments of `cancel`.
 
@@ -251,7 +251,7 @@ class SyncClient:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """End the pause of a job. Takes the arguments of `cancel`.
 
@@ -267,7 +267,7 @@ class SyncClient:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Change when a job is due. Takes `delay` and `due` as `enqueue` does, and the arguments of `cancel`.
 
@@ -281,7 +281,7 @@ class SyncClient:
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Delete a job that has ended, before its retention time is over. Takes the arguments of `cancel`.
 
@@ -297,7 +297,7 @@ class SyncClient:
         *,
         queue: str = DEFAULT_QUEUE,
         actor: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> int:
         """Send a signal to all jobs of a queue that wait for it. Returns how many it has reached.
 
@@ -318,7 +318,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`."""
     def resume_queue(
@@ -327,7 +327,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Start jobs from a paused queue again. Takes the arguments of `cancel`."""
     def set_concurrency_limit(
@@ -337,7 +337,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs of a queue run at once, over all workers. None removes the limit."""
     def set_key_limit(
@@ -347,7 +347,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs with the same `concurrency_key` run at once. None removes the limit."""
     def set_rate_limit(
@@ -355,20 +355,22 @@ class SyncClient:
         queue: str,
         limit: int | None,
         *,
-        per: float = 1.0,
+        per: float | timedelta = 1.0,
         burst: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs of a queue start within `per` seconds. None removes the limit.
 
         `burst` is how many may start at once after a pause; by default the same as `limit`."""
-    def execute(self, command: Command, *, timeout: float = DEFAULT_TIMEOUT) -> Reply:
+    def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
         """Send any command, and return the reply of the engine, also if that rejects it.
 
         For programs that pass on the commands of others. An `Enqueue` must have a `job_id`."""
-    def execute_enqueues(self, commands: list[Enqueue], *, timeout: float = DEFAULT_TIMEOUT) -> list[Reply]:
+    def execute_enqueues(
+        self, commands: list[Enqueue], *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> list[Reply]:
         """Send several enqueues, all or none, and return the replies in the same order.
 
         As `execute`, with the bounds of `enqueue_many(atomic=True)`. Each must also have a `command_id`.
@@ -382,7 +384,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Create a schedule, or replace the one with the same id.
 
@@ -394,7 +396,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Remove a schedule. The jobs that it has enqueued stay. Takes the options of `cancel`.
 
@@ -406,7 +408,7 @@ class SyncClient:
         *,
         actor: str | None = None,
         command_id: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> str:
         """Enqueue a job of a schedule now, in addition to its ticks, and return the job's id.
 
@@ -414,14 +416,14 @@ class SyncClient:
 
         Raises:
             ScheduleNotFound: the schedule does not exist."""
-    def get(self, job_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> JobRecord | None:
+    def get(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord | None:
         """Read a job from Postgres. None if it does not exist.
 
         The result includes the effects of this client's earlier commands.
 
         Raises:
             ProjectionBehind: Postgres did not show these effects within `timeout` seconds."""
-    def wait(self, job_id: str, timeout: float = DEFAULT_TIMEOUT) -> JobRecord:
+    def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until a job has ended, successfully or not: check its `state`.
 
         Raises:
@@ -453,11 +455,15 @@ class SyncClient:
         Raises:
             InvalidCommand: the name of the queue or a tag is malformed.
             ValueError: a state does not exist, or a time has no time zone."""
-    def schedule(self, schedule_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> ScheduleView | None:
+    def schedule(
+        self, schedule_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> ScheduleView | None:
         """Read a schedule from Postgres, as `get` reads a job."""
-    def schedules(self, queue: str | None = None, *, timeout: float = DEFAULT_TIMEOUT) -> list[ScheduleView]:
+    def schedules(
+        self, queue: str | None = None, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> list[ScheduleView]:
         """Read the schedules of one queue or of all, ordered by id, as `get` reads a job."""
-    def start_workflow(self, workflow: Workflow, *, timeout: float = DEFAULT_TIMEOUT) -> str:
+    def start_workflow(self, workflow: Workflow, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> str:
         """Enqueue all steps of a workflow, or none. Returns its id.
 
         If a workflow with the same name and `key` was started before, its steps stay as they are.
@@ -465,17 +471,19 @@ class SyncClient:
         Raises:
             BatchTooLarge: more than 10,000 steps or 16 MiB. Nothing was sent.
             BatchIncomplete, BatchUnconfirmed: as for `enqueue_many`. It is safe to repeat the call."""
-    def workflow(self, workflow_id: str, *, timeout: float = DEFAULT_TIMEOUT) -> WorkflowRecord | None:
+    def workflow(
+        self, workflow_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> WorkflowRecord | None:
         """Read a workflow from Postgres, as `get` reads a job. None if it has no jobs, or all were purged."""
     def cancel_workflow(
-        self, workflow_id: str, *, actor: str | None = None, timeout: float = DEFAULT_TIMEOUT
+        self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> list[str]:
         """Cancel all jobs of a workflow that have not ended, and ask running ones to stop. Returns their ids.
 
         Raises:
             ReplyTimeout: it is safe to repeat the call."""
     def repair_workflow(
-        self, workflow_id: str, *, actor: str | None = None, timeout: float = DEFAULT_TIMEOUT
+        self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> Repair:
         """Continue a workflow where it broke, after the cause was fixed.
 

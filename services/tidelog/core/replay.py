@@ -15,11 +15,11 @@ from tidelog_events.instants import (
     Instant,
     NotAnInstant,
     from_seconds,
-    parse_instant,
 )
 from tidelog_events.jsontext import Json, NotJson, loads
 from tidelog_events.parsing import parse_command
 from tidelog_events.record import JobRecord
+from tidelog_events.spellings import parse_time, utf8_lines
 from tidelog_events.transitions import Transition
 from tidelog_events.wire import derive, encode
 
@@ -71,7 +71,7 @@ def read_line(number: int, raw: bytes) -> Line | None:
 def _instant(number: int, key: str, value: Json) -> Instant:
     if isinstance(value, str):
         try:
-            return parse_instant(value)
+            return parse_time(value)
         except NotAnInstant as error:
             raise BadInput(f"line {number}: {key} is {error}") from None
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -93,7 +93,11 @@ class Replay:
         Raises:
             BadInput: a line is invalid. The output of earlier lines was yielded before.
         """
-        for number, raw in enumerate(lines, 1):
+        try:
+            numbered = enumerate(utf8_lines(lines), 1)
+        except UnicodeDecodeError as error:
+            raise BadInput(f"the script is not valid text: {error}") from None
+        for number, raw in numbered:
             line = read_line(number, raw)
             if line is not None:
                 for output in self._play(line):

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, Unpack
 
 from typing_extensions import TypeVar
@@ -27,6 +27,7 @@ from tidelog_events.instants import Instant, to_datetime
 from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.replies import Grant
 from tidelog_events.specs import BatchCounts, Progress
+from tidelog_events.spellings import in_seconds
 from tidelog_events.wire import Tag
 
 if TYPE_CHECKING:
@@ -85,8 +86,9 @@ class CancelSignal:
             with self._lock:
                 self._waiters.discard(waiter)
 
-    def wait_blocking(self, timeout: float | None = None) -> bool:
+    def wait_blocking(self, timeout: float | timedelta | None = None) -> bool:
         """As `wait`, for handlers in threads. Returns False after `timeout` seconds."""
+        timeout = in_seconds(timeout)
         with self._lock:
             if self._is_set:
                 return True
@@ -339,8 +341,9 @@ class JobContext(Generic[StateT_co]):
         """
         return (await self.client.wait(job_id, _OUTPUT_SECONDS)).output_value
 
-    def dependency_output_blocking(self, job_id: str, *, timeout: float = _OUTPUT_SECONDS) -> Any:
+    def dependency_output_blocking(self, job_id: str, *, timeout: float | timedelta = _OUTPUT_SECONDS) -> Any:
         """As `dependency_output`, for handlers in threads."""
+        timeout = in_seconds(timeout)
         return self.sync_client.wait(job_id, timeout).output_value
 
     def members(self) -> AsyncIterator[JobRecord]:

@@ -18,6 +18,7 @@ from typing import Final, Literal, TypeAlias
 from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply
 from tidelog_events.bounds import MAX_TEXT_BYTES, cut_text
 from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds, later
+from tidelog_events.spellings import in_seconds
 
 
 class _ByPolicy(Enum):
@@ -73,7 +74,7 @@ class TryAgain(Exception):
                 raise ValueError(f"at={at!r} is not valid: {error}") from None
             return
         self._at = None
-        seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay or 0)
+        seconds = float(in_seconds(delay or 0))
         if not (math.isfinite(seconds) and 0 <= seconds <= MAX_SECONDS):
             raise ValueError(f"delay={delay!r} must be 0 to {MAX_SECONDS:,} seconds")
         self._delay = from_seconds(seconds)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import update_wrapper
 from math import isfinite
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
@@ -19,6 +20,7 @@ from tidelog_events.identity import DEFAULT_QUEUE, InvalidName, QueueName, queue
 from tidelog_events.instants import MAX_SECONDS, Instant, Micros, from_seconds, later
 from tidelog_events.replies import Grant
 from tidelog_events.retry import DEFAULT_MAX_ATTEMPTS, RetryPolicy
+from tidelog_events.spellings import in_seconds
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 CallP = ParamSpec("CallP")
@@ -47,7 +49,7 @@ class Retry:
     """
 
     max_attempts: int = DEFAULT_MAX_ATTEMPTS
-    delays: Sequence[float] | None = None
+    delays: Sequence[float | timedelta] | None = None
     max_expiries: int | None = None
     jitter: float = 0.0
     give_up_on: tuple[type[Exception], ...] = ()
@@ -60,12 +62,13 @@ class Retry:
     @property
     def policy(self) -> RetryPolicy:
         """The policy as commands carry it."""
-        for delay in self.delays or ():
+        delays = None if self.delays is None else [in_seconds(delay) for delay in self.delays]
+        for delay in delays or ():
             if not isfinite(delay):
                 raise ValueError(f"a delay is {delay}; it must be 0 to {MAX_SECONDS} s")
         return RetryPolicy(
             self.max_attempts,
-            None if self.delays is None else tuple(from_seconds(delay) for delay in self.delays),
+            None if delays is None else tuple(from_seconds(delay) for delay in delays),
             UNSET if self.max_expiries is None else self.max_expiries,
         )
 

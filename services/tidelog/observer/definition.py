@@ -15,6 +15,7 @@ from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.identity import InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS, NotAnInstant, from_datetime
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
+from tidelog_events.spellings import parse_state
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
     TRANSITION_CLASSES,
@@ -336,8 +337,11 @@ def _names(
 
 
 def _states(subject: str, given: Iterable[str] | None) -> frozenset[JobState] | None:
-    names = _names(subject, "states", given, frozenset(state.value for state in JobState))
-    return None if names is None else frozenset(map(JobState, names))
+    names = _names(subject, "states", given)
+    try:
+        return None if names is None else frozenset(map(parse_state, names))
+    except ValueError as error:
+        raise BadObserver(f"The states of {subject}: {error}.") from None
 
 
 def _queues(subject: str, given: Iterable[str] | None) -> frozenset[QueueName] | None:

@@ -11,6 +11,7 @@ import re
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from datetime import timedelta
 from hashlib import sha256
 from typing import Final
 from urllib.parse import urlsplit
@@ -20,6 +21,7 @@ import httpx
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver
 from tidelog_events.errors import TidelogError
+from tidelog_events.spellings import in_seconds
 from tidelog_events.wire import encode, to_wire
 
 ID_HEADER: Final = "Tidelog-Id"
@@ -58,7 +60,7 @@ def webhook(
     url: str,
     *,
     secret: str | bytes,
-    timeout: float = 20.0,
+    timeout: float | timedelta = 20.0,
     headers: Mapping[str, str] | None = None,
     allow_http_localhost: bool = False,
     ca_file: str | None = None,
@@ -89,6 +91,7 @@ def webhook(
     Raises:
         BadObserver: an argument is invalid.
     """
+    timeout = in_seconds(timeout)
     _check_address(url, allow_http_localhost=allow_http_localhost)
     key = secret.encode() if isinstance(secret, str) else secret
     if len(key) < _MIN_SECRET_BYTES:
@@ -131,7 +134,7 @@ def verify(
     headers: Mapping[str, str],
     body: bytes,
     *,
-    tolerance_seconds: float = DEFAULT_TOLERANCE_SECONDS,
+    tolerance_seconds: float | timedelta = DEFAULT_TOLERANCE_SECONDS,
     now: float | None = None,
 ) -> str:
     """Check a webhook's request in the receiver. Returns its id. Ignore a request if you know its id already.
@@ -146,6 +149,7 @@ def verify(
     Raises:
         BadSignature: a header is missing or malformed, the request is too old, or the signature is wrong.
     """
+    tolerance_seconds = in_seconds(tolerance_seconds)
     found = {name.lower(): value for name, value in headers.items()}
     try:
         event_id = found[ID_HEADER.lower()]

@@ -9,6 +9,7 @@ from tidelog.testing.engine import Ledger
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import Json, loads
 from tidelog_events.record import JobRecord
+from tidelog_events.spellings import parse_state
 from tidelog_events.states import JobState
 from tidelog_events.transitions import DeadLettered, Enqueued, JobTransition, RetryScheduled
 
@@ -79,9 +80,9 @@ class Assertions:
         record = self._ledger.last_known(check_job_id(job_id))
         if record is None:
             raise AssertionError(f"There is no job {job_id}. {self._all_enqueued(None)}")
-        if record.state != JobState(state):
+        if record.state != (expected := parse_state(state)):
             raise AssertionError(
-                f"Expected {job_id} to be {JobState(state)}; it is {record.state}.\n{self._history(record)}"
+                f"Expected {job_id} to be {expected}; it is {record.state}.\n{self._history(record)}"
             )
         return record
 

@@ -13,6 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from tidelog.handler.context import CancelSignal
@@ -23,6 +24,7 @@ from tidelog.worker.messages import Ended, HandlerEvent, LeaseKey
 from tidelog.worker.runner import HandlerExecutor
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Grant
+from tidelog_events.spellings import in_seconds
 
 _logger = logging.getLogger("tidelog.testing")
 
@@ -254,7 +256,8 @@ class _VirtualCancelSignal(CancelSignal):
         with self._attempt.waiting():
             await super().wait()
 
-    def wait_blocking(self, timeout: float | None = None) -> bool:
+    def wait_blocking(self, timeout: float | timedelta | None = None) -> bool:
+        timeout = in_seconds(timeout)
         if not self.is_set() and (timeout is None or timeout > 0):
             woken = threading.Event()
             self._test_loop.call_soon_threadsafe(self._block, woken, timeout)

@@ -25,6 +25,7 @@ from tidelog_events.identity import queue_name
 from tidelog_events.instants import from_datetime, from_seconds, later, to_datetime
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import JobState
 from tidelog_events.transitions import JobTransition, Transition
 
@@ -99,9 +100,10 @@ class Harness(Assertions):
         worker: WorkerSettings | None = None,
         state: object = None,
         raise_failures: bool = False,
-        patience: float = 5.0,
+        patience: float | timedelta = 5.0,
         schedules: bool = True,
     ) -> None:
+        patience = in_seconds(patience)
         if partitions < 1:
             raise ValueError(f"partitions is {partitions}; it must be 1 or more")
         if not patience > 0:
@@ -175,7 +177,7 @@ class Harness(Assertions):
         Raises:
             ValueError: the time is negative or infinite.
         """
-        span = _in_seconds(seconds)
+        span = _finite_seconds(seconds)
         if not span >= 0:
             raise ValueError(f"time cannot go back: advance({seconds!r})")
         return await self._count_attempts(
@@ -204,7 +206,7 @@ class Harness(Assertions):
         Raises:
             HarnessError: jobs are still left after `max_seconds`. The message names them.
         """
-        return await self._count_attempts(self._simulation.run_until_idle(_in_seconds(max_seconds)))
+        return await self._count_attempts(self._simulation.run_until_idle(_finite_seconds(max_seconds)))
 
     async def _count_attempts(self, time_passes: Coroutine[Any, Any, None]) -> int:
         before = self._simulation.attempts
@@ -270,7 +272,7 @@ class Harness(Assertions):
         queue: str | None = None,
     ) -> list[JobRecord]:
         """All jobs that match and are not purged, in the order in which they were enqueued."""
-        wanted = None if state is None else JobState(state)
+        wanted = None if state is None else parse_state(state)
         return [
             job
             for job in self._ledger.jobs()
@@ -306,8 +308,8 @@ class Harness(Assertions):
         return list(self._simulation.observer_failures)
 
 
-def _in_seconds(span: float | timedelta) -> float:
-    seconds = span.total_seconds() if isinstance(span, timedelta) else span
+def _finite_seconds(span: float | timedelta) -> float:
+    seconds = in_seconds(span)
     if seconds == inf:
         raise ValueError("the time must be finite")
     return seconds

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import isfinite
+from datetime import timedelta
 
 from tidelog.worker.dispatch import BadDispatch, DispatchPolicy, Strict, Weighted
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import MAX_SECONDS
+from tidelog_events.spellings import in_seconds
 
 MAX_CONCURRENCY = 10_000
 MIN_LEASE_SECONDS = 0.5
@@ -19,9 +20,30 @@ class BadWorkerSettings(TidelogError):
     """A worker's setting is out of bounds."""
 
 
-@dataclass(frozen=True, slots=True)
+class Duration:
+    """A field of a dataclass that takes seconds or a timedelta, and holds seconds."""
+
+    def __init__(self, default: float, *, minimum: float = 0.0) -> None:
+        self._default = default
+        self._minimum = minimum
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> float:
+        return self._default if instance is None else float(vars(instance)[self._name])
+
+    def __set__(self, instance: object, duration: float | timedelta) -> None:
+        seconds = vars(instance)[self._name] = in_seconds(duration)
+        if not self._minimum <= seconds <= MAX_SECONDS:  # false for NaN too
+            raise BadWorkerSettings(
+                f"{self._name} is {seconds} s; it must be {self._minimum:g} to {MAX_SECONDS} s."
+            )
+
+
+@dataclass(frozen=True)
 class WorkerSettings:
-    """The settings of a worker.
+    """The settings of a worker. Each `Duration` is a number of seconds, or a timedelta.
 
     Attributes:
         queues: the queues to serve, most urgent first. By default those of the declared jobs, with equal
@@ -43,22 +65,18 @@ class WorkerSettings:
     queues: tuple[str, ...] = ()
     weights: Mapping[str, int] | None = None
     concurrency: int = 10
-    lease_seconds: float = 60.0
-    wait_seconds: float = 7.0
-    grace_seconds: float = 30.0
+    lease_seconds: Duration = Duration(60.0, minimum=MIN_LEASE_SECONDS)
+    wait_seconds: Duration = Duration(7.0)
+    grace_seconds: Duration = Duration(30.0)
     cancel_by_exception: bool = True
     max_hanging: int = 16
-    quarantine_after: float = 600.0
+    quarantine_after: Duration = Duration(600.0)
 
     def __post_init__(self) -> None:
         if self.queues and self.weights is not None:
             raise BadWorkerSettings("Give a worker either queues or weights, not both.")
         if not 1 <= self.concurrency <= MAX_CONCURRENCY:
             raise BadWorkerSettings(f"concurrency is {self.concurrency}; it must be 1 to {MAX_CONCURRENCY}.")
-        _check("lease_seconds", self.lease_seconds, MIN_LEASE_SECONDS)
-        _check("wait_seconds", self.wait_seconds, 0.0)
-        _check("grace_seconds", self.grace_seconds, 0.0)
-        _check("quarantine_after", self.quarantine_after, 0.0)
 
     def policy(self, declared: tuple[str, ...]) -> DispatchPolicy:
         """How free slots are shared over the queues. `declared` are the queues of the application's jobs.
@@ -76,8 +94,3 @@ class WorkerSettings:
                 "declare its jobs in the application's module, or name the queues."
             )
         return Weighted(dict.fromkeys(declared, 1))
-
-
-def _check(name: str, seconds: float, minimum: float) -> None:
-    if not isfinite(seconds) or not minimum <= seconds <= MAX_SECONDS:
-        raise BadWorkerSettings(f"{name} is {seconds} s; it must be {minimum:g} to {MAX_SECONDS} s.")

@@ -1,0 +1,115 @@
+"""Reads durations, times, states, cron names and text files as people write them: one parser for each.
+
+Commands and events have one strict form (`instants`, `cronfields`). These functions convert to it.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+from itertools import chain
+from typing import Final, overload
+
+from tidelog_events.instants import Instant, NotAnInstant, parse_instant
+from tidelog_events.states import JobState
+
+_UNITS: Final = {
+    name: seconds
+    for seconds, names in {
+        0.001: "ms",
+        1: "s sec secs second seconds",
+        60: "m min mins minute minutes",
+        3_600: "h hr hrs hour hours",
+        86_400: "d day days",
+        604_800: "w week weeks",
+    }.items()
+    for name in names.split()
+}
+_PART: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+)\s*([a-z]+)\s*", re.ASCII)
+_TIME: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d)(?:(?:T|\s+)(\d?\d):(\d\d)(:\d\d(?:\.\d+)?)?\s*(?:(Z|UTC)|([+-]\d\d)(?::?(\d\d))?)?)?",
+    re.ASCII | re.IGNORECASE,
+)
+_STATES: Final = {state.lower(): state for state in JobState} | {
+    "canceled": JobState.CANCELLED,
+    "running": JobState.LEASED,  # these two are the words of the dashboard
+    "waiting": JobState.AWAITING_PARENT,
+}
+_CRON_NAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_UTF_16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+
+
+@overload
+def in_seconds(duration: float | timedelta) -> float: ...
+@overload
+def in_seconds(duration: float | timedelta | None) -> float | None: ...
+def in_seconds(duration: float | timedelta | None) -> float | None:
+    """The seconds of a timedelta. Anything else is returned as it is."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def parse_duration(text: str) -> float:
+    """The seconds of `90`, `5m`, `1h30m` or `2 weeks`. The caller checks the range. Raises `ValueError`."""
+    try:
+        return float(text)
+    except ValueError:
+        parts = _PART.findall(text)
+    # Units are lower case: `1M` might be meant as a month.
+    if not parts or _PART.sub("", text).strip() or any(unit not in _UNITS for _, unit in parts):
+        raise ValueError("must be a number of seconds, or a duration such as 90m, 1h30m, 14d or 1w")
+    return sum(float(number) * _UNITS[unit] for number, unit in parts)
+
+
+def parse_time(text: str) -> Instant:
+    """Parse RFC 3339, also with a blank for the `T` and without seconds. A date alone begins at 00:00 UTC.
+
+    Raises:
+        NotAnInstant: it is no time, or a time of day without an offset.
+    """
+    found = _TIME.fullmatch(text.strip())
+    if found is None:
+        raise NotAnInstant("not a time such as 2026-01-31T09:00:00Z, 2026-01-31 09:00+01:00 or 2026-01-31")
+    day, hour, minute, second, utc, offset_hours, offset_minutes = found.groups()
+    if hour is None:
+        return parse_instant(f"{day}T00:00:00Z")
+    if not (utc or offset_hours):
+        raise NotAnInstant("a time without an offset. Add Z for UTC, or an offset such as +01:00")
+    offset = "Z" if utc else f"{offset_hours}:{offset_minutes or '00'}"
+    return parse_instant(f"{day}T{hour:0>2}:{minute}{second or ':00'}{offset}")
+
+
+def parse_state(text: str) -> JobState:
+    """The state of `DeadLettered`, `dead-lettered` or `DEAD_LETTERED`. Raises `ValueError`."""
+    state = _STATES.get(re.sub(r"[-_ ]", "", str(text).lower()))
+    if state is None:
+        raise ValueError(f"{text!r} is not a state of a job. Use {', '.join(JobState)}")
+    return state
+
+
+def expand_cron(expression: str) -> str:
+    """The fields that `@daily` and its kin stand for. Any other value is returned as it is."""
+    return _CRON_NAMES.get(str(expression).strip().lower(), expression)
+
+
+def decode_text(content: bytes) -> str:
+    """The text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises `UnicodeDecodeError`."""
+    return content.decode("utf-16" if content.startswith(_UTF_16_MARKS) else "utf-8-sig")
+
+
+def utf8_lines(lines: Iterable[bytes]) -> Iterator[bytes]:
+    """As `decode_text`, for a file that is read line by line. The lines stay bytes, in UTF-8."""
+    rest = iter(lines)
+    first = next(rest, b"")
+    if first.startswith(_UTF_16_MARKS):
+        return iter(decode_text(b"".join([first, *rest])).encode().split(b"\n"))
+    return (line.removeprefix(codecs.BOM_UTF8) for line in chain([first], rest))
