@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.conformance.cluster import append
+from tests.conformance.cluster import SECONDS, append, read_count, until
 from tests.engine.house import eventually
 from tests.observer.stage import START, TOPICS, Seen, Stage
 
@@ -94,3 +94,34 @@ async def test_letters_and_logs_have_no_secrets(stage, caplog):
     [letter] = await stage.open_letters()
     assert letter.error == "ConnectionError: https://chat.example/?token=***"
     assert "hunter2" not in letter.detail + caplog.text
+
+
+async def test_a_redrive_does_not_run_again_when_the_offsets_of_its_group_expire(stage: Stage) -> None:
+    await stage.partitions[0].enqueued(3)
+    async with stage.observing(Seen().handler(failing=lambda _: True)) as observer:
+        await eventually(lambda: observer.counters.dead_lettered == 3)
+    seen = Seen()
+    for redriven in (1, 2, 3):
+        assert await request(stage, limit=1) == 1
+        async with stage.observing(seen.handler()):
+            await eventually(lambda redriven=redriven: len(seen) >= redriven)
+        await stage.log.delete_group(TOPICS.redrive_group("watch"))
+        assert len(await stage.open_letters()) == 3 - redriven
+    assert seen.keys() == ["0-0", "0-1", "0-2"]
+
+
+async def test_the_progress_of_a_redrive_by_an_earlier_release_is_kept(stage: Stage) -> None:
+    """0.1 and 0.2 only committed an offset."""
+    await stage.partitions[0].enqueued(2)
+    async with stage.observing(Seen().handler(failing=lambda _: True)) as observer:
+        await eventually(lambda: observer.counters.dead_lettered == 2)
+    await request(stage, limit=1)
+    member = await stage.log.join(TOPICS.redrive_group("watch"), TOPICS.observer_dead_letters)
+    await until(lambda: member.assignment == {0}, member)
+    await member.commit({0: 1}, timeout=SECONDS)
+    await member.close()
+    reader = await stage.log.reader({letters_partition(TOPICS): 3})
+    async with stage.observing(Seen().handler()):
+        await read_count(reader, 1)
+    await stage.log.delete_group(TOPICS.redrive_group("watch"))
+    assert [letter.sequence for letter in await stage.open_letters()] == [1]

@@ -1,13 +1,13 @@
 """The dead letters of observers: events that an observer gave up on, and requests to redrive them.
 
-Both are records on one partition, so a request can mean all letters up to an offset. The key is the
-observer's id, and the header `kind` tells letters from requests.
+Both are records on one partition, so a request can mean all letters up to an offset. So is the progress of a
+redrive. The key is the observer's id, and the header `kind` tells them apart. Readers skip unknown kinds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -24,6 +24,7 @@ MAX_LETTERS: Final = 100_000
 _KIND: Final = "kind"
 _DEAD_LETTER: Final = b"dead-letter"
 _REDRIVE: Final = b"redrive"
+_REDRIVEN: Final = b"redriven"
 _APPEND_SECONDS: Final = 10.0
 
 
@@ -131,6 +132,35 @@ class RedriveRequest:
         return None
 
 
+@dataclass(frozen=True, slots=True)
+class RedriveProgress:
+    """Says that an observer's letters before the offset `position` were redriven.
+
+    It repeats the offset of the redrive's consumer group, which Kafka deletes after a week without members.
+    """
+
+    observer_id: str
+    position: int
+
+    def record(self, tp: TopicPartition) -> NewRecord:
+        """The record to append."""
+        observer_id = self.observer_id.encode()
+        value = orjson.dumps({"position": self.position})
+        return NewRecord(*tp, observer_id, value, ((_KIND, _REDRIVEN), ("observer", observer_id)))
+
+    @classmethod
+    def read(cls, record: Record) -> Self | None:
+        """The progress in a record. None if it is something else."""
+        headers = dict(record.headers)
+        if headers.get(_KIND) != _REDRIVEN:
+            return None
+        with suppress(KeyError, ValueError):
+            match loads(record.value or b""):
+                case {"position": int(position)} if position <= record.offset:
+                    return cls(headers["observer"].decode(), position)
+        return None
+
+
 def letters_partition(topics: Topics) -> TopicPartition:
     """The partition that has the letters and requests of all observers."""
     return TopicPartition(topics.observer_dead_letters, 0)
@@ -151,7 +181,6 @@ async def open_letters(
     starts = {one: redriven.get(topics.redrive_group(one), 0) for one in observer_ids}
     letters: dict[str, dict[tuple[int, int], tuple[int, DeadLetter]]] = {one: {} for one in observer_ids}
     end = await log.end_offset(tp)
-    count = 0
     async with aclosing(scan(log, tp, end, begin=min(starts.values(), default=end))) as batches:
         async for records, _ in batches:
             for record in records:
@@ -161,8 +190,11 @@ async def open_letters(
                     # Of two letters about one event the later counts, so that a request covers both.
                     found.pop(letter.identity, None)
                     found[letter.identity] = (record.offset, letter)
-                    count += 1
-            if count >= MAX_LETTERS:
+                elif progress := RedriveProgress.read(record):
+                    found = letters.get(progress.observer_id, {})
+                    while found and next(iter(found.values()))[0] < progress.position:
+                        del found[next(iter(found))]
+            if sum(map(len, letters.values())) >= MAX_LETTERS:
                 break
     return {observer_id: list(found.values()) for observer_id, found in letters.items()}
 

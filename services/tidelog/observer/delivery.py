@@ -166,10 +166,11 @@ class Deliveries:
         backoff = Backoff()
         while True:
             try:
-                await self._append(letter.record(letters_partition(self.topics)))
+                await self.append(letter.record(letters_partition(self.topics)))
             except (LogUnavailable, OutcomeUnknown) as error:
                 self.counters.retries += 1
-                _logger.warning(
+                _logger.log(
+                    backoff.log_level,
                     "Observer %s cannot write a dead letter; retrying in %.1f s: %s",
                     letter.observer_id,
                     backoff.seconds,
@@ -182,7 +183,7 @@ class Deliveries:
                 self.counters.dead_lettered += 1
                 return True
 
-    async def _append(self, record: NewRecord) -> None:
+    async def append(self, record: NewRecord) -> None:
         """Append with the shared producer. It is closed after an error, and the next call opens a new one."""
         async with self._appending:
             self._producer = self._producer or await self.log.producer()

@@ -1,7 +1,8 @@
 """Redrives dead letters: delivers them again on request, with the same retries as new events.
 
 The process that owns their partition does it. It commits an offset when all letters before it are resolved:
-delivered, or written again as a new letter after the request.
+delivered, or written again as a new letter after the request. It also appends that offset to the letters,
+where it does not expire.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from contextlib import aclosing
 from typing import Final
 
 from tidelog.clock import Backoff
-from tidelog.log.port import LogUnavailable, Member, OffsetOutOfRange, Record, TopicPartition
+from tidelog.log.port import LogUnavailable, Member, OffsetOutOfRange, OutcomeUnknown, Record, TopicPartition
 from tidelog.log.scan import scan
-from tidelog.observer.dead_letters import DeadLetter, RedriveRequest, letters_partition
+from tidelog.observer.dead_letters import DeadLetter, RedriveProgress, RedriveRequest, letters_partition
 from tidelog.observer.delivery import Deliveries
 from tidelog.observer.jobs import rebuild_job
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
@@ -53,9 +54,10 @@ class Redriver:
                         await member.changed(timeout=self._read_seconds)
                 finally:
                     await member.close()
-            except (LogUnavailable, OffsetOutOfRange) as error:
+            except (LogUnavailable, OffsetOutOfRange, OutcomeUnknown) as error:
                 self._deliveries.counters.retries += 1
-                _logger.warning(
+                _logger.log(
+                    self._backoff.log_level,
                     "Observer %s cannot read its dead letters; retrying in %.1f s: %s",
                     self._observer_id,
                     self._backoff.seconds,
@@ -68,8 +70,7 @@ class Redriver:
 
     async def _read_requests(self, member: Member, stop: asyncio.Event) -> None:
         """Read from the first open letter on, as long as this process owns the partition."""
-        start = await self._log.start_offset(self._letters)
-        position = max(start, await member.committed(self._letters.partition) or 0)
+        position = max(await self._log.start_offset(self._letters), await self._restore_position(member))
         reader = await self._log.reader({self._letters: position})
         try:
             while not stop.is_set() and self._is_owner(member):
@@ -88,6 +89,20 @@ class Redriver:
                 await member.changed(timeout=0)
         finally:
             await reader.close()
+
+    async def _restore_position(self, member: Member) -> int:
+        """The later of the group's offset and the progress among the letters. Brings the other up to date."""
+        committed = await member.committed(self._letters.partition) or 0
+        recorded = 0
+        end = await self._log.end_offset(self._letters)
+        async with aclosing(scan(self._log, self._letters, end, begin=committed)) as batches:
+            async for records, _ in batches:
+                for progress in map(RedriveProgress.read, records):
+                    if progress is not None and progress.observer_id == self._observer_id:
+                        recorded = max(recorded, progress.position)
+        if recorded != committed:
+            await self._commit(member, max(recorded, committed))
+        return max(recorded, committed)
 
     async def _redrive(
         self, member: Member, position: int, request: RedriveRequest, stop: asyncio.Event
@@ -112,11 +127,13 @@ class Redriver:
                     seen.add(letter.identity)
                     position = record.offset + 1
                     await self._commit(member, position)
-        await self._commit(member, end)
+        if position != end:
+            await self._commit(member, end)
         return end
 
     async def _commit(self, member: Member, position: int) -> None:
         await member.commit({self._letters.partition: position}, timeout=_COMMIT_SECONDS)
+        await self._deliveries.append(RedriveProgress(self._observer_id, position).record(self._letters))
 
     async def _deliver(self, letter: DeadLetter, record: Record, stop: asyncio.Event) -> bool:
         """Whether the letter is resolved. False if a stop came first."""
