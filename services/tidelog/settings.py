@@ -35,6 +35,7 @@ from tidelog.log.kafka.options import (
     KafkaSecurity,
     Mechanism,
     Protocol,
+    TokenProvider,
     WrongKafkaOptions,
 )
 from tidelog.log.topics import DEFAULT_PARTITIONS, DEFAULT_PREFIX, Topics
@@ -53,11 +54,12 @@ _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 _DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([smhd]?)", re.ASCII)
 _TOPIC_PREFIX: Final = re.compile(r"[A-Za-z0-9._-]{1,100}", re.ASCII)
 _PATH: Final = re.compile(r"(/[A-Za-z0-9._~-]+)+", re.ASCII)
+_FUNCTION: Final = re.compile(r"[\w.]+:[\w.]+")
 _KAFKA_SCHEME: Final = "kafka://"
 _POSTGRES_SCHEMES: Final = ("postgresql://", "postgres://", "embedded:")
 _LOG_SCHEMES: Final = (*_POSTGRES_SCHEMES, _KAFKA_SCHEME)
 _MAX_REPLICAS: Final = 32_767
-_SECRET: Final = frozenset({"postgres", "log", "outbox", "kafka_sasl_password"})
+_SECRET: Final = frozenset({"postgres", "log", "outbox", "kafka_sasl_password", "kafka_sasl_token_provider"})
 """Settings that may contain a password. Their values never appear in messages."""
 
 
@@ -119,6 +121,12 @@ def _check_not_empty(value: str) -> str:
     if not value:
         raise ValueError("must not be empty; remove it if you do not need it")
     return value
+
+
+def _check_token_provider(value: object) -> object:
+    if value is None or callable(value) or (isinstance(value, str) and _FUNCTION.fullmatch(value)):
+        return value
+    raise ValueError("must name a function that returns the token, such as shop.kafka:token")
 
 
 def _read_names(value: object) -> object:
@@ -197,6 +205,8 @@ class Settings(BaseSettings):
         kafka_sasl_mechanism: SASL mechanism.
         kafka_sasl_username: SASL user name.
         kafka_sasl_password: SASL password.
+        kafka_sasl_token_provider: for OAUTHBEARER: a function that returns a valid token, as
+            `module:function`. In Python it may be the function itself.
         kafka_replication_factor: replication factor of new topics. Default: 3, or the number of brokers if
             there are fewer.
         kafka_min_insync_replicas: `min.insync.replicas` of new topics. Default: the replication factor minus
@@ -251,6 +261,9 @@ class Settings(BaseSettings):
     kafka_sasl_mechanism: Mechanism = "PLAIN"
     kafka_sasl_username: Text | None = None
     kafka_sasl_password: Annotated[Text | None, Field(repr=False)] = None
+    kafka_sasl_token_provider: Annotated[
+        str | TokenProvider | None, BeforeValidator(_check_token_provider), Field(repr=False)
+    ] = None
     kafka_replication_factor: ReplicaCount | None = None
     kafka_min_insync_replicas: ReplicaCount | None = None
     monitor_access: Annotated[str, AfterValidator(lambda value: str(Path(value).absolute()))] = (
@@ -282,6 +295,7 @@ class Settings(BaseSettings):
                 mechanism=self.kafka_sasl_mechanism,
                 username=self.kafka_sasl_username,
                 password=self.kafka_sasl_password,
+                token_provider=self.kafka_sasl_token_provider,
             ),
             KafkaReplication(self.kafka_replication_factor, self.kafka_min_insync_replicas),
         )
@@ -359,11 +373,11 @@ def _check_kafka(settings: Settings) -> None:
     if not settings.log.startswith(_KAFKA_SCHEME):
         return
     wrong: list[str] = []
-    protocol = settings.kafka_security_protocol
+    protocol, mechanism = settings.kafka_security_protocol, settings.kafka_sasl_mechanism
     if protocol.startswith("SASL"):
         wrong += [
-            f"{_names_of(field)} is missing: the security protocol is {protocol}"
-            for field in ("kafka_sasl_username", "kafka_sasl_password")
+            f"{_names_of(field)} is missing: the security protocol is {protocol} with {mechanism}"
+            for field in _credential_fields(settings)
             if getattr(settings, field) is None
         ]
     if settings.kafka_key_file is not None and settings.kafka_certificate_file is None:
@@ -397,7 +411,13 @@ def _check_sign_in_proxy(settings: Settings) -> None:
 
 _JWT_FIELDS: Final = ("monitor_jwt_keys", "monitor_jwt_issuer", "monitor_jwt_audience")
 _TLS_FILES: Final = ("kafka_ca_file", "kafka_certificate_file", "kafka_key_file")
-_SASL_FIELDS: Final = ("kafka_sasl_mechanism", "kafka_sasl_username", "kafka_sasl_password")
+_PASSWORD_FIELDS: Final = ("kafka_sasl_username", "kafka_sasl_password")
+_TOKEN_FIELDS: Final = ("kafka_sasl_token_provider",)
+_SASL_FIELDS: Final = ("kafka_sasl_mechanism", *_PASSWORD_FIELDS, *_TOKEN_FIELDS)
+
+
+def _credential_fields(settings: Settings) -> tuple[str, ...]:
+    return _TOKEN_FIELDS if settings.kafka_sasl_mechanism == "OAUTHBEARER" else _PASSWORD_FIELDS
 
 
 def _warn_of_unused_kafka(settings: Settings) -> None:
@@ -410,6 +430,11 @@ def _warn_of_unused_kafka(settings: Settings) -> None:
         _warn_of_unused([field for field in given if field in _TLS_FILES], f"the protocol is {protocol}")
     if "SASL" not in protocol:
         _warn_of_unused([field for field in given if field in _SASL_FIELDS], f"the protocol is {protocol}")
+    else:
+        unused = {*_PASSWORD_FIELDS, *_TOKEN_FIELDS}.difference(_credential_fields(settings))
+        _warn_of_unused(
+            sorted(unused.intersection(given)), f"the mechanism is {settings.kafka_sasl_mechanism}"
+        )
 
 
 def _warn_of_unused(fields: list[str], reason: str) -> None:

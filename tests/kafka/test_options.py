@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
 from tests.conformance.cluster import SECONDS, read_to_end, record, until, values
 from tests.providers.kafka_broker import Broker, JavaBroker
-from tests.providers.kafka_secured import SecuredListener
+from tests.providers.kafka_secured import SecuredListener, make_token
 
+from tidelog import Settings
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity, WrongKafkaOptions
 from tidelog.log.port import LogUnavailable, TopicSpec
@@ -33,9 +35,31 @@ def security(listener: SecuredListener, *, password: str | None = None) -> Kafka
     )
 
 
-async def test_all_clients_use_tls_and_sasl(secured: SecuredListener) -> None:
+def with_tokens(listener: SecuredListener, **more: object) -> KafkaOptions:
+    return Settings(
+        log=f"kafka://{listener.address}",
+        kafka_security_protocol="SASL_SSL",
+        kafka_ca_file=str(listener.ca_file),
+        kafka_sasl_mechanism="OAUTHBEARER",
+        **more,
+    ).kafka
+
+
+@pytest.mark.parametrize("credentials", ["password", "function", "variable"])
+async def test_all_clients_use_tls_and_sasl(
+    secured: SecuredListener, credentials: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = KafkaOptions(security(secured))
+    if credentials == "function":
+        options = with_tokens(secured, kafka_sasl_token_provider=make_token)
+    elif credentials == "variable":
+        (tmp_path / "shop_tokens.py").write_text(f"async def token():\n    return '{make_token()}\\n'")
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setattr(sys, "path", list(sys.path))
+        monkeypatch.setenv("TIDELOG_KAFKA_SASL_TOKEN_PROVIDER", "shop_tokens:token")
+        options = with_tokens(secured)
     topic = f"topic-{uuid4().hex}"
-    async with await KafkaLog.open(secured.address, KafkaOptions(security(secured))) as log:
+    async with await KafkaLog.open(secured.address, options) as log:
         await log.create_topics([TopicSpec(topic, 1)])
         await (await log.producer()).append([record(topic, "produced")], timeout=SECONDS)
         await (await log.writer(topic)).append([record(topic, "written")], timeout=SECONDS)
@@ -49,6 +73,21 @@ async def test_a_wrong_password_or_certificate_is_rejected(secured: SecuredListe
     for options in (security(secured, password="wrong"), untrusted):  # noqa: S106 - not a secret
         with pytest.raises(LogUnavailable, match=rf"{secured.address}.*TLS and SASL settings"):
             await KafkaLog.open(secured.address, KafkaOptions(options))
+
+
+@pytest.mark.parametrize(
+    ("provider", "error", "match"),
+    [
+        (lambda: make_token(-3_600), LogUnavailable, "the broker rejected its token with .*invalid_token"),
+        (lambda: {}["token"], LogUnavailable, "token provider .* failed: it raised KeyError"),
+        (lambda: ("secret", 900), LogUnavailable, "failed: it returned a tuple, not the token as a str"),
+        ("nowhere:token", WrongKafkaOptions, "'nowhere:token' cannot be imported: ModuleNotFoundError"),
+        ("os:sep", WrongKafkaOptions, "'os:sep' is a str, not a function"),
+    ],
+)
+async def test_an_expired_token_or_a_failing_provider_is_an_error(secured, provider, error, match) -> None:
+    with pytest.raises(error, match=match):
+        await KafkaLog.open(secured.address, with_tokens(secured, kafka_sasl_token_provider=provider))
 
 
 async def test_invalid_tls_files_are_named(tmp_path: Path) -> None:

@@ -143,6 +143,11 @@ def test_arguments_override_variables_which_override_the_file(
             r"TIDELOG_KAFKA_SECURITY_PROTOCOL='TLS': must be 'PLAINTEXT', 'SSL'",
         ),
         ({"KAFKA_CA_FILE": "nowhere.pem"}, r"TIDELOG_KAFKA_CA_FILE='nowhere.pem': this file does not exist"),
+        ({"KAFKA_SASL_TOKEN_PROVIDER": "a.secret.token"}, r"TOKEN_PROVIDER: must name a function"),
+        (
+            {"LOG": KAFKA, "KAFKA_SECURITY_PROTOCOL": "SASL_SSL", "KAFKA_SASL_MECHANISM": "OAUTHBEARER"},
+            r"^[^;]*TIDELOG_KAFKA_SASL_TOKEN_PROVIDER .* is missing[^;]*$",
+        ),
         ({"KAFKA_SASL_PASSWORD": ""}, r"TIDELOG_KAFKA_SASL_PASSWORD: must not be empty"),
         (
             {"LOG": KAFKA, "KAFKA_REPLICATION_FACTOR": "2", "KAFKA_MIN_INSYNC_REPLICAS": "3"},

@@ -10,11 +10,12 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 import faust
-from faust.auth import SASLCredentials, SSLCredentials
+from faust.auth import OAuthCredentials, SASLCredentials, SSLCredentials
 from faust.serializers.codecs import Codec
 from faust.transport.drivers.aiokafka import AIOKafkaConsumerThread, Consumer, Transport
 
 from tidelog.log.kafka.options import KafkaSecurity
+from tidelog.log.kafka.tokens import tokens_for
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.errors import TidelogError
 
@@ -123,6 +124,8 @@ def transition_topic(app: faust.App, settings: Settings) -> TopicT:
 
 def _credentials(security: KafkaSecurity) -> CredentialsT | None:
     context = security.ssl_context()
+    if (tokens := tokens_for(security)) is not None:
+        return OAuthCredentials(oauth_cb=tokens, ssl_context=context)
     if security.uses_sasl:
         return SASLCredentials(
             username=security.username,

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeAlias
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
-from aiokafka.conn import AIOKafkaConnection, CloseReason, create_conn
+from aiokafka.conn import AIOKafkaConnection, CloseReason
 from aiokafka.consumer.fetcher import PartitionRecords
 from aiokafka.errors import (
     ConcurrentTransactions,
@@ -40,6 +40,8 @@ from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.transaction import AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest
+
+from tidelog.log.kafka.tokens import CheckedConnection, NoToken
 
 _UNREACHABLE_SECONDS: Final = 0.2
 _MARKER_SECONDS: Final = 0.001
@@ -169,7 +171,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         self.force_metadata_update()
 
     async def _open(self, host: str, port: int, on_close: object = None) -> AIOKafkaConnection:
-        return await create_conn(
+        connection = CheckedConnection(
             host,
             port,
             on_close=on_close,
@@ -183,6 +185,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             sasl_plain_password=self._sasl_plain_password,
             sasl_oauth_token_provider=self._sasl_oauth_token_provider,
         )
+        await connection.connect()
+        return connection
 
     async def _ask_bootstrap_servers(self, request: Request) -> Response:
         async def ask(host: str, port: int) -> Response:
@@ -194,6 +198,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
                     _abort(connection, CloseReason.SHUTDOWN)
             except (OSError, KafkaError) as error:
                 _logger.warning("Cannot connect to the bootstrap server %s:%d: %r", host, port, error)
+                if isinstance(error, NoToken):
+                    raise
                 raise KafkaConnectionError(f"{host}:{port}") from error
 
         return await _first_response(partial(ask, host, port) for host, port, _ in self.hosts)  # shuffled

@@ -22,6 +22,7 @@ from aiokafka.errors import (
 from tidelog.log.kafka.client import BrokerClient, Client, cancel_tasks, use_broker_client
 from tidelog.log.kafka.client_logs import limited_logs
 from tidelog.log.kafka.options import KafkaSecurity
+from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
 
 REQUEST_SECONDS = 10.0
@@ -52,6 +53,7 @@ class ClientOptions(TypedDict, total=False):
     sasl_mechanism: str
     sasl_plain_username: str
     sasl_plain_password: str
+    sasl_oauth_token_provider: Tokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +63,11 @@ class Connection:
     bootstrap: str
     security: KafkaSecurity
     _ssl_context: ssl.SSLContext | None = field(init=False, repr=False)
+    _tokens: Tokens | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_ssl_context", self.security.ssl_context())
+        object.__setattr__(self, "_tokens", tokens_for(self.security))
 
     @property
     def address(self) -> str:
@@ -83,6 +87,8 @@ class Connection:
             options["sasl_mechanism"] = self.security.mechanism
             options["sasl_plain_username"] = self.security.username or ""
             options["sasl_plain_password"] = self.security.password or ""
+        if self._tokens is not None:
+            options["sasl_oauth_token_provider"] = self._tokens
         return options
 
     def unavailable(self, action: str, error: BaseException | None = None) -> LogUnavailable:
@@ -94,6 +100,8 @@ class Connection:
         """
         if isinstance(error, ACCESS_DENIED):
             return LogUnavailable(f"{self.address} denied access while {action}: {error}. {GRANT_ACCESS}")
+        if isinstance(error, NoToken):
+            return LogUnavailable(f"The token provider for {self.address} failed: {error.args[0]}.")
         reason, detail = "did not respond", ""
         if isinstance(error, KafkaConnectionError):  # its text only repeats the address
             reason = "cannot be reached, or rejected the connection,"

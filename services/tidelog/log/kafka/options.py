@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -12,7 +13,8 @@ DEFAULT_REPLICATION = 3
 """The default replication factor. Two brokers may fail without loss, and one without interruption."""
 
 Protocol = Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]
-Mechanism = Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
+Mechanism = Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"]
+TokenProvider = Callable[[], str | Awaitable[str]]
 
 
 class WrongKafkaOptions(LogError):
@@ -29,6 +31,8 @@ class KafkaSecurity:
         certificate_file, key_file: PEM files with a client certificate and its key, if the brokers require
             one.
         mechanism, username, password: for the SASL protocols.
+        token_provider: for OAUTHBEARER, instead of user name and password: a function that returns a valid
+            token, or its name as `module:function`. It is called for each new connection.
     """
 
     protocol: Protocol = "PLAINTEXT"
@@ -38,9 +42,13 @@ class KafkaSecurity:
     mechanism: Mechanism = "PLAIN"
     username: str | None = None
     password: str | None = field(default=None, repr=False)
+    token_provider: TokenProvider | str | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
-        if self.uses_sasl and not (self.username and self.password):
+        if self.uses_sasl and self.mechanism == "OAUTHBEARER":
+            if self.token_provider is None:
+                raise WrongKafkaOptions("The SASL mechanism OAUTHBEARER needs a token provider. Set one.")
+        elif self.uses_sasl and not (self.username and self.password):
             raise WrongKafkaOptions(
                 f"The security protocol {self.protocol} needs a user name and a password. Set both, or use"
                 " SSL or PLAINTEXT."
@@ -52,7 +60,7 @@ class KafkaSecurity:
 
     @property
     def uses_sasl(self) -> bool:
-        """Whether the client authenticates with a user name."""
+        """Whether the client authenticates with a password or a token."""
         return self.protocol in {"SASL_PLAINTEXT", "SASL_SSL"}
 
     def ssl_context(self) -> ssl.SSLContext | None:

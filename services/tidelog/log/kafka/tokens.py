@@ -1,0 +1,93 @@
+"""Tokens for SASL OAUTHBEARER, from a function of the application."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import pkgutil
+import sys
+from pathlib import Path
+from typing import Final
+
+from aiokafka.abc import AbstractTokenProvider
+from aiokafka.conn import AIOKafkaConnection, OAuthAuthenticator
+from aiokafka.errors import KafkaError
+
+from tidelog.log.kafka.options import KafkaSecurity, TokenProvider, WrongKafkaOptions
+
+_TOKEN_SECONDS: Final = 8.0
+"""Less than a client waits for a connection, so that the error names the provider."""
+
+
+class NoToken(KafkaError):  # type: ignore[misc] # aiokafka ships no types
+    """The token provider failed. To aiokafka it is a connection attempt that may succeed later."""
+
+    retriable = True
+
+
+class Tokens(AbstractTokenProvider):  # type: ignore[misc] # aiokafka ships no types
+    """Calls a token provider for each new connection. A plain function runs in a thread."""
+
+    def __init__(self, provider: TokenProvider) -> None:
+        self._provider = provider
+
+    async def token(self) -> str:
+        """The token. Raises `NoToken`."""
+        try:
+            async with asyncio.timeout(_TOKEN_SECONDS):
+                result = await asyncio.to_thread(self._provider)
+                token: object = await result if inspect.isawaitable(result) else result
+        except TimeoutError:
+            raise NoToken(f"it did not return within {_TOKEN_SECONDS:g} s") from None
+        except Exception as error:
+            raise NoToken(f"it raised {type(error).__name__}: {error}") from error
+        if not isinstance(token, str):
+            raise NoToken(f"it returned a {type(token).__name__}, not the token as a str")
+        if not token.strip():
+            raise NoToken("it returned an empty token")
+        return token.strip()  # one that was read from a file ends with a line break
+
+
+class CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka ships no types
+    """A connection that notices a rejected token. aiokafka takes the broker's error for a success."""
+
+    def authenticator_oauth(self) -> OAuthAuthenticator:
+        """The client's side of OAUTHBEARER."""
+        return _Authenticator(sasl_oauth_token_provider=self._sasl_oauth_token_provider)
+
+
+class _Authenticator(OAuthAuthenticator):  # type: ignore[misc] # aiokafka ships no types
+    async def step(self, payload: bytes | None) -> object:
+        if payload and b'"status"' in payload:  # RFC 7628, section 3.2.2
+            raise NoToken(f"the broker rejected its token with {payload.decode(errors='replace')}")
+        return await super().step(payload)
+
+
+def tokens_for(security: KafkaSecurity) -> Tokens | None:
+    """The source of tokens; None without OAUTHBEARER.
+
+    Raises:
+        WrongKafkaOptions: the provider is a name that cannot be imported.
+    """
+    provider = security.token_provider
+    if provider is None or not security.uses_sasl or security.mechanism != "OAUTHBEARER":
+        return None
+    return Tokens(_load(provider) if isinstance(provider, str) else provider)
+
+
+def _load(name: str) -> TokenProvider:
+    """Import `module:function`. The working directory is searched too, as for an application."""
+    if (working_directory := str(Path.cwd())) not in sys.path:
+        sys.path.append(working_directory)
+    try:
+        provider: TokenProvider = pkgutil.resolve_name(name)
+    except Exception as error:
+        raise WrongKafkaOptions(
+            f"The token provider {name!r} cannot be imported: {type(error).__name__}: {error}. Set"
+            " TIDELOG_KAFKA_SASL_TOKEN_PROVIDER to MODULE:FUNCTION."
+        ) from error
+    if not callable(provider):
+        raise WrongKafkaOptions(
+            f"The token provider {name!r} is a {type(provider).__name__}, not a function."
+        )
+    return provider
