@@ -127,20 +127,32 @@ async def test_an_invalid_record_aborts_the_transaction(log: Log, topics: TopicP
 async def test_a_cancelled_transaction_is_written_completely_or_not_at_all(
     cluster: Cluster, log: Log, topics: TopicPair
 ) -> None:
-    for number in range(30):
+    """Each append is cancelled later than the one before, until one is faster than its cancellation."""
+    sent: list[str] = []
+    turns, is_confirmed = 0, False
+    while not is_confirmed:
         writer = await log.writer("writer")
-        appending = asyncio.create_task(writer.append(batch(topics, str(number)), timeout=SECONDS))
-        for _ in range(number % 5):
+        sent += [f"confirmed {turns}", f"cancelled after {turns} turns of the event loop"]
+        # This one connects, so that the next one is cancelled while it writes.
+        await writer.append(batch(topics, sent[-2]), timeout=SECONDS)
+        appending = asyncio.create_task(writer.append(batch(topics, sent[-1]), timeout=SECONDS))
+        for _ in range(turns):
             await asyncio.sleep(0)
         appending.cancel()
-        await asyncio.gather(appending, return_exceptions=True)
+        await asyncio.wait([appending])
+        is_confirmed = not appending.cancelled()
+        await writer.close()
+        turns += 1 + turns // 3
+    appending.result()
     # The next writer fences the last one, so nothing can be written any more.
     await (await cluster.connect()).writer("writer")
 
     one, twice, state = await contents(log, topics)
     assert one == state
     assert twice == [name for name in one for _ in range(2)]
-    assert one == [value for value in (str(number) for number in range(30)) if value in one]
+    assert one == [name for name in sent if name in one]
+    assert {*sent[::2], sent[-1]} <= {*one}, "the confirmed ones"
+    assert sent[1] not in one, "cancelled before it began"
 
 
 async def test_writers_with_different_ids_can_alternate(

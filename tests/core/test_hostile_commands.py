@@ -7,7 +7,20 @@ import json
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.core.playing import cancel, claim, enqueue, failure, heartbeat, lease, limit, report, success
+from msgspec import structs
+from tests.core.playing import (
+    cancel,
+    claim,
+    enqueue,
+    failure,
+    heartbeat,
+    lease,
+    limit,
+    put_schedule,
+    report,
+    success,
+)
+from tests.events.samples import COMMANDS
 
 from tidelog.core.changelog import take_changes
 from tidelog.core.decide import decide
@@ -15,6 +28,7 @@ from tidelog.core.decision import OutgoingReply
 from tidelog.core.state import PartitionState
 from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.codec import encode_reply, encode_transition
+from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import parse_command, read_object
@@ -41,27 +55,50 @@ def reply_to(command: WireObject, state: PartitionState) -> Reply:
     return reply
 
 
-TEXTS = st.text(max_size=5) | st.sampled_from(
-    ["q/a", "q", "w", "", "\x00", "\ud800", "😀" * 300, "a" * 20_000, "2026-01-01T00:00:00Z"]
-)
-NUMBERS = st.sampled_from([0, 1, -1, 0.5, 1e300, 5e-324, 2**63, 2**64, -(2**64), 10**400, 10**4_000])
+ODD_TEXTS = ["q/a", "q", "w", "", "\x00", "\ud800", "😀" * 300, "a" * 20_000, "2026-01-01T00:00:00Z"]
+ODD_NUMBERS = [0, 1, -1, 0.5, 1e300, 5e-324, 2**63, 2**64, -(2**64), 10**400, 10**4_000]
+TEXTS = st.text(max_size=5) | st.sampled_from(ODD_TEXTS)
+NUMBERS = st.sampled_from(ODD_NUMBERS)
 VALUES = st.recursive(
     st.none() | st.booleans() | NUMBERS | TEXTS,
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS, inner, max_size=4),
     max_leaves=8,
 )
-COMMANDS: list[WireObject] = [
-    enqueue("q/a", retry={"max_attempts": 1, "delays": [1]}, tags=["t"]),
+FUZZED: list[WireObject] = [
     claim("q", "w"),
+    limit("q", 1),
+    enqueue("q/a", retry={"max_attempts": 1, "delays": [1]}, tags=["t"]),
     heartbeat("w", lease("q/a")),
     report("w", failure("q/a", add_tags=["t"])),
-    limit("q", 1),
 ]
+"""Commands for the generated values, which are also put into their rows."""
+
+
+@pytest.mark.parametrize("kind", COMMANDS_BY_TYPE)
+def test_every_command_gets_a_reply_with_odd_values_in_each_field(kind: str) -> None:
+    sample = next(command for command in COMMANDS if command["type"] == kind)
+    if kind == "claim":
+        sample = {**sample, "wait_seconds": 0}
+    assert reply_to(sample, state_for(sample)).result is not Result.INVALID
+    for field in structs.fields(COMMANDS_BY_TYPE[kind]):
+        for value in (None, True, [], {}, *ODD_TEXTS, *ODD_NUMBERS):
+            reply_to({**sample, field.encode_name: value}, state_for(sample))
+
+
+def state_for(command: WireObject) -> PartitionState:
+    """A partition in which the job or schedule of a command exists, and its queue has a due job."""
+    state = PartitionState(Partition(0), 1)
+    reply_to(enqueue(f"{command.get('queue', 'default')}/due"), state)
+    if "job_id" in command and command["type"] != "enqueue":
+        reply_to(enqueue(command["job_id"]), state)
+    if "schedule_id" in command:
+        reply_to(put_schedule(command["schedule_id"], "0 3 * * *"), state)
+    return state
 
 
 @settings(deadline=None, max_examples=300)
-@given(st.sampled_from(COMMANDS), st.data())
-def test_a_command_with_any_value_in_one_field_gets_a_reply(command: WireObject, data: st.DataObject) -> None:
+@given(st.sampled_from(FUZZED), st.data())
+def test_a_command_with_a_generated_value_gets_a_reply(command: WireObject, data: st.DataObject) -> None:
     name = data.draw(st.sampled_from(sorted(command)))
     value = command[name]
     if isinstance(value, list) and isinstance(value[0], dict) and data.draw(st.booleans()):

@@ -79,6 +79,7 @@ class PartitionsMachine(RuleBasedStateMachine):
         # Rejected, purged or pending at some time, so that a child may find them unknown.
         self.maybe_unknown: set[JobId] = set()
         self.ended: set[JobId] = set()
+        self.failed: set[JobId] = set()
         self.keys: dict[JobId, JobKey] = {}
         self.needed: dict[JobId, set[JobKey]] = {}  # the parents of each job that has not ended
 
@@ -351,6 +352,7 @@ class PartitionsMachine(RuleBasedStateMachine):
         match event:
             case Enqueued():
                 self.keys[event.job_id] = (event.job_id, event.sequence)
+                self.failed.discard(event.job_id)  # an earlier job with this id
                 if event.cause_command_id in self.enqueues:
                     assert event.cause_command_id not in self.created, "a command creates one job"
                     assert event.job_id == self.enqueues[event.cause_command_id]
@@ -364,7 +366,7 @@ class PartitionsMachine(RuleBasedStateMachine):
             case Released():
                 job = self._node(event.job_id).state.jobs[event.job_id]
                 if job.mode is DependencyMode.ON_FAILURE:  # one failed parent is enough
-                    assert not self.ended.isdisjoint(job.parents)
+                    assert not self.failed.isdisjoint(job.parents)
                 else:
                     assert self.ended.issuperset(job.parents)
             case Purged():
@@ -373,6 +375,8 @@ class PartitionsMachine(RuleBasedStateMachine):
                 assert not any(key in parents for parents in self.needed.values()), "a parent was purged"
         if isinstance(event, JobTransition) and event.state.is_terminal:
             self.ended.add(event.job_id)
+            if event.state in (JobState.DEAD_LETTERED, JobState.QUARANTINED):
+                self.failed.add(event.job_id)
             self.needed.pop(event.job_id, None)
 
     def _check_reply(self, output: OutgoingReply) -> None:

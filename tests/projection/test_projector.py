@@ -47,13 +47,23 @@ async def test_two_projectors_share_the_partitions_and_one_takes_over(projection
     stories = story_of(1), story_of(1, "other", Partition(1))
     log = await log_of(*stories)
     other_log = MemoryLog(log.store)
-    async with at_work(Projector(log, TOPICS, projection)):
-        async with at_work(Projector(other_log, TOPICS, projection)):
-            await reach(projection, *stories)
+    first, second = Projector(log, TOPICS, projection), Projector(other_log, TOPICS, projection)
+
+    async def records_after_a_job_in_each_partition(key: str) -> tuple[int, int]:
+        before = first.counters.records, second.counters.records
         for story in stories:
-            story.enqueue("default/later")
+            story.enqueue(f"default/{key}-{story.state.partition}")
             write(log, story)
         await reach(projection, *stories)
+        await until(lambda: first.counters.records + second.counters.records >= sum(before) + 2)
+        return first.counters.records - before[0], second.counters.records - before[1]
+
+    async with at_work(first):
+        await until(lambda: first.counters.records == 2)
+        async with at_work(second):
+            await until(lambda: len(first.next_offsets) == len(second.next_offsets) == 1)
+            assert await records_after_a_job_in_each_partition("shared") == (1, 1)
+        assert await records_after_a_job_in_each_partition("later") == (2, 0)
     await other_log.close()
 
 

@@ -9,6 +9,7 @@ from tests.projection.story import DAY, JOB, PARTITION, START, Story, batch_of
 from tests.projection.tables import Tables
 
 from tidelog_events.bounds import MAX_CONCURRENCY_LIMIT
+from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import Json
@@ -308,8 +309,27 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
     story.do("set_concurrency_limit", queue="default", limit=3, actor="eve")
     story.enqueue("default/signalled", signal={"key": "paid"})
     story.do("signal", queue="default", key="paid", actor="fay")
+    story.enqueue("default/batch", batch=True)
+    job, queue, schedule = ("job_id", "default/signalled"), ("queue", "default"), ("schedule_id", "default/s")
+    others = [
+        ("pause_job", job, {}),
+        ("resume_job", job, {}),
+        ("reschedule", job, {}),
+        ("purge", ("job_id", "default/waiting"), {}),
+        ("close_batch", ("job_id", "default/batch"), {}),
+        ("set_key_limit", queue, {"limit": 1}),
+        ("set_rate_limit", queue, {"limit": 1}),
+        ("put_schedule", schedule, {"cron": "0 3 * * *", "wire_name": "work"}),
+        ("trigger_schedule", schedule, {}),
+        ("remove_schedule", schedule, {}),
+    ]
+    for action, (field, target), fields in others:
+        story.do(action, actor="gus", **{field: target}, **fields)
     await projection.apply(batch_of(story.events))
-    assert await tables.tuples("SELECT actor, action, target FROM audit ORDER BY sequence") == [
+    audit = await tables.tuples("SELECT actor, action, target FROM audit ORDER BY sequence")
+    of_clients_and_workers = {"enqueue", "claim", "heartbeat", "report"}
+    assert {action for _, action, _ in audit} == COMMANDS_BY_TYPE.keys() - of_clients_and_workers
+    assert audit == [
         ("ann", "cancel", "default/waiting"),
         (None, "cancel", "default/parent"),
         ("parent-failure:Cancelled", "cancel", "default/named"),
@@ -320,6 +340,7 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         (None, "resume_queue", "default"),
         ("eve", "set_concurrency_limit", "default"),
         ("fay", "signal", "default/signalled"),
+        *(("gus", action, target) for action, (_, target), _ in others),
     ]
 
 
