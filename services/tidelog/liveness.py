@@ -42,7 +42,7 @@ async def report_liveness(worker_id: str) -> None:
 @contextmanager
 def _file_of(worker_id: str) -> Iterator[IO[bytes]]:
     path = Path(gettempdir(), f"{_PREFIX}{worker_id}")
-    with path.open("wb") as file:
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         try:
             yield file
         finally:

@@ -69,7 +69,11 @@ async def initialise(settings: Settings) -> Initialised:
         LogNotMoved: the jobs are in Postgres, and `tidelog move-log` has to create the topics.
         LogError, ProjectionError: the log or Postgres cannot be used.
     """
+    from tidelog.private import protect_own_folder
+    from tidelog_projections.embedded import embedded_folder
+
     async with open_log(settings, create=True) as log:
+        protect_own_folder(embedded_folder(settings.postgres) or Path(settings.store))
         specs = settings.topics.specs(settings.partitions)
         existing = await log.describe_topics([spec.name for spec in specs])
         weaker = await check_topics(log, settings, specs, existing)

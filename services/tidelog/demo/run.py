@@ -22,6 +22,7 @@ from tidelog.cli.exits import Unreachable, UsageError
 from tidelog.cli.processes import RoleProcess
 from tidelog.cli.session import open_client, open_projection
 from tidelog.demo import jobs
+from tidelog.private import make_private
 from tidelog.settings import PREFIX, Settings
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.jsontext import Json, loads
@@ -122,7 +123,7 @@ async def run_demo(folder: Path, *, keep: bool = False, kafka: str | None = None
 def make_home() -> Path:
     """A temporary folder for an embedded installation."""
     home = Path(tempfile.mkdtemp(prefix="tidelog-demo-"))
-    home.chmod(0o755)  # as root, the embedded Postgres runs as another user
+    make_private(home, may_hold_postgres=True)
     return home
 
 
@@ -199,7 +200,9 @@ async def _running(settings: Settings, home: Path) -> AsyncIterator[tuple[Projec
         projection = await stack.enter_async_context(open_projection(settings))
         roles: list[RoleProcess] = []
         for arguments in _ROLES:
-            with (home / f"{arguments[0]}.log").open("ab") as log:
+            path = home / f"{arguments[0]}.log"
+            path.touch(0o600)
+            with path.open("ab") as log:
                 role = await RoleProcess.start(
                     arguments, environment=environment | _variables(settings), directory=home, stderr=log
                 )

@@ -45,6 +45,7 @@ from tidelog.core.changelog import (
 )
 from tidelog.core.state import PURGED_JOBS, Job, PartitionState, PurgedJobs, id_digest
 from tidelog.log.port import Isolation, Log, TopicPartition
+from tidelog.private import create_folder, make_private
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, queue_of
 from tidelog_events.instants import Instant
@@ -155,6 +156,8 @@ class Store:
             return store
         with _opening:
             _delete_unused(folder)
+            for file in _stores_beside(folder):  # earlier releases left them open
+                make_private(file.parent)
             return cls._open_first_free(folder)
 
     @classmethod
@@ -163,13 +166,15 @@ class Store:
         for number in range(_FOLDERS):
             path = folder if not number else folder.with_name(f"{folder.name}-{number}")
             try:
-                path.parent.mkdir(parents=True, exist_ok=True)
+                create_folder(path)
+                make_private(path)
                 try:
                     return cls(path)
                 except Exception as reason:
                     if "/LOCK:" in str(reason):
                         raise
                     shutil.rmtree(path, ignore_errors=True)
+                    create_folder(path)
                     return cls(path)
             except Exception as reason:  # noqa: BLE001  RocksDB has no class for its errors
                 error = reason
@@ -183,6 +188,7 @@ class Store:
         with self._failing():
             self._db.close()
             Rdict.destroy(str(self._folder), _options())  # fails if another engine has just opened it
+            create_folder(self._folder)
             self._db = _open_database(self._folder)
             self.mark = None
 
@@ -466,10 +472,14 @@ def _mark(log: Log, source: TopicPartition, offset: int) -> Mark:
     return Mark(_FORMAT, f"{log.address} {source.topic} {source.partition}", offset, time.time())
 
 
+def _stores_beside(folder: Path) -> Iterator[Path]:
+    """The file `CURRENT` of each store of this installation."""
+    return folder.parent.glob(f"{folder.name.rpartition('-')[0]}-[0-9]*/CURRENT")
+
+
 def _delete_unused(folder: Path) -> None:
     """Delete the stores that are too old, mostly of partitions that other hosts serve now."""
-    family = folder.name.rpartition("-")[0]
-    for file in folder.parent.glob(f"{family}-[0-9]*/CURRENT"):
+    for file in _stores_beside(folder):
         with suppress(Exception):  # it is in use, or another engine deletes it, too
             saved_at = max(found.stat().st_mtime for found in file.parent.iterdir())
             if time.time() - saved_at > _MAX_AGE:

@@ -157,10 +157,10 @@ def _awaiting_parents(snapshot: Snapshot, job: JobRecord) -> Reason:
 
 def _awaiting_signal(job: JobRecord, signal: JobSignal) -> Reason:
     timeout = None if signal.timeout_seconds is None else to_seconds(signal.timeout_seconds)
+    key = signal.key or job.job_id
     return Reason(
         ReasonCode.AWAITING_SIGNAL,
-        f"Waiting for the signal {plain(repr(signal.key))}. To send it: "
-        f"{suggest('signal', signal.key, queue=job.queue)}.",
+        f"Waiting for the signal {plain(key)!r}. To send it: {suggest('signal', key, queue=job.queue)}.",
         {"key": signal.key, "queue": job.queue, "timeout_seconds": timeout},
     )
 

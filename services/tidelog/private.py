@@ -1,0 +1,47 @@
+"""Folders that other accounts of the machine cannot read. They hold payloads and secrets."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_OWN_FOLDER: Final = ".tidelog"
+
+
+def create_folder(folder: Path) -> None:
+    """Create a folder and its missing parents, for this account only. Raises `OSError`.
+
+    One that exists stays as it is, since the user may keep other things there. The exception is `.tidelog`,
+    which earlier releases left open.
+    """
+    for path in (*reversed(folder.absolute().parents), folder):
+        if not path.is_dir():
+            path.mkdir(0o700, exist_ok=True)
+    protect_own_folder(folder)
+
+
+def protect_own_folder(path: Path) -> None:
+    """If a path is in `.tidelog`, make that folder private, with everything in it."""
+    for folder in (path, *path.parents):
+        if folder.name == _OWN_FOLDER:
+            with suppress(OSError):
+                for entry in folder.iterdir():
+                    make_private(entry, may_hold_postgres=any(entry.glob("*/PG_VERSION")))
+            make_private(folder, may_hold_postgres=True)
+            return
+
+
+def make_private(path: Path, *, may_hold_postgres: bool = False) -> None:
+    """Take all rights from other accounts. Leaves links, other owners' files and read-only disks alone.
+
+    Under root, the embedded Postgres has another account, which must pass through the folders above its own.
+    """
+    with suppress(OSError):
+        status = path.lstat()
+        mode = stat.S_IMODE(status.st_mode)
+        wanted = mode & ~0o077 | (0o011 if may_hold_postgres and os.geteuid() == 0 else 0)
+        if wanted != mode and status.st_uid == os.geteuid() and not stat.S_ISLNK(status.st_mode):
+            path.chmod(wanted)

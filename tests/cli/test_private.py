@@ -1,0 +1,60 @@
+"""Other accounts of the machine cannot read what Tidelog writes."""
+
+from __future__ import annotations
+
+import os
+import stat
+
+import pytest
+from tests.cli.running import Installation, wait_until
+from tests.providers.postgres import server_folder
+
+from tidelog.engine.store import Store
+
+
+@pytest.fixture(autouse=True)
+def open_umask():
+    before = os.umask(0)
+    yield
+    os.umask(before)
+
+
+def exposed(path):
+    """The files that another account can open, if it knows their names."""
+    mode = path.lstat().st_mode
+    if stat.S_ISDIR(mode):
+        return [file for entry in path.iterdir() for file in exposed(entry)] if mode & 0o011 else []
+    return [path] if mode & 0o066 else []
+
+
+def test_up_closes_what_an_earlier_release_left_open():
+    with server_folder() as folder:
+        own, temporary = folder / ".tidelog", folder / "tmp"
+        (own / "store/other-0").mkdir(parents=True)
+        temporary.mkdir(0o755)
+        for name in ("log.db", "store/other-0/000001.sst"):
+            (own / name).write_text("a payload")
+        address = f"embedded:{own}/postgres"
+        installation = Installation.at(folder).having(log=address, postgres=address)
+        installation.variables["TMPDIR"] = str(temporary)
+        with installation.start("up", "shop:app") as process:
+            process.expect("Dashboard: ")
+            installation.enqueue("greet", "greetings/1", {"name": "Ann"})
+            assert installation.ended("greetings/1")["state"] == "Succeeded"
+            wait_until(lambda: list(temporary.glob("tidelog-worker-*")))
+            assert (own / "monitor.toml").exists()
+            assert [file for path in (own, *temporary.glob("tidelog-*")) for file in exposed(path)] == []
+
+
+async def test_a_folder_that_the_user_named_stays_open_but_not_the_stores_in_it(tmp_path):
+    data = tmp_path / "data"
+    await Store.open(data / "tidelog-0").close()
+    assert stat.S_IMODE(data.stat().st_mode) == 0o700
+    for path in (data, data / "tidelog-0"):
+        path.chmod(0o755)
+    (data / "notes.txt").touch()
+    store = Store.open(data / "tidelog-1")
+    assert exposed(data) == [data / "notes.txt"]
+    store.clear()
+    await store.close()
+    assert exposed(data) == [data / "notes.txt"]
