@@ -16,11 +16,13 @@ from tidelog.cli import admin, job, jobs, monitor, move, observers, outbox, queu
 from tidelog.cli.console import print_line
 from tidelog.cli.entry import command
 from tidelog.cli.exits import ExitCode, UsageError
+from tidelog.cli.group import EnvFileOption, RootGroup
 from tidelog.cli.logs import LogLevel, set_up_logging
 from tidelog.cli.options import LogLevelOption
 
 app = typer.Typer(
     name="tidelog",
+    cls=RootGroup,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -39,6 +41,7 @@ def _print_version(is_given: bool) -> None:
 @app.callback()
 def _root(
     log_level: LogLevelOption = None,
+    env_file: EnvFileOption = None,  # noqa: ARG001  its callback handles it
     version: Annotated[  # noqa: ARG001  `_print_version` handles it
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
@@ -69,6 +72,7 @@ async def demo(
             show_default=False,
         ),
     ] = None,
+    port: roles.DashboardPortOption = None,
 ) -> None:
     """Try Tidelog on the files of a folder.
 
@@ -76,10 +80,12 @@ async def demo(
     """
     if log is not None and (incident or not log.startswith("kafka://")):
         raise UsageError("--log takes an address such as kafka://localhost:9092, and excludes --incident.")
+    if port is not None and not incident:
+        raise UsageError("--port needs --incident: only that demonstration has a dashboard.")
     if incident:
         from tidelog.demo.incident import run_incident
 
-        await run_incident()
+        await run_incident(port)
         return
     from tidelog.demo.run import run_demo
 

@@ -26,6 +26,7 @@ from tidelog.cli.options import (
     FailureOption,
     JobIdArgument,
     JsonOption,
+    PayloadOption,
     QueueFilter,
     ScheduleOption,
     SinceOption,
@@ -36,6 +37,7 @@ from tidelog.cli.options import (
     WireNameOption,
     WorkerOption,
     WorkflowOption,
+    duration_option,
     given_filters,
     parse_json,
     parse_priority,
@@ -62,7 +64,9 @@ _SHOWN: Final = 10
 """How many jobs are named that could not be changed."""
 
 
-DelayOption: TypeAlias = Annotated[float | None, typer.Option(help="Run the job after this many seconds.")]
+DelayOption: TypeAlias = Annotated[
+    float | None, duration_option(help="Run the job after so long: 90, 5m, 1h30m.")
+]
 DueOption: TypeAlias = Annotated[
     str | None,
     typer.Option(metavar="TIME", help="Run the job at this time, for example 2026-01-31T09:00:00Z."),
@@ -84,7 +88,7 @@ async def enqueue(
     queue: Annotated[
         str | None, typer.Option(help="Queue for the job. A worker must serve it. Default: default.")
     ] = None,
-    payload: Annotated[str, typer.Option(metavar="JSON", help="Arguments of the handler.")] = "null",
+    payload: PayloadOption = "null",
     delay: DelayOption = None,
     due: DueOption = None,
     key: Annotated[
@@ -117,7 +121,7 @@ async def enqueue(
     delays: Annotated[
         str | None,
         typer.Option(
-            metavar="SECONDS,…",
+            metavar="DURATION,…",
             help="Delays before the 2nd, 3rd … attempt; the last one repeats. Default: 2, 4, 8 … up to 300.",
         ),
     ] = None,
@@ -398,7 +402,7 @@ async def signal(
     ],
     actor: ActorOption,
     queue: Annotated[str, typer.Option(help="Queue of the jobs that wait.")] = DEFAULT_QUEUE,
-    payload: Annotated[str, typer.Option(metavar="JSON", help="Value for the handlers.")] = "null",
+    payload: PayloadOption = "null",
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:

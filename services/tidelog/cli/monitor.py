@@ -108,7 +108,7 @@ def token(
         typer.Option(help="Permissions, for example 'view requeue cancel:mail,billing-*', or all."),
     ] = "view",
     expires: Annotated[
-        str | None, typer.Option(metavar="TIME", help="When it ends, for example 2027-01-31T00:00:00Z.")
+        str | None, typer.Option(metavar="TIME", help="When it ends, for example 2027-01-31, or 90d.")
     ] = None,
 ) -> None:
     """Create a token for the HTTP API or the dashboard, and print it once."""

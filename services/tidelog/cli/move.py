@@ -11,6 +11,7 @@ import typer
 from tidelog.cli.admin import check_topics, create_outbox
 from tidelog.cli.console import console, print_line, print_message
 from tidelog.cli.exits import UsageError
+from tidelog.cli.options import duration_option
 from tidelog.cli.processes import stop_on_signals
 from tidelog.cli.session import read_settings, without_password
 
@@ -30,8 +31,8 @@ async def move_log(
     ],
     quiet_seconds: Annotated[
         float,
-        typer.Option(
-            min=1.0,
+        duration_option(
+            minimum=1.0,
             help="End when the old log got no commands for so long. Use more than a third of the longest"
             " --lease-seconds of your workers.",
         ),

@@ -25,6 +25,7 @@ from tidelog.cli.options import (
     LogFormatOption,
     LogLevelOption,
     ObserverIdArgument,
+    duration_option,
     parse_time,
 )
 from tidelog.cli.processes import stop_on_signals
@@ -48,7 +49,8 @@ async def observe(
         typer.Option("--observer", metavar="ID", help="Run only this observer. Can be repeated."),
     ] = None,
     grace_seconds: Annotated[
-        float, typer.Option(min=0.0, help="Seconds that running deliveries have to finish after a stop.")
+        float,
+        duration_option(minimum=0.0, help="Seconds that running deliveries have to finish after a stop."),
     ] = 30.0,
     metrics: MetricsOption = None,
     lifeline: LifelineOption = None,

@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import getpass
 import os
-from typing import TYPE_CHECKING, Annotated, TypeAlias, cast
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, cast
 
 import typer
 
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.logs import LogFormat, LogLevel
+from tidelog_events.instants import MAX_SECONDS
+from tidelog_events.spellings import decode_text, parse_duration, parse_state
 from tidelog_events.states import JobState
 
 if TYPE_CHECKING:
@@ -33,6 +39,21 @@ def current_user() -> str:
         return f"uid-{os.getuid()}"
 
 
+def duration_option(*names: str, help: str, minimum: float | None = None) -> Any:  # noqa: A002
+    """An option for seconds, or a duration such as `5m`. Without `minimum` the command checks the range."""
+
+    def parse(text: object) -> float:
+        try:
+            seconds = parse_duration(str(text))
+        except ValueError as error:
+            raise typer.BadParameter(f"{text!r} {error}.") from None
+        if minimum is not None and not seconds >= minimum:
+            raise typer.BadParameter(f"{text} must be at least {minimum:g} s.")
+        return seconds
+
+    return typer.Option(*names, parser=parse, metavar="DURATION", help=help)
+
+
 JobIdArgument: TypeAlias = Annotated[str, typer.Argument(metavar="ID", help="Job id: QUEUE/KEY.")]
 ScheduleIdArgument: TypeAlias = Annotated[str, typer.Argument(metavar="ID", help="Schedule id: QUEUE/NAME.")]
 ObserverIdArgument: TypeAlias = Annotated[str, typer.Argument(metavar="ID", help="Observer id.")]
@@ -51,11 +72,20 @@ ActorOption: TypeAlias = Annotated[
     ),
 ]
 TimeoutOption: TypeAlias = Annotated[
-    float, typer.Option(min=0.1, help="Seconds to wait for an engine's reply.")
+    float, duration_option(minimum=0.1, help="Seconds to wait for an engine's reply.")
+]
+PayloadOption: TypeAlias = Annotated[
+    str,
+    typer.Option(metavar="JSON|@FILE|-", help="The payload: JSON, a file with it, or - for standard input."),
 ]
 StatesOption: TypeAlias = Annotated[
-    list[JobState] | None,
-    typer.Option("--state", help="Only jobs in this state. Can be repeated.", rich_help_panel="Filters"),
+    list[str] | None,
+    typer.Option(
+        "--state",
+        metavar="STATE",
+        help=f"Only jobs in this state: {', '.join(JobState)}. Can be repeated.",
+        rich_help_panel="Filters",
+    ),
 ]
 QueueFilter: TypeAlias = Annotated[
     str | None, typer.Option("--queue", help="Only jobs in this queue.", rich_help_panel="Filters")
@@ -101,7 +131,8 @@ SinceOption: TypeAlias = Annotated[
     typer.Option(
         "--since",
         metavar="TIME",
-        help="Only jobs that are due, were started or ended at this time or later.",
+        help="Only jobs that are due, were started or ended at this time or later: "
+        "2026-01-31T09:00:00Z, 2026-01-31 (in UTC), or 1h for an hour ago.",
         rich_help_panel="Filters",
     ),
 ]
@@ -119,25 +150,47 @@ LifelineOption: TypeAlias = Annotated[
 
 
 def parse_json(option: str, text: str) -> Json:
-    """A JSON value, with integers of any size."""
+    """A JSON value, with integers of any size. `@FILE` reads it from a file, `-` from standard input."""
     from tidelog_events.jsontext import NotJson, loads
 
+    if text != "-" and not text.startswith("@"):
+        try:
+            return loads(text.encode("utf-8", "surrogateescape"))
+        except NotJson as error:
+            raise UsageError(
+                f"{option} is {error}. A string needs quotes, for example {option} '\"hello\"'."
+            ) from None
     try:
-        return loads(text.encode("utf-8", "surrogateescape"))
+        content = sys.stdin.buffer.read() if text in ("-", "@-") else Path(text[1:]).expanduser().read_bytes()
+        return loads(decode_text(content).encode())
+    except OSError as error:
+        raise UsageError(f"{option} {text} cannot be read: {error.strerror}.") from None
+    except UnicodeDecodeError:
+        raise UsageError(f"{option} {text} is not UTF-8. Save it in that encoding.") from None
     except NotJson as error:
-        raise UsageError(
-            f"{option} is {error}. A string needs quotes, for example {option} '\"hello\"'."
-        ) from None
+        raise UsageError(f"{option} {text} is {error}.") from None
 
 
-def parse_time(option: str, text: str) -> datetime:
-    """A time in RFC 3339, with an offset."""
-    from tidelog_events.instants import NotAnInstant, parse_instant, to_datetime
+def parse_time(option: str, text: str, *, ago: bool = False) -> datetime:
+    """A time with an offset, a date, or a duration with a unit: so long from now, or so long `ago`."""
+    from tidelog_events import spellings
+    from tidelog_events.instants import Instant, NotAnInstant, from_seconds, to_datetime
 
     try:
-        return to_datetime(parse_instant(text))
+        return to_datetime(spellings.parse_time(text))
     except NotAnInstant as error:
-        raise UsageError(f"{option} is {error}.") from None
+        # A number without a unit might be a date or a Unix time.
+        with suppress(ValueError):
+            if text.rstrip()[-1:].isalpha() and 0 <= (seconds := parse_duration(text)) <= MAX_SECONDS:
+                return to_datetime(Instant(from_seconds(time.time() + (-seconds if ago else seconds))))
+        raise UsageError(f"{option} is {error}. A duration such as 1h is possible too.") from None
+
+
+def _parse_state(text: str) -> JobState:
+    try:
+        return parse_state(text)
+    except ValueError as error:
+        raise UsageError(f"--state {error}.") from None
 
 
 def parse_queue(text: str) -> QueueName:
@@ -157,7 +210,7 @@ def parse_tag(text: str) -> Tag:
 
 
 def given_filters(
-    states: list[JobState] | None,
+    states: list[str] | None,
     queue: str | None,
     wire_name: str | None,
     tag: str | None,
@@ -173,7 +226,7 @@ def given_filters(
     from tidelog.client.jobs import matching_tags
 
     given: JobFilters = {
-        "states": states or (),
+        "states": [_parse_state(state) for state in states or ()],
         "queue": None if queue is None else parse_queue(queue),
         "wire_name": wire_name,
         "tags": () if tag is None else matching_tags(tag),
@@ -182,8 +235,8 @@ def given_filters(
         "schedule_id": schedule,
         "worker_id": worker,
         "failure_group": failure,
-        "since": None if since is None else parse_time("--since", since),
-        "until": None if until is None else parse_time("--until", until),
+        "since": None if since is None else parse_time("--since", since, ago=True),
+        "until": None if until is None else parse_time("--until", until, ago=True),
     }
     return cast("JobFilters", {name: value for name, value in given.items() if value})
 
@@ -196,9 +249,9 @@ def parse_retry(max_attempts: int | None, delays: str | None) -> Retry | None:
     if max_attempts is None and delays is None:
         return None
     try:
-        seconds = None if delays is None else [float(part) for part in delays.split(",")]
+        seconds = None if delays is None else [parse_duration(part) for part in delays.split(",")]
     except ValueError:
-        raise UsageError(f"--delays is {delays!r}; write seconds, for example 1,5,30.") from None
+        raise UsageError(f"--delays is {delays!r}; write durations, for example 1,30s,5m.") from None
     try:
         return Retry(DEFAULT_MAX_ATTEMPTS if max_attempts is None else max_attempts, seconds)
     except ValueError as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -12,6 +12,7 @@ from tidelog.cli.exits import UsageError
 from tidelog.cli.options import ActorOption, JsonOption, QueueArgument, QueueOrJobArgument, TimeoutOption
 from tidelog.cli.session import catch_up, open_client, open_log, open_projection, read_settings
 from tidelog_events.errors import TidelogError
+from tidelog_events.spellings import parse_duration
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
@@ -118,7 +119,13 @@ async def limit(
     await check_queue(settings, queue)
 
 
-_WINDOWS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400}
+def _parse_rate(text: str) -> tuple[int, float]:
+    """The limit and the seconds of `100/min` or `100/5m`."""
+    number, _, window = text.partition("/")
+    with suppress(ValueError):
+        if number.isdecimal() and window[-1:].isalpha():
+            return int(number), parse_duration(window if window[0].isdigit() else f"1{window}")
+    raise UsageError(f"The rate is {text!r}; write for example 100/min, 20/10s, or none.")
 
 
 async def rate(
@@ -137,13 +144,9 @@ async def rate(
     as_json: JsonOption = False,
 ) -> None:
     """Limit how many jobs of a queue start in a second, minute, hour or day."""
-    number, _, unit = maximum.partition("/")
-    if maximum.lower() != "none" and not (number.isdecimal() and unit in _WINDOWS):
-        raise UsageError(f"The rate is {maximum!r}; write for example 100/min, or none.")
-    limit = int(number) if unit else None
+    limit, per = (None, 1.0) if maximum.lower() == "none" else _parse_rate(maximum)
     settings = read_settings()
     async with open_client(settings) as client:
-        per = _WINDOWS.get(unit, 1)
         await client.set_rate_limit(queue, limit, per=per, burst=burst, actor=actor, timeout=timeout)
     print_result("Ok", {"queue": queue, "limit": limit}, as_json=as_json)
     await check_queue(settings, queue)

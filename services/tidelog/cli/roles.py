@@ -34,6 +34,7 @@ from tidelog.cli.options import (
     LifelineOption,
     LogFormatOption,
     LogLevelOption,
+    duration_option,
     parse_queues,
     parse_weights,
 )
@@ -69,7 +70,7 @@ WeightsOption = Annotated[
 ConcurrencyOption = Annotated[int, typer.Option(help="Maximum number of jobs that run at the same time.")]
 LeaseOption = Annotated[
     float,
-    typer.Option("--lease-seconds", help="Seconds until the jobs of a crashed worker run again."),
+    duration_option("--lease-seconds", help="Seconds until the jobs of a crashed worker run again."),
 ]
 PruneOption = Annotated[
     bool,
@@ -78,15 +79,23 @@ PruneOption = Annotated[
     ),
 ]
 GraceOption = Annotated[
-    float, typer.Option("--grace-seconds", help="Seconds that running jobs have to finish after a stop.")
+    float, duration_option("--grace-seconds", help="Seconds that running jobs have to finish after a stop.")
 ]
 
 QuarantineOption = Annotated[
     float,
-    typer.Option(
+    duration_option(
         "--quarantine-after",
         help="Seconds for which a job without a matching handler is returned to its queue. Then it is "
         "quarantined. 0: at once.",
+    ),
+]
+DashboardPortOption = Annotated[
+    int | None,
+    typer.Option(
+        min=0,
+        max=65_535,
+        help="Port of the dashboard. 0: any free one. Default: 8377, or another if it is taken.",
     ),
 ]
 
@@ -184,6 +193,7 @@ async def up(
     no_monitor: Annotated[
         bool, typer.Option("--no-monitor", help="Run without the dashboard and the HTTP API.")
     ] = False,
+    port: DashboardPortOption = None,
     metrics: MetricsOption = None,
     lifeline: LifelineOption = None,
     log_level: LogLevelOption = None,
@@ -219,7 +229,7 @@ async def up(
         log, postgres = map(without_password, (settings.log, settings.postgres))
         where = f"Postgres {postgres}" if log == postgres else f"log {log}, Postgres {postgres}"
         print_message(f"Tidelog is up: {where}. Press Ctrl-C to stop.")
-        async with nullcontext() if no_monitor else _monitor(settings):
+        async with nullcontext() if no_monitor else _monitor(settings, port):
             # The worker stops first, so that the engine and the projector still process its last outcomes.
             await run_roles([work, decide, project, observe], stop)
 
@@ -246,12 +256,16 @@ async def _initialise(settings: Settings, lifeline: int | None) -> None:
 
 
 @asynccontextmanager
-async def _monitor(settings: Settings) -> AsyncIterator[None]:
+async def _monitor(settings: Settings, port: int | None) -> AsyncIterator[None]:
     """Run the monitor while the block runs. Jobs run without it, so its errors are only logged."""
-    from tidelog.cli.monitor import open_monitor
+    from tidelog.cli.monitor import DEFAULT_PORT, open_monitor
+
+    opening = partial(
+        open_monitor, settings, port=DEFAULT_PORT if port is None else port, any_port=port is None
+    )
 
     async def serve(stop: asyncio.Event) -> None:
-        async with on_own_loop("tidelog-monitor", lambda: open_monitor(settings, any_port=True)) as role:
+        async with on_own_loop("tidelog-monitor", opening) as role:
             await role(stop)
 
     async with _beside(serve, "The dashboard is not available. Jobs run as usual."):

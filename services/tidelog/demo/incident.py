@@ -40,7 +40,7 @@ _PARTITION: Final = Partition(0)
 _TRANSACTION_BYTES: Final = 2_000_000
 
 
-async def run_incident() -> None:
+async def run_incident(port: int | None = None) -> None:
     """Create an installation in a temporary folder, and run it until it is stopped."""
     home = await asyncio.to_thread(make_home)
     # In the environment, because the application and the dashboard read their own settings.
@@ -57,7 +57,12 @@ async def run_incident() -> None:
         print_line(f"For commands in another terminal: export {PREFIX}POSTGRES={settings.postgres}")
         print_line("The application is tidelog.demo.shop:app.")
         # A short grace time: at the end, all jobs are deleted.
-        await up("tidelog.demo.shop:app", queues=",".join(_WORKERS.keys() - {"reports"}), grace_seconds=0.1)
+        await up(
+            "tidelog.demo.shop:app",
+            queues=",".join(_WORKERS.keys() - {"reports"}),
+            grace_seconds=0.1,
+            port=port,
+        )
     finally:
         await asyncio.to_thread(shutil.rmtree, home, ignore_errors=True)
 

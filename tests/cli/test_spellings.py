@@ -1,0 +1,100 @@
+"""Options as people type them, and `--env-file`."""
+
+import socket
+from datetime import UTC, datetime, timedelta
+from urllib.request import urlopen
+
+import pytest
+import typer.main
+from tests.cli.running import Installation
+from typer.testing import CliRunner
+
+from tidelog.cli.commands import app
+
+
+def test_durations_times_and_states(running):
+    def listed(*filters):
+        return [job["job_id"] for job in running.json("jobs", "--queue", "typed", *filters)["jobs"]]
+
+    before = datetime.now(UTC)
+    running.enqueue("greet", "typed/soon", None, "--delay", "1h30m", "--delays", "30,5m", "--timeout", "1m")
+    job = running.job("typed/soon")
+    assert before <= datetime.fromisoformat(job["due_time"]) - timedelta(minutes=90) <= datetime.now(UTC)
+    assert job["retry"]["delays"] == [30, 300]
+    running.enqueue("greet", "typed/late", None, "--due", "2127-01-31 09:00+01:00")
+    assert running.job("typed/late")["due_time"] == "2127-01-31T08:00:00Z"
+    running.enqueue("greet", "typed/old", None, "--due", f"{before - timedelta(hours=2):%Y-%m-%d %H:%M UTC}")
+
+    assert listed("--since", "1h") == ["typed/late", "typed/soon"]
+    assert listed("--since", "1w", "--until", "90m") == ["typed/old"]
+    assert listed("--since", "2127-01-31", "--state", "scheduled") == ["typed/late"]
+    assert listed("--state", "dead-lettered") == []
+    assert running.json("rate", "typed", "20/10s")["limit"] == 20
+
+
+def test_a_payload_from_a_file_or_standard_input(running, tmp_path):
+    text = '{\r\n  "name": "Zoë"\r\n}\r\n'
+    (tmp_path / "a b.json").write_bytes(text.encode("utf-8-sig"))
+    for source in (f"@{tmp_path}/a b.json", "-"):
+        arguments = ["enqueue", "greet", "--queue", "greetings", "--payload", source]
+        done = CliRunner().invoke(app, arguments, env=dict(running.variables), input=text.encode("utf-16"))
+        assert running.job(done.stdout.strip())["payload"] == {"name": "Zoë"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("enqueue a --delay 1M", "a duration such as"),
+        ("enqueue a --timeout 1ms", "at least 0.1 s"),
+        ("enqueue a --payload @missing.json", "@missing.json cannot be read: No such file"),
+        ("enqueue a --payload -", "--payload - is not JSON"),
+        ("enqueue a --due 2027-01-31T09:00", "without an offset"),
+        ("jobs --since 20261225", "--since is not a time such as"),
+        ("jobs --since 99999w", "--since is not a time such as"),
+        ("jobs --state dead", "'dead' is not a state of a job. Use Scheduled"),
+        ("jobs --env-file missing.env", "cannot read missing.env"),
+        ("jobs --env-file", "needs a file"),
+        ("demo --port 1", "--port needs --incident"),
+    ],
+)
+def test_mistakes_are_named(tmp_path, arguments, message):
+    result = Installation.at(tmp_path).run(*arguments.split())
+    assert result.exit_code == 2
+    assert message in " ".join(result.output.replace("│", "").split())
+
+
+def test_the_help_shows_no_flag_with_a_value_and_no_option_for_bare_seconds(capsys):
+    root, paths = typer.main.get_command(app), [[]]
+    for name, command in root.commands.items():
+        paths += [[name], *([name, inner] for inner in getattr(command, "commands", ()))]
+    for path in paths:
+        root.main([*path, "--help"], standalone_mode=False)
+        text = capsys.readouterr().out
+        assert "--help" in text
+        assert "<bool>" not in text, path
+        assert "<float" not in text, path
+
+
+def test_up_reads_an_env_file_and_serves_the_dashboard_on_the_given_port(installation):
+    lines = [f"export {name}='{value}'" for name, value in installation.variables.items()]
+    lines += [
+        "TIDELOG_MONITOR_PREFIX=/file",
+        "TIDELOG_PREFIX=not valid",
+        "GREETING=hé  # for the application",
+    ]
+    (installation.folder / ".env").write_bytes("\r\n".join(lines).encode("utf-8-sig"))
+    with (installation.folder / "shop.py").open("a") as shop:
+        shop.write('\nassert os.environ["GREETING"] == "h\\xe9"\n')
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    bare = Installation(installation.folder).having(prefix="tidelog", monitor_prefix="")
+    with bare.start(
+        "up", "shop:app", "--env-file", ".env", "--port", str(port), "--grace-seconds", "1m"
+    ) as up:
+        assert f"127.0.0.1:{port}/file/" in up.expect("Dashboard:")
+        installation.enqueue("greet", "greetings/env", {"name": "Ann"})
+        assert installation.ended("greetings/env")["output"] == "hello Ann"
+        with urlopen(f"http://127.0.0.1:{port}/file/", timeout=30) as page:
+            assert page.status == 200
+        up.stop()
+    assert "--env-file" not in "".join(up.said), "no warning about a file that was read"
