@@ -1,7 +1,7 @@
 """The JSON documents of queues, workers, observers, findings and jobs (docs/command-line.md).
 
-`tidelog … --json` prints them; an HTTP API can return the same. Most are dataclasses, which orjson writes and
-an HTTP framework can describe. Jobs and schedules are dicts, so that payloads and outputs stay as they are in
+`tidelog … --json` prints them, and the HTTP API returns them. Most are dataclasses, which orjson writes and
+the API's OpenAPI describes. Jobs and schedules are dicts, so that payloads and outputs stay as they are in
 the log, byte for byte.
 """
 

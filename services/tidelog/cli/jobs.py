@@ -1,4 +1,4 @@
-"""`enqueue`, `jobs`, `cancel` and `requeue`."""
+"""The commands that enqueue, list and change jobs."""
 
 from __future__ import annotations
 
