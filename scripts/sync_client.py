@@ -1,6 +1,6 @@
-"""Generates the types of the synchronous client, `tidelog/client/sync.pyi`, from the methods of `Client`.
+"""Generates the synchronous client, `tidelog/client/sync.py`, from the methods of `Client`.
 
-If a method returns an object that has async methods itself, that object's class gets a synchronous one too.
+If a method returns an object that has async methods itself, a protocol describes its synchronous form.
 """
 
 from __future__ import annotations
@@ -14,16 +14,25 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 CLIENT: Final = Path(__file__).parents[1] / "services" / "tidelog" / "client"
-STUB: Final = CLIENT / "sync.pyi"
+FILE: Final = CLIENT / "sync.py"
 _HEADER: Final = '''"""Generated from `Client`. After a change of its methods, run `make schemas`."""
-from collections.abc import Callable, Iterable, Iterator
+# mypy: disable-error-code="no-any-return"
+from __future__ import annotations
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
+from typing import Protocol
+from tidelog.client.blocking import BlockingClient
 from tidelog.client.client import Client
+from tidelog.client.errors import DEFAULT_TIMEOUT
 '''
-_CONSTRUCTOR: Final = """
-    def __init__(self, client: Callable[[], Client], close: Callable[[], None]) -> None: ...
-    def close(self) -> None: ...
-"""
+_SYNC_CLIENT: Final = '''class SyncClient(BlockingClient):
+    """A client for code without an event loop. It has the methods of `Client`, without `await`.
+
+    Any number of threads or greenlets can share it. It connects at the first call, and closes when the
+    process ends. Processes that are forked open their own connections. Callbacks run on another thread.
+    Each call may also raise `ClientBlocked`.
+    """
+'''
 _SYNC: Final = {
     "AsyncIterable": "Iterable",
     "AsyncIterator": "Iterator",
@@ -67,8 +76,8 @@ class _ToSync(ast.NodeTransformer):
 
 
 def generate() -> str:
-    """The text of the stub."""
-    modules = [_Module(file) for file in sorted(CLIENT.glob("*.py"))]
+    """The text of the module."""
+    modules = [_Module(file) for file in sorted(CLIENT.glob("*.py")) if file != FILE]
     async_classes = {
         name: module
         for module in modules
@@ -81,10 +90,14 @@ def generate() -> str:
     for name in found:  # it grows
         module = async_classes[name]
         to_sync = _ToSync(set(async_classes))
-        stubs = [] if name == "Client" else _attributes(module.classes[name], to_sync)
-        stubs += [ast.unparse(_stub(method, to_sync)) for method in _methods(module.classes[name])]
-        body = "\n".join(stubs).replace("\n", "\n    ")
-        classes += f"class Sync{name}:\n{_CONSTRUCTOR if name == 'Client' else ''}    {body}\n"
+        methods = [_signature(method, to_sync) for method in _methods(module.classes[name])]
+        if name == "Client":
+            head, members = _SYNC_CLIENT, [ast.unparse(_implemented(method)) for method in methods]
+        else:
+            head = f'class Sync{name}(Protocol):\n    """`{name}` without `await`."""\n'
+            members = [*_attributes(module.classes[name], to_sync), *map(ast.unparse, methods)]
+        body = "\n".join(members).replace("\n", "\n    ")
+        classes += f"{head}    {body}\n"
         found += [used for used in to_sync.names if used in async_classes and used not in found]
         others = to_sync.names.keys() - async_classes.keys() - _SYNC.keys() - vars(builtins).keys()
         imports |= {module.import_of(used) for used in others}
@@ -121,7 +134,7 @@ def _decorators(method: _Function) -> set[str]:
     return {ast.unparse(decorator) for decorator in method.decorator_list}
 
 
-def _stub(method: _Function, to_sync: _ToSync) -> ast.FunctionDef:
+def _signature(method: _Function, to_sync: _ToSync) -> ast.FunctionDef:
     """The synchronous signature of a method, with its docstring."""
     returns = method.returns
     if "asynccontextmanager" in _decorators(method) and isinstance(returns, ast.Subscript):
@@ -137,13 +150,33 @@ def _stub(method: _Function, to_sync: _ToSync) -> ast.FunctionDef:
     )
 
 
+def _implemented(method: ast.FunctionDef) -> ast.FunctionDef:
+    """Add the call of the async client. Arguments are passed by name, so that `timeout` can be found."""
+    given = method.args
+    if "property" in _decorators(method):
+        call = f"self._client(DEFAULT_TIMEOUT).{method.name}"
+    else:
+        named = [*given.args, *given.kwonlyargs]
+        positional = [*given.posonlyargs, *(given.args if given.vararg else ())]
+        arguments = [each.arg for each in positional if each.arg != "self"]
+        arguments += [f"*{given.vararg.arg}"] if given.vararg else []
+        arguments += [
+            f"{each.arg}={each.arg}" for each in named if each not in positional and each.arg != "self"
+        ]
+        arguments += [f"**{given.kwarg.arg}"] if given.kwarg else []
+        call = f"self._call({', '.join([f'Client.{method.name}', *arguments])})"
+    has_result = method.returns is None or ast.unparse(method.returns) != "None"
+    method.body += ast.parse(f"return {call}" if has_result else call).body
+    return method
+
+
 def _formatted(source: str) -> str:
     for arguments in (["check", "--quiet", "--fix-only", "--select", "F401,I,PYI016"], ["format"]):
-        command = [sys.executable, "-m", "ruff", *arguments, "--stdin-filename", str(STUB), "-"]
+        command = [sys.executable, "-m", "ruff", *arguments, "--stdin-filename", str(FILE), "-"]
         done = subprocess.run(command, input=source, capture_output=True, text=True, check=True)  # noqa: S603
         source = done.stdout
     return source
 
 
 if __name__ == "__main__":
-    STUB.write_text(generate(), encoding="utf-8")
+    FILE.write_text(generate(), encoding="utf-8")

@@ -52,9 +52,10 @@ class EmbeddedPostgres:
     _in_use: ClassVar[dict[Path, _Server]] = {}
     _lock: ClassVar[threading.Lock] = threading.Lock()
 
-    def __init__(self, folder: Path, dsn: str) -> None:
+    def __init__(self, folder: Path, server: _Server) -> None:
         self.folder = folder
-        self.dsn = dsn
+        self.dsn = server.dsn
+        self._server = server
         self._stopped = False
 
     @classmethod
@@ -71,12 +72,12 @@ class EmbeddedPostgres:
         """As `start`, for callers without an event loop. Takes a second or two the first time."""
         with cls._lock:
             server = cls._in_use.get(folder)
-            if server is None:
+            if server is None or server.is_inherited:
                 server = cls._in_use[folder] = _Server(folder)
             else:
                 server.ensure_running()
             server.users += 1
-            return cls(folder, server.dsn)
+            return cls(folder, server)
 
     async def ensure_running(self) -> None:
         """Start the server again if it has died, for example because its disk was full.
@@ -89,7 +90,7 @@ class EmbeddedPostgres:
     def _ensure_running(self) -> None:
         with self._lock:
             if not self._stopped:
-                self._in_use[self.folder].ensure_running()
+                self._server.ensure_running()
 
     async def stop(self) -> None:
         """End this use. The last process that uses the server stops it. May be repeated."""
@@ -101,9 +102,9 @@ class EmbeddedPostgres:
             if self._stopped:
                 return
             self._stopped = True
-            server = self._in_use[self.folder]
+            server = self._server
             server.users -= 1
-            if not server.users:
+            if not server.users and not server.is_inherited:
                 del self._in_use[self.folder]
                 server.release()
 
@@ -115,6 +116,7 @@ class _Server:
 
     def __init__(self, folder: Path) -> None:
         self.users = 0
+        self._pid = os.getpid()
         self._folder = ServerFolder(folder)
         try:
             self._lock_file = os.open(folder / USERS_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -133,6 +135,11 @@ class _Server:
             raise
         atexit.register(self.release)
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process was forked since. Then the lock is its parent's, and it must not touch it."""
+        return self._pid != os.getpid()
+
     def ensure_running(self) -> None:
         """Start the server if it is not running."""
         self.dsn = self._folder.start()
@@ -140,10 +147,13 @@ class _Server:
     def release(self) -> None:
         """Stop the server unless another process uses it."""
         atexit.unregister(self.release)
+        if self.is_inherited:
+            return
         try:
             fcntl.flock(self._lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             self._folder.stop()
         except BlockingIOError:
             pass
         finally:
+            fcntl.flock(self._lock_file, fcntl.LOCK_UN)  # forked processes have the file open, too
             os.close(self._lock_file)

@@ -1,7 +1,7 @@
 """The reference of the Python API, from signatures and docstrings.
 
 The pages in `api/` have the texts and the order. A line such as `::: tidelog.Retry` stands for a documented
-object; `::: tidelog.NewJob without command` leaves members out.
+object; `::: tidelog.NewJob without command` leaves members out, and `only` all others.
 """
 
 from __future__ import annotations
@@ -14,13 +14,16 @@ from dataclasses import is_dataclass
 from functools import cached_property
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 import tidelog
 
 _TEMPLATES: Final = Path(__file__).with_name("api")
-_DIRECTIVE: Final = re.compile(r"^::: (?P<path>[\w.]+)(?: without (?P<hidden>[\w, ]+))?$", re.MULTILINE)
+_DIRECTIVE: Final = re.compile(
+    r"^::: (?P<path>[\w.]+)(?: (?P<how>without|only) (?P<names>[\w, ]+))?$", re.MULTILINE
+)
 _HEADING: Final = re.compile(r"^(?P<level>#+) ", re.MULTILINE)
 _SECTION: Final = re.compile(
     r"^(?P<title>[A-Z][\w ,]+):\n(?P<entries>(?:    .*\n|\n(?=    ))+)", re.MULTILINE
@@ -44,7 +47,9 @@ def api_page(name: str) -> str:
     for directive in _DIRECTIVE.finditer(text):
         before = text[end : directive.start()]
         level = max([len(heading["level"]) for heading in _HEADING.finditer(before)], default=level)
-        hidden = set(re.findall(r"\w+", directive["hidden"] or ""))
+        hidden = set(re.findall(r"\w+", directive["names"] or ""))
+        if directive["how"] == "only":
+            hidden ^= dict(_members(resolve_name(directive["path"]))).keys()
         pieces += [before, "\n".join(_object(directive["path"], level + 1, hidden)).rstrip()]
         end = directive.end()
     return "".join([*pieces, text[end:]])

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import timedelta
 
-from tidelog.client.blocking import ClientThread
+from tidelog.client.background import ClientThread
 from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, shown
 from tidelog.client.newjob import PriorityName, TagLike
 from tidelog.client.schedule import Schedule
 from tidelog.client.sync import SyncClient
+from tidelog.handler.hooks import ThreadHook, check_hooks
 from tidelog.handler.jobs import JobDecorator, JobRequest, Retry, declare, policy_of
 from tidelog.handler.signature import DefinitionError
 from tidelog.log.address import open_log
@@ -51,6 +52,10 @@ class App:
         middleware: async functions that run around each attempt of a job: `async def m(ctx, call_next)`. The
             first one is the outermost. Each must call `await call_next()` to run the handler. What they
             return is ignored; what they raise fails the attempt.
+        thread_hooks: reset what a thread keeps between jobs, such as a `scoped_session` of SQLAlchemy:
+            functions without arguments that return a context manager, or that `yield` once. They surround
+            each plain handler and observer, in its thread. The first one is the outermost. What they raise
+            fails the attempt. Django's connections need none.
         redact: removes secrets from errors, tracebacks and progress messages, before workers and observers
             store or log them. `Redactor(names=..., patterns=...)` extends the default. Any function from text
             to text replaces it; if it raises, only the exception's class is stored. None keeps all texts.
@@ -63,7 +68,8 @@ class App:
         schedules: the declared schedules.
 
     Raises:
-        DefinitionError: the name is empty, too long or not printable; or `redact` is not a function.
+        DefinitionError: the name is empty, too long or not printable; or `redact` or a thread hook is not
+            a plain function.
     """
 
     def __init__(
@@ -73,6 +79,7 @@ class App:
         name: str | None = None,
         lifespan: Callable[[App], AbstractAsyncContextManager[object]] | None = None,
         middleware: Iterable[Middleware] = (),
+        thread_hooks: Iterable[ThreadHook | Callable[[], Iterator[object]]] = (),
         redact: Callable[[str], str] | None = DEFAULT_REDACTOR,
     ) -> None:
         if redact is not None and not callable(redact):
@@ -85,7 +92,11 @@ class App:
         self._client_thread = ClientThread(self.client)
         self.name = None if name is None else check_app_name(name)
         self.lifespan = lifespan or _without_lifespan
-        self.registry = JobRegistry(middleware=middleware, redact=str if redact is None else redact)
+        self.registry = JobRegistry(
+            middleware=middleware,
+            thread_hooks=check_hooks(thread_hooks),
+            redact=str if redact is None else redact,
+        )
         self.observers = ObserverRegistry()
         self.schedules = ScheduleRegistry()
 
@@ -180,6 +191,7 @@ class App:
             start=start,
             timeout=timeout,
             retry=policy,
+            thread_hooks=self.registry.thread_hooks,
             redact=self.registry.redact,
             register=self.observers.add,
         )
@@ -259,7 +271,7 @@ class App:
         used, where it may raise the errors of `client`, and closes when the process ends.
         """
         thread = self._client_thread
-        return SyncClient(lambda: self._client_override or thread.client(), thread.close)
+        return SyncClient(lambda timeout: self._client_override or thread.client(timeout), thread.close)
 
     def override_client(self, client: Client | None) -> Client | None:
         """Make `client()` and `sync_client()` use this client, for tests. None restores the default.

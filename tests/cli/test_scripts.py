@@ -9,6 +9,7 @@ import sys
 from tests.cli.running import SECONDS, Installation
 
 SCRIPT = """\
+import ctypes
 import os
 import threading
 import traceback
@@ -23,8 +24,8 @@ def run(name):
     return client.client_id
 
 
-def run_forked():
-    child = os.fork()
+def run_forked(fork=os.fork):
+    child = fork()
     if child:
         assert os.waitpid(child, 0)[1] == 0
         return
@@ -46,6 +47,7 @@ for thread in threads:
     thread.join()
 assert len(ids) == 1
 run_forked()  # although the client is connected
+run_forked(ctypes.PyDLL(None).fork)  # as uWSGI does: without the hooks of Python
 assert run("parent") in ids
 client.close()
 assert run("parent") not in ids

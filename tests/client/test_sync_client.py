@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import assert_type
+from unittest import mock
 
 import pytest
 
-from tidelog import App, JobContext, JobRecord, NotCancellable, Retry
+from tidelog import (
+    App,
+    Client,
+    ClientBlocked,
+    JobContext,
+    JobRecord,
+    NotCancellable,
+    Retry,
+    Settings,
+    SyncClient,
+)
 from tidelog.client.blocking import Blocking
-from tidelog.handler.threads import wait_in_thread
+from tidelog.client.waiting import wait_in_thread
+from tidelog.log.port import LogUnavailable
 from tidelog.testing import Harness, HarnessError
 
 app = App()
@@ -129,3 +142,43 @@ def test_async_results_become_synchronous() -> None:
                 break
             raise LookupError
         assert batch.size == 100
+
+
+def test_a_mock_has_the_methods_of_the_client() -> None:
+    client = mock.create_autospec(SyncClient, instance=True)
+    assert {name for name in vars(Client) if not name.startswith("_")} - set(dir(client)) == {"open", "using"}
+    client.enqueue.return_value = "default/one"
+    assert client.enqueue(double.job(1), key="one") == "default/one"
+    with pytest.raises(TypeError):
+        client.cancel()
+
+
+def test_a_call_times_out_while_the_event_loop_is_blocked() -> None:
+    unblocked = threading.Event()
+    calls = []
+
+    async def call(name: str) -> None:
+        calls.append(name)
+        unblocked.wait()
+
+    with running_loop() as loop:
+        try:
+            with pytest.raises(ClientBlocked, match="may still take effect"):
+                wait_in_thread(loop, call("blocks"), 0.01)
+            with pytest.raises(ClientBlocked, match="Nothing was sent"):
+                wait_in_thread(loop, call("abandoned"), 0.01)
+        finally:
+            unblocked.set()
+        wait_in_thread(loop, call("later"))
+        # A call that makes progress may take longer than its timeout.
+        assert wait_in_thread(loop, asyncio.sleep(1.5, "done"), 0.01) == "done"
+    assert calls == ["blocks", "later"]
+
+
+def test_the_first_call_keeps_its_timeout_while_the_log_is_silent() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"postgresql://shop@127.0.0.1:{silent.getsockname()[1]}/shop"
+        client = App(Settings(log=address, postgres=address)).sync_client()
+        with pytest.raises(LogUnavailable, match=r"could not connect to the log within 0\.1 s"):
+            client.enqueue(double.job(1), timeout=0.1)
+    client.close()

@@ -53,8 +53,8 @@ async def test_tables_page_matches_postgres(postgres_dsn: str) -> None:
             assert types.get(column.type, column.type) == row["data_type"]
 
 
-def test_types_of_the_synchronous_client_are_up_to_date() -> None:
-    assert sync_client.STUB.read_text(encoding="utf-8") == sync_client.generate(), "run `make schemas`"
+def test_the_synchronous_client_is_up_to_date() -> None:
+    assert sync_client.FILE.read_text(encoding="utf-8") == sync_client.generate(), "run `make schemas`"
 
 
 def test_state_diagram_shows_exactly_the_legal_steps() -> None:

@@ -44,7 +44,7 @@ def test_the_wheel_has_the_packages_and_is_built_from_the_files_of_the_image(
 
     assert files == {str(PurePosixPath(*source.parts[1:])) for source in sources}
     assert {PurePosixPath(name).suffix for name in files} == {
-        *(".py", ".pyi", ".sql", ".typed"),
+        *(".py", ".sql", ".typed"),
         *(".css", ".html", ".js", ".svg", ".txt"),  # the dashboard
     }
     assert {f"{PurePosixPath(package).name}/py.typed" for package in PACKAGES} <= files

@@ -32,10 +32,10 @@ sys.stdin.read()
 
 
 @contextmanager
-def other_process(folder: Path) -> Iterator[subprocess.Popen[str]]:
+def other_process(folder: Path, script: str = _USER) -> Iterator[subprocess.Popen[str]]:
     """Another process that uses the server until its standard input is closed. It exits without `stop`."""
     with subprocess.Popen(
-        [sys.executable, "-c", _USER, str(folder)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", script, str(folder)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
         assert process.stdout is not None
         assert process.stdout.readline().startswith("postgresql://")
@@ -50,6 +50,14 @@ async def answers(dsn: str) -> bool:
         return False
     await connection.close()
     return True
+
+
+async def test_a_forked_process_does_not_stop_the_server_of_its_parent(folder: Path) -> None:
+    forks = "import os\nif not os.fork():\n    sys.exit()\nos.wait()\nprint(server.dsn"
+    script = _USER.replace("print(server.dsn", forks)
+    with other_process(folder, script):
+        assert (folder / "data" / "postmaster.pid").exists()
+    assert not (folder / "data" / "postmaster.pid").exists()
 
 
 async def test_the_last_process_stops_the_server(folder: Path) -> None:

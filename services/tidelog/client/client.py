@@ -42,10 +42,10 @@ from tidelog.client.newjob import JobOptions, NewJob, due_instant, new_job, requ
 from tidelog.client.reading import JobReader, Jobs, ProjectionOpener
 from tidelog.client.schedule import Schedule
 from tidelog.client.tracing import send_span
+from tidelog.client.waiting import wait_in_thread
 from tidelog.client.workflow import Repair, Workflow
 from tidelog.formatting import plural
 from tidelog.handler.jobs import JobRequest
-from tidelog.handler.threads import wait_in_thread
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.log.topics import Topics
 from tidelog.shell import suggest
@@ -129,7 +129,7 @@ class Client:
         client_id: ClientId,
         *,
         explain: Explain | None = None,
-        wait_in_thread: Callable[[Awaitable[Any]], Any],
+        wait_in_thread: Callable[[Awaitable[Any], float], Any],
     ) -> None:
         self._exchange = exchange
         self._jobs = jobs
@@ -138,7 +138,7 @@ class Client:
         self._client_id = client_id
         self._explain = explain
         self.wait_in_thread = wait_in_thread
-        """Waits for an awaitable of this client in a thread without an event loop."""
+        """Waits for a call of this client with that timeout, in a thread without an event loop."""
 
     @classmethod
     @asynccontextmanager
@@ -808,7 +808,8 @@ class Client:
     async def get(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord | None:
         """Read a job from Postgres. None if it does not exist.
 
-        The result includes the effects of this client's earlier commands.
+        The result includes the effects of this client's earlier commands that got a reply. `send` and
+        `send_many` get none, so their jobs may still be missing; `wait` waits for them.
 
         Raises:
             ProjectionBehind: Postgres did not show these effects within `timeout` seconds.

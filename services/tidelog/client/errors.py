@@ -410,6 +410,22 @@ class ClientClosed(TidelogError):
     """The client was closed, or could no longer read replies, before or during the call."""
 
 
+class ClientBlocked(TidelogError):
+    """A call of `SyncClient` timed out, because the event loop that runs the client did not respond.
+
+    Attributes:
+        is_started: whether the call had started. Then it may still take effect; otherwise nothing was sent.
+    """
+
+    def __init__(self, timeout: float, *, is_started: bool) -> None:
+        effect = "The call may still take effect" if is_started else "Nothing was sent"
+        super().__init__(
+            f"The event loop of the client did not respond for {timeout:g} s. {effect}. Look for code that "
+            "blocks it, such as an `on_progress` callback, a logging handler or an async job handler."
+        )
+        self.is_started = is_started
+
+
 class WaitTimeout(TidelogError):
     """A job did not end in time. The job itself continues.
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextvars import Context
 from queue import SimpleQueue
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 Work: TypeAlias = Callable[[], None]
-T = TypeVar("T")
 
 
 def is_running(loop: asyncio.AbstractEventLoop) -> bool:
@@ -20,29 +19,6 @@ def is_running(loop: asyncio.AbstractEventLoop) -> bool:
         return asyncio.get_running_loop() is loop
     except RuntimeError:
         return False
-
-
-def wait_in_thread(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
-    """Run an awaitable on the event loop of another thread, and wait for its result.
-
-    Raises:
-        RuntimeError: called on that event loop, which would wait for itself.
-    """
-
-    async def run() -> T:
-        return await awaitable
-
-    if is_running(loop):
-        if asyncio.iscoroutine(awaitable):
-            awaitable.close()
-        raise RuntimeError(
-            "This call would block the event loop that it waits for. Use the async client here."
-        )
-    future = asyncio.run_coroutine_threadsafe(run(), loop)
-    try:
-        return future.result()
-    finally:
-        future.cancel()  # after a KeyboardInterrupt; otherwise it has ended
 
 
 class DaemonThreads:

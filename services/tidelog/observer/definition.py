@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, NewType, Self, TypeAlias, TypeVar, get_type_hints
 
+from tidelog.handler.django_connections import around_async_handler
+from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, UnknownObserver
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
@@ -125,6 +127,7 @@ class ObserverDefinition:
         is_async: whether the handler runs on an event loop. Otherwise it runs in a thread.
         parameters: what the handler takes, in order.
         redact: removes secrets from its errors.
+        thread_hooks: surround a plain handler, in its thread.
     """
 
     observer_id: ObserverId
@@ -136,12 +139,14 @@ class ObserverDefinition:
     is_async: bool
     parameters: tuple[Parameter, ...]
     redact: Redact = DEFAULT_REDACTOR
+    thread_hooks: tuple[ThreadHook, ...] = ()
 
     async def call(self, context: ObserverContext) -> None:
         """Run the handler on the current event loop. Raises what it raises."""
-        value = self.function(*self._arguments(context))
-        if inspect.isawaitable(value):
-            await value
+        with around_async_handler:
+            value = self.function(*self._arguments(context))
+            if inspect.isawaitable(value):
+                await value
 
     def call_in_thread(self, context: ObserverContext) -> None:
         """Run a handler that is a plain function. Raises what it raises.
@@ -149,7 +154,7 @@ class ObserverDefinition:
         Raises:
             TypeError: it returned a coroutine, which would never run.
         """
-        value = self.function(*self._arguments(context))
+        value = call_with_hooks(self.thread_hooks, lambda: self.function(*self._arguments(context)))
         if inspect.iscoroutine(value):
             value.close()
             raise TypeError("the handler returned a coroutine; declare it with `async def`")
@@ -198,6 +203,7 @@ def declare_observer(
     start: Start,
     timeout: float = DEFAULT_TIMEOUT,
     retry: RetryPolicy = DEFAULT_RETRY,
+    thread_hooks: tuple[ThreadHook, ...] = (),
     redact: Redact = DEFAULT_REDACTOR,
     register: Callable[[ObserverDefinition], None],
 ) -> Callable[[HandlerT], HandlerT]:
@@ -225,6 +231,7 @@ def declare_observer(
                 timeout=timeout,
                 retry=retry,
                 redact=redact,
+                thread_hooks=thread_hooks,
                 is_async=_is_async(function),
                 parameters=_parameters_of(function, subject),
             )

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
 from tidelog.client.client import Client
 from tidelog.client.ids import ids_from
-from tidelog.handler.threads import is_running, wait_in_thread
+from tidelog.client.waiting import wait_in_thread
+from tidelog.handler.threads import is_running
 from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
 from tidelog.testing.client import CLIENT_ID, VirtualChannel, VirtualIds, VirtualJobs
@@ -111,15 +113,17 @@ class Simulation:
         """Let time pass until a condition holds, for at most `seconds`."""
         await self.advance(lambda: later(self.engine.now, from_seconds(seconds)), stop=holds)
 
-    def wait_in_thread(self, awaitable: Awaitable[T]) -> T:
+    def wait_in_thread(self, awaitable: Awaitable[T], _timeout: float = math.inf) -> T:
         """Wait for the client, without `await`: in the thread of a handler, or in the test itself.
+
+        Timeouts are in virtual time, so the wait has no limit in real time.
 
         Raises:
             HarnessError: in the test, and time would have to pass.
         """
         is_test = current_attempt.get() is None
         if self._loop is not None and self._loop.is_running() and not (is_test and is_running(self._loop)):
-            return wait_in_thread(self._loop, awaitable)
+            return wait_in_thread(self._loop, awaitable, math.inf)
 
         async def run() -> T:
             return await awaitable

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Protocol, TypeAlias
 
 from tidelog.handler.context import JobContext
+from tidelog.handler.hooks import ThreadHook
 from tidelog.handler.jobs import JOIN, AnyJobDefinition
 from tidelog.handler.signature import DefinitionError
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
@@ -35,6 +36,7 @@ class JobRegistry:
 
     Attributes:
         middleware: runs around each attempt. The first one is the outermost.
+        thread_hooks: surround each plain handler, in its thread.
         redact: removes secrets from errors and progress messages.
     """
 
@@ -43,9 +45,11 @@ class JobRegistry:
         definitions: Iterable[AnyJobDefinition] = (),
         *,
         middleware: Iterable[Middleware] = (),
+        thread_hooks: Iterable[ThreadHook] = (),
         redact: Redact = DEFAULT_REDACTOR,
     ) -> None:
         self.middleware = tuple(middleware)
+        self.thread_hooks = tuple(thread_hooks)
         self.redact = redact
         self._definitions: dict[str, AnyJobDefinition] = {}
         for definition in definitions:

@@ -23,7 +23,9 @@ from tidelog.client.tracing import tracing_middleware
 from tidelog.clock import wall_clock
 from tidelog.formatting import escape
 from tidelog.handler.context import CancelSignal, JobContext
+from tidelog.handler.django_connections import around_async_handler
 from tidelog.handler.failure import BY_POLICY, failure_text, next_due
+from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.jobs import AnyJobDefinition
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
 from tidelog.handler.threads import CallQueue, DaemonThreads, Work
@@ -146,7 +148,7 @@ class Runner:
         self._calls = CallQueue(loop)
         self._cancel_by_exception = cancel_by_exception
         self._client = client
-        self._sync_client = SyncClient(lambda: client, close=lambda: None)
+        self._sync_client = SyncClient(lambda _: client, close=lambda: None)
         self._on_event = on_event
         self._state = state
         self._executor = executor or HandlerExecutor()
@@ -247,7 +249,9 @@ class Runner:
             run.task.add_done_callback(lambda task: self._task_done(run, task))
 
     async def _run_as_task(self, run: _Run) -> None:
-        self._end(run, await self._async_outcome(run))
+        with around_async_handler:
+            outcome = await self._async_outcome(run)
+        self._end(run, outcome)
 
     def _task_done(self, run: _Run, task: asyncio.Task[None]) -> None:
         if task.cancelled():  # before its first step, so it never entered its coroutine
@@ -270,7 +274,7 @@ class Runner:
 
     def _outcome(self, run: _Run) -> Outcome | None:
         try:
-            return self._returned(run, _call(run.definition, _arguments(run)))
+            return self._returned(run, _call(run.definition, _arguments(run), self._registry.thread_hooks))
         except UnroutableJob as error:
             return self._unroutable(run.grant, error)
         except BaseException as error:  # noqa: BLE001  any exception of a handler is an outcome
@@ -311,7 +315,7 @@ class Runner:
         def work() -> None:
             nonlocal result, error
             try:
-                result = context.run(_call, run.definition, arguments)
+                result = context.run(_call, run.definition, arguments, self._registry.thread_hooks)
             except BaseException as raised:  # noqa: BLE001  the middleware gets it
                 error = raised
             self._calls.call_soon(ended.set)
@@ -423,9 +427,11 @@ def _cancel(run: _Run) -> None:
         run.task.cancel()
 
 
-def _call(definition: AnyJobDefinition, arguments: dict[str, object]) -> object:
+def _call(
+    definition: AnyJobDefinition, arguments: dict[str, object], hooks: tuple[ThreadHook, ...]
+) -> object:
     """Call a plain function."""
-    value = definition.function(**arguments)
+    value = call_with_hooks(hooks, lambda: definition.function(**arguments))
     if inspect.iscoroutine(value):
         value.close()
         raise TypeError("the handler returned a coroutine; declare it with `async def`")

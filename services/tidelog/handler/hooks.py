@@ -1,0 +1,49 @@
+"""Resets what a thread keeps between handlers: the application's thread hooks, and Django's connections."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import TypeAlias, TypeVar
+
+from tidelog.handler.django_connections import close_old_connections
+from tidelog.handler.signature import DefinitionError
+
+ThreadHook: TypeAlias = Callable[[], AbstractContextManager[object]]
+"""Returns a context manager that surrounds a plain handler, in its thread."""
+
+T = TypeVar("T")
+
+
+def check_hooks(hooks: object) -> tuple[ThreadHook, ...]:
+    """The hooks, with generator functions made into context managers.
+
+    Raises:
+        DefinitionError: a hook is async or no function.
+    """
+    if not isinstance(hooks, Iterable):
+        raise DefinitionError("thread_hooks must be a list of functions: thread_hooks=[hook].")
+    checked: list[ThreadHook] = []
+    for hook in hooks:
+        inner = inspect.unwrap(hook)
+        if not callable(hook) or inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner):
+            raise DefinitionError(
+                f"The thread hook {getattr(hook, '__name__', hook)!r} must be a plain function that returns "
+                "a context manager. For async code, use middleware."
+            )
+        checked.append(contextmanager(hook) if inspect.isgeneratorfunction(hook) else hook)
+    return tuple(checked)
+
+
+def call_with_hooks(hooks: tuple[ThreadHook, ...], handler: Callable[[], T]) -> T | None:
+    """Call a plain handler within the hooks, the first one outermost. None if a hook suppressed its error."""
+    close_old_connections()
+    try:
+        with ExitStack() as stack:
+            for hook in hooks:
+                stack.enter_context(hook())
+            return handler()
+        return None  # type: ignore[unreachable]
+    finally:
+        close_old_connections()
