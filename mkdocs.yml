@@ -61,6 +61,7 @@ nav:
       - changelog.md
   - How to:
       - how-to/index.md
+      - how-to/arguments.md
       - how-to/retries.md
       - how-to/dependencies.md
       - how-to/batches.md

@@ -17,7 +17,8 @@ _HEAD: Final = f"""\
 
 Set them as environment variables or in `{SETTINGS_FILE}` in the working directory. In the file, leave out
 `{PREFIX}` and use lower case. The environment takes precedence. Tidelog does not start with an invalid value,
-and warns about unknown names. This page is generated.
+and warns about unknown names. An empty variable is not set. A file `.env` is read only with
+`tidelog --env-file .env`. This page is generated.
 
 | variable | default | description |
 |---|---|---|
