@@ -1,4 +1,4 @@
-"""Queries for single jobs, their history, positions and sign-in links."""
+"""Queries for single jobs, their history, positions, sign-in links and sessions."""
 
 from __future__ import annotations
 
@@ -175,12 +175,24 @@ async def ended_jobs(connection: Connection, job_ids: Collection[JobId]) -> dict
     return {record.job_id: record for record in map(read_record, rows)}
 
 
-_USE_LINK: Final = """
-WITH old AS (DELETE FROM tidelog.used_links WHERE used_at < now() - interval '1 day')
-INSERT INTO tidelog.used_links (link_id) VALUES ($1) ON CONFLICT DO NOTHING RETURNING true
+# `used_links` has the ids of used links and of ended sessions. A session is valid for at most seven days.
+_USE_UP: Final = """
+WITH old AS (DELETE FROM tidelog.used_links WHERE used_at < now() - interval '8 days')
+INSERT INTO tidelog.used_links (link_id) SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING true
 """
 
 
 async def use_link(connection: Connection, link_id: str) -> bool:
     """Use up a sign-in link of the monitor. False if it was used before, at whichever monitor."""
-    return await connection.fetchval(_USE_LINK, link_id) is not None
+    return await connection.fetchval(_USE_UP, [link_id]) is not None
+
+
+async def end_sessions(connection: Connection, session_ids: Collection[str]) -> None:
+    """Tell all monitors that these sessions have ended."""
+    await connection.execute(_USE_UP, list(session_ids))
+
+
+async def has_session_ended(connection: Connection, session_id: str) -> bool:
+    """Whether the user of a session has signed out, at whichever monitor."""
+    query = "SELECT true FROM tidelog.used_links WHERE link_id = $1"
+    return await connection.fetchval(query, session_id) is not None

@@ -69,11 +69,27 @@ def test_the_access_file_is_created_once_and_read_again_when_it_changes(access_f
     assert access_file.rules().token(token) is not None
     with pytest.raises(MonitorError, match="has a token bot already"):
         access_file.add_token("bot", "view", None)
-    # A mistake does not lock everybody out of a running monitor, but a new one does not start.
     access_file.path.write_text("secret = 1", encoding="utf-8")
-    assert access_file.rules().token(token) is not None
     with pytest.raises(MonitorError, match="at least 32 characters"):
         AccessFile(str(access_file.path)).rules()
+
+
+async def test_an_access_file_that_is_invalid_or_gone_lets_nobody_in(browse, access_file, caplog):
+    token = access_file.add_token("ann", "view", None)
+    good = access_file.path.read_text(encoding="utf-8") + '[users]\nbob = "view:mail"\n'
+    users = {"Authorization": f"Bearer {token}"}, {"X-User": "bob"}, {}
+    async with browse(user_header="X-User", trusted_proxies="127.0.0.1") as browser:
+        await browser.post("/sign-in", data={"token": token}, headers=SAME_SITE)
+        for text, status in ((f"{good}[tokens.eve]\n", 401), (good, 200), (None, 401)):
+            if text is None:
+                access_file.path.unlink()
+            else:
+                access_file.path.write_text(text, encoding="utf-8")
+            answers = [await browser.get("/api/v1/me", headers=user) for user in users]
+            assert [answer.status_code for answer in answers] == [status] * 3, text
+    assert "access file of the monitor is invalid or gone" in answers[0].json()["detail"]
+    assert caplog.text.count("cannot be used") == 2
+    assert not access_file.path.exists()
 
 
 def test_a_folder_that_cannot_be_written_is_reported_once(
@@ -102,12 +118,26 @@ async def test_other_names_for_this_machine_are_refused(browse: Browse) -> None:
 async def test_only_users_of_this_machine_see_jobs_without_signing_in(browse: Browse) -> None:
     async with browse() as browser:
         assert (await browser.get("/jobs")).status_code == 503  # allowed, but there is no Postgres
-        assert (await browser.get("/jobs", headers={"X-Forwarded-For": "10.0.0.1"})).status_code == 401
+        for name in ("X-Forwarded-For", "X-Forwarded-Proto", "Forwarded", "X-Real-IP", "Via", "CF-Ray"):
+            assert (await browser.get("/jobs", headers={name: "10.0.0.1"})).status_code == 401, name
+    for setting in ({"trusted_proxies": "10.0.0.0/8"}, {"hosts": "jobs.example.org"}, {"prefix": "/ops"}):
+        async with browse(**setting) as browser:
+            assert (await browser.get("/jobs")).status_code == 401, setting
     for closed in (browse(anonymous="off"), browse(is_local=False)):
         async with closed as browser:
             assert (await browser.get("/jobs")).status_code == 401
             sent = await browser.get("/?a=1", headers={"Accept": "text/html"})
             assert (sent.status_code, sent.headers["location"]) == (303, "/sign-in?next=%2F%3Fa%3D1")
+
+
+async def test_a_monitor_with_tokens_warns_if_it_needs_none(browse, access_file, caplog):
+    await browse().aclose()
+    access_file.add_token("ann", "view", None)
+    for closed in (browse(anonymous="off"), browse(is_local=False), browse(prefix="/ops")):
+        await closed.aclose()
+    assert caplog.text == ""
+    await browse().aclose()
+    assert "TIDELOG_MONITOR_ANONYMOUS=off" in caplog.text
 
 
 async def test_tokens_are_valid_until_they_expire(browse: Browse, access_file: AccessFile) -> None:
@@ -153,8 +183,13 @@ async def test_signing_in_starts_a_new_session_and_signing_out_ends_it(
             form["csrf"] = csrf_of(await browser.get("/sign-in"))
         assert len(sessions) == 2
         assert (await browser.get("/jobs")).status_code == 503
+        copy = {"Cookie": "; ".join(f"{name}={value}" for name, value in browser.cookies.items())}
+        async with browse(anonymous="off") as other:  # without Postgres, it cannot know of a sign-out
+            assert (await other.get("/jobs", headers=copy)).status_code == 401
         assert (await browser.post("/sign-out", data=form, headers=SAME_SITE)).status_code == 303
+        assert "Postgres has not stored that yet" in (await browser.get("/sign-in")).text
         assert (await browser.get("/jobs")).status_code == 401
+        assert (await browser.get("/jobs", headers=copy)).status_code == 401
 
 
 @pytest.mark.parametrize("name", ["ann", "anonymous"])
@@ -189,18 +224,28 @@ async def test_forms_of_other_web_sites_and_sessions_are_refused(
 async def test_a_sign_in_proxy_names_the_user(browse: Browse, access_file: AccessFile) -> None:
     access_file.rules()
     with access_file.path.open("a", encoding="utf-8") as file:
-        file.write('[users]\nann = "enqueue"\n[groups]\nops = "view"\n')
+        file.write('[users]\nann = "enqueue"\n"kim@example.org" = "cancel"\n[groups]\nops = "view"\n')
     proxy = {"user_header": "X-User", "trusted_proxies": "10.1.0.0/16"}
     for peer, headers, status in (
         ("10.1.2.3", {"X-User": "ann", "X-Forwarded-Groups": "staff, ops"}, 503),
         ("10.1.2.3", {"X-User": "ann"}, 403),
         ("10.1.2.3", {"X-User": "bob"}, 503),  # `view` is the default
+        ("10.1.2.3", {"X-User": "kim@EXAMPLE.org"}, 403),  # but not for other spellings of listed users
+        ("10.1.2.3", {"X-User": "Ann"}, 403),
+        ("10.1.2.3", {"X-User": "bob, ann"}, 403),
+        ("10.1.2.3", [("X-User", "bob"), ("X-User", "ann")], 400),
+        ("10.1.2.3", [("X-User", "ann"), ("X-Forwarded-Groups", "ops"), ("X-Forwarded-Groups", "a")], 400),
         ("10.1.2.3", {}, 401),
         ("10.2.0.1", {"X-User": "ann", "X-Forwarded-Groups": "ops"}, 401),
         ("127.0.0.1", {}, 401),  # whoever configures a proxy wants everybody to sign in
     ):
         async with browse(peer=peer, **proxy) as browser:
             assert (await browser.get("/jobs", headers=headers)).status_code == status, (peer, headers)
+    rules = access_file.rules()
+    assert [str(rules.grants_of(user, [])) for user in ("Kim@EXAMPLE.org", "\u212aim@example.org")] == [
+        "cancel",
+        "",  # the sign for kelvin
+    ]
     with pytest.raises(SettingsError, match="TIDELOG_MONITOR_TRUSTED_PROXIES"):
         browse(user_header="X-User")
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import httpx
 import pytest
+from starlette.requests import Request
 from starlette.types import Message
 from tests.monitor.conftest import Browse, Site
 
@@ -171,7 +172,7 @@ async def test_requests_that_are_too_large_or_too_slow_are_refused(
         )
         assert (deep.status_code, "512" in deep.json()["detail"]) == (422, True)
         many = await client.get("/api/v1/queues?" + "a&" * 32_000)
-        assert many.status_code == 422
+        assert many.status_code == 414
         monkeypatch.setattr(limits, "_BODY_SECONDS", 0.01)
         assert (await client.post(address, content=slow())).status_code == 408
 
@@ -185,5 +186,6 @@ async def test_a_form_is_refused_if_the_connection_ended_early() -> None:
     async def receive() -> Message:
         return next(messages)
 
+    request = Request({"type": "http", "headers": []}, limits.LimitedBody(receive))
     with pytest.raises(Problem, match="before the body was complete"):
-        await limits.LimitedBody(receive).read(1_000)
+        await limits.read_body(request, 1_000)

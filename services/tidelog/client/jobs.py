@@ -24,6 +24,7 @@ from tidelog_events.wire import Tag, read_tag
 from tidelog_projections.jobs import JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.paging import DEFAULT_PAGE, MAX_PAGE
 
+_MAX_TAG_TEXT: Final = 2 * MAX_TAG_CHARS + 1
 MAX_SKIPPED: Final = 100
 """How many jobs a `BulkResult` names."""
 
@@ -321,7 +322,14 @@ def matching_tags(text: str) -> tuple[Tag, ...]:
     """The tags that people write as this text. `KEY=VALUE` is a pair, or a label with an equals sign.
 
     The key may have one too: `a=b=c` is a pair in two ways.
+
+    Raises:
+        InvalidCommand: the text is longer than any tag.
     """
+    if len(text) > _MAX_TAG_TEXT:
+        raise InvalidCommand(
+            "tag", f"tag has {len(text):,} characters; KEY=VALUE has at most {_MAX_TAG_TEXT}"
+        )
     pairs = [(text[: found.start()], text[found.end() :]) for found in re.finditer("=", text)]
     return (text, *(pair for pair in pairs if all(1 <= len(part) <= MAX_TAG_CHARS for part in pair)))
 

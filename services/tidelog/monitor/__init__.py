@@ -3,9 +3,10 @@
 | module | content |
 |---|---|
 | `app` | `monitor_app`, which puts everything together |
-| `access`, `signing`, `gate`, `limits` | who may do what; sessions; what each request passes first |
+| `access`, `signing`, `sessions` | who may do what; cookies and links; which sessions have ended |
+| `gate`, `limits`, `proxies` | what each request passes first |
 | `page`, `pages/`, `templates/`, `static/` | how pages work; the pages |
-| `live` | live updates |
+| `live`, `streams` | live updates; how many streams there may be, and when they end |
 | `operations`, `actions` | sending commands for users; the forms that do it |
 | `api/`, `visible` | the HTTP API; what it leaves out for whom |
 | `mcp`, `tools` | the same operations as tools for assistants |

@@ -1,7 +1,7 @@
 """Who may do what: scopes, and the file with tokens, users and groups.
 
 A grant is a text such as `view requeue cancel:mail,billing-*`: scopes with spaces between them, each for all
-queues or for some.
+queues or for some. The scopes that create jobs can also name job types: `enqueue:send-*@mail`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,12 @@ from tidelog_events.errors import TidelogError
 
 _logger = logging.getLogger(__name__)
 
-_PATTERN: Final = re.compile(r"[A-Za-z0-9._*-]{1,100}", re.ASCII)
+_PATTERN: Final = re.compile(r"(?:[\w.:/*-]{1,128}@)?[A-Za-z0-9._*-]{1,100}")
+"""Queues, perhaps after job types."""
 _TOKEN_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,100}", re.ASCII)
 _SECRET_BYTES: Final = 32
+_UNREADABLE: Final = (-1,)
+"""Differs from every version of the file, so that the next request reads it again."""
 _ALL: Final = "all"
 _EVERY_QUEUE: Final = ("*",)
 
@@ -55,9 +58,13 @@ class Scope(StrEnum):
     METRICS = "metrics"
 
 
+_CREATING: Final = frozenset({Scope.ENQUEUE, Scope.SCHEDULES})
+"""The scopes with which a user chooses the type of a job."""
+
+
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """Scopes, each with the patterns of the queues to which it applies."""
+    """Scopes, each with the patterns to which it applies: `QUEUE` or `TYPE@QUEUE`."""
 
     scopes: tuple[tuple[Scope, tuple[str, ...]], ...] = ()
 
@@ -70,7 +77,12 @@ class Grants:
             names = list(Scope) if name == _ALL else [name]
             chosen = tuple(queues.split(",")) if colon else _EVERY_QUEUE
             if not all(map(_PATTERN.fullmatch, chosen)):
-                raise MonitorError(f"{part!r} must name queues after the colon: cancel:mail,billing-*")
+                raise MonitorError(
+                    f"{part!r} must name queues after the colon, or job types with their queues: "
+                    "cancel:mail,billing-* or enqueue:send-*@mail"
+                )
+            if "@" in queues and name not in _CREATING:
+                raise MonitorError(f"{part!r} names a job type, which only enqueue and schedules can do")
             for each in names:
                 if each not in set(Scope):
                     raise MonitorError(f"{name!r} is not a scope. Use {', '.join(Scope)}, or {_ALL}")
@@ -82,11 +94,17 @@ class Grants:
         return Grants.parse(f"{self} {other}")
 
     def allows(self, scope: Scope, queue: str | None = None) -> bool:
-        """Whether the scope is granted for a queue. None: for all queues."""
-        patterns = dict(self.scopes).get(scope, ())
-        return "*" in patterns or (
-            queue is not None and any(fnmatchcase(queue, pattern) for pattern in patterns)
-        )
+        """Whether the scope is granted for a queue, for at least some job types. None: for all queues."""
+        return bool(self._job_types(scope, queue))
+
+    def allows_job_type(self, scope: Scope, queue: str, wire_name: str | None) -> bool:
+        """Whether the scope is granted for a job type in a queue. None: for all types."""
+        return any(_matches(wire_name, pattern) for pattern in self._job_types(scope, queue))
+
+    def _job_types(self, scope: Scope, queue: str | None) -> list[str]:
+        """The patterns of the job types for which the scope is granted in a queue."""
+        parts = (pattern.rpartition("@") for pattern in dict(self.scopes).get(scope, ()))
+        return [types or "*" for types, _, queues in parts if _matches(queue, queues)]
 
     def without(self, scope: Scope) -> Grants:
         """The other scopes."""
@@ -97,6 +115,10 @@ class Grants:
             scope.value if "*" in patterns else f"{scope}:{','.join(patterns)}"
             for scope, patterns in self.scopes
         )
+
+
+def _matches(name: str | None, pattern: str) -> bool:
+    return pattern == "*" or (name is not None and fnmatchcase(name, pattern))
 
 
 ALL: Final = Grants.parse(_ALL)
@@ -166,12 +188,14 @@ class AccessRules:
         secret: signs sessions and sign-in links. All replicas of the monitor need the same one.
         tokens: by their SHA-256.
         users, groups: what a sign-in proxy's users and groups may do.
+        is_usable: False while the file is invalid or gone. Then it lets nobody in.
     """
 
     secret: bytes
     tokens: Mapping[str, Token] = field(default_factory=dict)
     users: Mapping[str, Grants] = field(default_factory=dict)
     groups: Mapping[str, Grants] = field(default_factory=dict)
+    is_usable: bool = True
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -204,9 +228,25 @@ class AccessRules:
 
     def grants_of(self, user: str, groups: Iterable[str]) -> Grants:
         """What a user of the sign-in proxy may do: the scopes of the user and of all groups, or `view`."""
-        listed = [self.users.get(user), *map(self.groups.get, groups)]
-        granted = [grants for grants in listed if grants is not None]
+        listed = [_listed(self.users, user), *(_listed(self.groups, group) for group in set(groups))]
+        granted = sorted({grants for grants in listed if grants is not None}, key=str)
         return reduce(Grants.__or__, granted) if granted else VIEW
+
+
+def _listed(table: Mapping[str, Grants], name: str) -> Grants | None:
+    """The grants of a user or group. None if the name is not listed in any spelling.
+
+    Email addresses are the same in upper and lower case. Another variant of a listed name may or may not be
+    the same person. So it gets neither their scopes nor the default, which may allow more.
+    """
+    if name in table:
+        return table[name]
+    variants = {part.strip().casefold() for part in (name, *name.split(","))}  # proxies join repeated headers
+    for listed, grants in table.items():
+        if listed.casefold() in variants:
+            is_same = "@" in name and (listed + name).isascii() and listed.lower() == name.lower()
+            return grants if is_same else NOTHING
+    return None
 
 
 def digest(token: str) -> str:
@@ -250,7 +290,7 @@ class AccessFile:
         self._rules = AccessRules(self._new_secret.encode())
 
     def rules(self) -> AccessRules:
-        """The current rules. After a mistake in a change of the file, the ones before it.
+        """The current rules. While the file is invalid or gone, rules that let nobody in.
 
         Raises:
             MonitorError: the file is malformed, and was never read.
@@ -259,9 +299,9 @@ class AccessFile:
             self._create()
         try:
             status = self.path.stat()
+            version: tuple[int, ...] = (status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino)
         except OSError:
-            return self._rules
-        version = (status.st_mtime_ns, status.st_size, status.st_ino)
+            version = ()
         if version != self._version:
             try:
                 self._rules = AccessRules.parse(self.path.read_text(encoding="utf-8"))
@@ -270,9 +310,16 @@ class AccessFile:
                     raise MonitorError(
                         f"{self.path} cannot be used: {error}. Correct or delete it."
                     ) from None
-                _logger.warning(
-                    "%s has changed, but cannot be used: %s. The old rules apply.", self.path, error
-                )
+                if self._version != _UNREADABLE:
+                    _logger.warning(
+                        "%s cannot be used: %s. Until it is corrected, no token, session or user of a proxy "
+                        "is accepted.",
+                        self.path,
+                        error,
+                    )
+                self._rules = AccessRules(secrets.token_bytes(_SECRET_BYTES), is_usable=False)
+                if isinstance(error, OSError) and version:  # it may pass, like a lack of file descriptors
+                    version = _UNREADABLE
             self._version = version
         return self._rules
 

@@ -23,13 +23,16 @@ from tidelog.monitor import actions, pages  # noqa: F401  they add their routes
 from tidelog.monitor.access import Access, AccessFile, MonitorError, Scope
 from tidelog.monitor.api import V1
 from tidelog.monitor.api.common import DEFINITIONS, DESCRIPTION
+from tidelog.monitor.api.feed import Feeds
 from tidelog.monitor.connections import Connections
-from tidelog.monitor.gate import API, Authorize, Gate, require
+from tidelog.monitor.gate import API, Authorize, Gate, allows_anonymous, require
 from tidelog.monitor.live import Live
 from tidelog.monitor.mcp import McpEndpoint
 from tidelog.monitor.page import ROUTES, error_response
 from tidelog.monitor.problems import problem_of
+from tidelog.monitor.sessions import Sessions
 from tidelog.monitor.static import serve_static
+from tidelog.monitor.streams import Streams
 from tidelog.settings import Settings
 from tidelog_events.errors import TidelogError
 
@@ -61,8 +64,9 @@ def monitor_app(
         authorize: takes the request and returns an `Access`, such as `Access.of("ann", "view requeue")`, or
             None if nobody is signed in. May be async. Without it, or if it returns None, users sign in with a
             token. For scripts with a token of your application, pass `channel="api"` too: then they need no
-            CSRF token.
-        is_local: whether only this machine can reach it. Then everybody may see jobs without signing in.
+            CSRF token. It is called again every two seconds for each open stream.
+        is_local: whether only this machine can reach it. Then everybody may see jobs without signing in,
+            unless a setting or a header shows that there is a proxy.
 
     Raises:
         SettingsError: a setting is wrong.
@@ -70,14 +74,21 @@ def monitor_app(
     """
     settings = settings or Settings()
     access_file = AccessFile(settings.monitor_access)
-    access_file.rules()  # creates the file, or raises if it is malformed
+    rules = access_file.rules()  # creates the file, or raises if it is malformed
+    if rules.tokens and allows_anonymous(settings, is_local=is_local):
+        _logger.warning(
+            "The monitor has tokens, but users of this machine see jobs without one. So do all visitors of a "
+            "proxy on this machine that adds no header. To end that, set TIDELOG_MONITOR_ANONYMOUS=off."
+        )
     connections = Connections(settings)
-    live = Live(connections)
+    feeds, sessions, streams = Feeds(connections), Sessions(connections), Streams()
 
     @asynccontextmanager
     async def lifespan(_app: object) -> AsyncIterator[None]:
+        streams.closed = asyncio.Event()  # an application's tests may start it on several event loops
         yield
-        live.close()
+        streams.closed.set()
+        await feeds.close()
         await mcp.close()
         await connections.close()
 
@@ -95,10 +106,13 @@ def monitor_app(
     app.include_router(V1)
     app.openapi = cache(partial(_describe, app.openapi))  # type: ignore[method-assign]
     app.state.connections = connections
-    app.state.live = live
+    app.state.feeds = feeds
+    app.state.live = Live(connections)
+    app.state.sessions = sessions
+    app.state.streams = streams
     mcp = McpEndpoint(app)
     app.router.routes += [
-        Route("/mcp", mcp),
+        Route("/mcp", mcp, methods=["POST"]),  # GET would open a stream that never has a message
         Route("/static/{hash}/{name}", serve_static),
         Route("/healthz", _healthz),
         Route("/readyz", _readyz),
@@ -109,6 +123,7 @@ def monitor_app(
         Gate,
         settings=settings,
         access_file=access_file,
+        sessions=sessions,
         authorize=authorize,
         jwt_verifier=_jwt_verifier(settings),
         is_local=is_local,

@@ -5,18 +5,28 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from inspect import isawaitable
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import urlsplit
 
 from starlette.datastructures import ImmutableMultiDict, MutableHeaders
 from starlette.requests import Request
 
 from tidelog.monitor.access import ALL, NOTHING, VIEW, Access, AccessFile, AccessRules, Scope
-from tidelog.monitor.limits import Failures, LimitedBody
+from tidelog.monitor.limits import (
+    MAX_FORM_BYTES,
+    Failures,
+    LimitedBody,
+    check_head,
+    parse_form,
+    read_body,
+    replay,
+)
 from tidelog.monitor.metrics import RequestMetrics
 from tidelog.monitor.problems import Problem, problem_of
+from tidelog.monitor.proxies import has_proxy_headers, has_proxy_settings, last_value, only_value
 from tidelog.monitor.signing import Signer
 
 if TYPE_CHECKING:
@@ -25,6 +35,7 @@ if TYPE_CHECKING:
     from starlette.types import Scope as ASGIScope
 
     from tidelog.monitor.jwt_verifier import JwtVerifier
+    from tidelog.monitor.sessions import Sessions
     from tidelog.settings import Settings
 
 Authorize: TypeAlias = Callable[[Request], Awaitable[Access | None] | Access | None]
@@ -34,8 +45,7 @@ API: Final = "/api/"
 CALLER: Final = "tidelog.caller"
 """The key in the ASGI scope for the `Access` of the user, if `tools.py` sends the request in-process."""
 LOCAL_HOSTS: Final = frozenset({"127.0.0.1", "localhost", "::1"})
-_MAX_FORM_BYTES: Final = 256 * 1024
-_MAX_FIELDS: Final = 10_000
+_UNUSABLE: Final = "The access file of the monitor is invalid or gone, so it accepts nobody. See its log."
 _PROBES: Final = frozenset({"/healthz", "/readyz"})
 """Orchestrators ask for these by address, not by name."""
 _DOTS: Final = r"(?=~*\.{1,2}(/|$))"
@@ -59,12 +69,14 @@ class Visit:
         access: who sends it, and what they may do.
         rules: the access file at this moment.
         failures: counts wrong tokens.
+        identify: finds `access` again, for responses that last. Raises `Problem`.
         form: the fields of a submitted form.
     """
 
     access: Access
     rules: AccessRules
     failures: Failures
+    identify: Callable[[], Awaitable[Access]]
     form: ImmutableMultiDict[str, str] = field(default_factory=ImmutableMultiDict)
 
     @property
@@ -79,6 +91,11 @@ def visit_of(request: Request) -> Visit:
     return visit
 
 
+def allows_anonymous(settings: Settings, *, is_local: bool) -> bool:
+    """Whether users of this machine have `view` without signing in. Behind a proxy, everybody would."""
+    return is_local and settings.monitor_anonymous and not has_proxy_settings(settings)
+
+
 class Gate:
     """ASGI middleware around the whole monitor. Puts a `Visit` into the scope of each request."""
 
@@ -88,6 +105,7 @@ class Gate:
         *,
         settings: Settings,
         access_file: AccessFile,
+        sessions: Sessions,
         authorize: Authorize | None,
         jwt_verifier: JwtVerifier | None,
         is_local: bool,
@@ -97,7 +115,8 @@ class Gate:
         self._settings = settings
         self._file = access_file
         self._authorize = authorize
-        self._is_local = is_local
+        self._sessions = sessions
+        self._is_open = allows_anonymous(settings, is_local=is_local)
         self._hosts = {*settings.monitor_hosts, *(LOCAL_HOSTS if is_local else ())}
         self._error_response = error_response
         self._proxies = [ip_network(text) for text in settings.monitor_trusted_proxies]
@@ -111,11 +130,10 @@ class Gate:
             else:
                 await self._app(scope, receive, send)
             return
-        scope = self._without_proxy(scope)
+        scope = dict(scope)
         is_head = scope["method"] == "HEAD"
         if is_head:  # the same as GET without the body
             scope["method"] = "GET"
-        request = Request(scope, receive)
         metrics = RequestMetrics()
         is_started = is_ended = False
 
@@ -134,29 +152,31 @@ class Gate:
             await send(message)
 
         try:
-            rules = self._file.rules()
+            check_head(scope)
+            self._remove_proxy(scope)
+            body: Receive = LimitedBody(receive)
+            request, rules = Request(scope, body), self._file.rules()
             access = await self._access(request, rules)
-            visit = scope["tidelog.visit"] = Visit(access, rules, self._failures)
-            body = LimitedBody(receive)
+            visit = Visit(access, rules, self._failures, partial(self._access_now, request))
+            scope["tidelog.visit"] = visit
             if request.method not in _SAFE_METHODS and access.channel == "web":
-                visit.form = await _read_form(request, visit, body)
+                visit.form, body = await _read_form(request, visit)
             await self._app(scope, body, send_with_headers)
         except Exception as error:
             if is_started:
                 raise
-            response = self._error_response(request, problem_of(error))
+            response = self._error_response(Request(scope), problem_of(error))
             await response(scope, receive, send_with_headers)
         finally:
             metrics.end(scope)
 
-    def _without_proxy(self, scope: ASGIScope) -> ASGIScope:
-        """The request as the client sent it: scheme, host, address, and the path below a proxy's prefix."""
-        scope = dict(scope)
+    def _remove_proxy(self, scope: ASGIScope) -> None:
+        """Restore what the client sent: scheme, host, address, and the path below a proxy's prefix."""
         if self._is_proxy(scope):
             headers = MutableHeaders(raw=list(scope["headers"]))
-            scope["scheme"] = _last(headers.get("x-forwarded-proto")) or scope["scheme"]
-            scope["client"] = (_last(headers.get("x-forwarded-for")) or scope["client"][0], 0)
-            headers["host"] = _last(headers.get("x-forwarded-host")) or headers.get("host", "")
+            scope["scheme"] = last_value(headers, "x-forwarded-proto") or scope["scheme"]
+            scope["client"] = (last_value(headers, "x-forwarded-for") or scope["client"][0], 0)
+            headers["host"] = last_value(headers, "x-forwarded-host") or headers.get("host", "")
             scope["headers"] = headers.raw
             scope["tidelog.proxy"] = True
         scope["path"] = re.sub(rf"(?<=/)~{_DOTS}", "", scope["path"])  # the inverse of `escape_dots`
@@ -166,7 +186,6 @@ class Gate:
             scope["root_path"] = prefix
             if not f"{scope['path']}/".startswith(f"{prefix}/"):
                 scope["path"] = prefix + scope["path"]
-        return scope
 
     def _is_proxy(self, scope: ASGIScope) -> bool:
         try:
@@ -186,6 +205,9 @@ class Gate:
 
     # Who sends the request
 
+    async def _access_now(self, request: Request) -> Access:
+        return await self._access(request, self._file.rules())
+
     async def _access(self, request: Request, rules: AccessRules) -> Access:
         found: Access | None = request.scope.get(CALLER)
         if found is None:
@@ -193,11 +215,7 @@ class Gate:
             found = await self._signed_in(request, rules)
         if found is None:
             is_open = (
-                self._is_local
-                and self._settings.monitor_anonymous
-                and not self._settings.monitor_user_header
-                and _host(request) in LOCAL_HOSTS
-                and "x-forwarded-for" not in request.headers
+                self._is_open and _host(request) in LOCAL_HOSTS and not has_proxy_headers(request.headers)
             )
             found = Access("anonymous", VIEW if is_open else NOTHING, is_signed_in=False)
         if self._settings.monitor_sensitive:
@@ -214,17 +232,18 @@ class Gate:
             token = rules.token(text)
             if token is None:
                 self._failures.count(address_of(request))
-                raise Problem(
-                    401, "This token is unknown or has expired.", headers={"WWW-Authenticate": "Bearer"}
-                )
+                detail = "This token is unknown or has expired." if rules.is_usable else _UNUSABLE
+                raise Problem(401, detail, headers={"WWW-Authenticate": "Bearer"})
             return Access(token.name, token.grants, "api")
         if (named := await self._named_by_proxy(request)) is not None:
+            if not rules.is_usable:  # the default may be more than the file gave them
+                raise Problem(401, _UNUSABLE)
             user, groups = named
             return Access(user, rules.grants_of(user, groups))
         signer = Signer(rules.secret)
         cookie = request.cookies.get(cookie_name(request, signer, "session"), "")
         session = signer.read("session", cookie)
-        if session is None:
+        if session is None or not await self._sessions.is_valid(session["id"]):
             return None
         if session["token"] is None:
             return Access(session["name"], ALL, session=session["id"])
@@ -236,39 +255,43 @@ class Gate:
 
     async def _named_by_proxy(self, request: Request) -> tuple[str, list[str]] | None:
         """The user and the groups that a sign-in proxy names."""
-        sent = request.headers.get(self._settings.monitor_user_header or "")
+        sent = only_value(request.headers, self._settings.monitor_user_header or "")
         if not sent:
             return None
         if self._jwt_verifier is not None:
             return await self._jwt_verifier.read(sent)
         if not request.scope.get("tidelog.proxy"):
             return None
-        groups = request.headers.get(self._settings.monitor_groups_header, "").split(",")
+        groups = only_value(request.headers, self._settings.monitor_groups_header).split(",")
         return sent, [group.strip() for group in groups]
 
 
-async def _read_form(request: Request, visit: Visit, body: LimitedBody) -> ImmutableMultiDict[str, str]:
-    """The fields of a form, if any. Raises `Problem` unless a page of this monitor has sent the request."""
+async def _read_form(request: Request, visit: Visit) -> tuple[ImmutableMultiDict[str, str], Receive]:
+    """The fields of a form, if any, and the body for the application.
+
+    Raises `Problem` unless a page of this monitor has sent the request.
+    """
     access = visit.access
     site = request.headers.get("sec-fetch-site")
     origin = request.headers.get("origin")
     if site is None and origin is not None:  # browsers omit the other header without TLS
-        site = "same-origin" if urlsplit(origin).netloc == request.headers.get("host") else "cross-site"
+        site = "same-origin" if is_own_address(request, origin) else "cross-site"
     if site != "same-origin" and (site is not None or access.is_signed_in):
         raise Problem(403, "This request did not come from a page of the monitor.")
     media_type = request.headers.get("content-type", _FORM).partition(";")[0].strip().lower()
     if media_type not in {_FORM, "application/json"}:
         raise Problem(415, f"The body must be {_FORM} or application/json.")
     form: list[tuple[str, str]] = []
+    body = request.receive
     if media_type == _FORM:
-        text = (await body.read(_MAX_FORM_BYTES)).decode("utf-8", "replace")
-        form = parse_qsl(text, keep_blank_values=True, max_num_fields=_MAX_FIELDS)
+        text = await read_body(request, MAX_FORM_BYTES)
+        form, body = parse_form(text), replay(text, body)
     token = request.headers.get("x-csrf-token") or dict(form).get("csrf", "")
     if access.is_signed_in and not visit.signer.is_csrf_token(access.owner, token):
         raise Problem(
             403, "Nothing has changed: the page was too old, or you have signed in again. Repeat the action."
         )
-    return ImmutableMultiDict([field for field in form if field[0] != "csrf"])
+    return ImmutableMultiDict([field for field in form if field[0] != "csrf"]), body
 
 
 def require(
@@ -326,7 +349,7 @@ def address_of(request: Request) -> str:
 
 def cookie_name(request: Request, signer: Signer, purpose: str) -> str:
     """The name of a cookie. Browsers accept the prefix only for a whole host, with TLS."""
-    is_whole_host = request.url.scheme == "https" and not request.scope.get("root_path")
+    is_whole_host = request.scope.get("scheme") == "https" and not request.scope.get("root_path")
     return f"{'__Host-' if is_whole_host else ''}tidelog-{purpose}-{signer.installation}"
 
 
@@ -341,9 +364,12 @@ def escape_dots(path: str) -> str:
     return re.sub(rf"(?<=/){_DOTS}", "~", path)
 
 
-def _last(forwarded: str | None) -> str:
-    """The value that the last proxy added. Clients may have sent the others."""
-    return (forwarded or "").rpartition(",")[2].strip()
+def is_own_address(request: Request, address: str) -> bool:
+    """Whether an `Origin` or `Referer` has the host and port to which the request was sent."""
+    try:
+        return urlsplit(address).netloc == request.headers.get("host")
+    except ValueError:
+        return False
 
 
 def _host(request: Request) -> str:

@@ -1,16 +1,28 @@
-"""Limits on what clients may send: the size and duration of a body, and failed attempts to sign in."""
+"""Limits on what clients may send: the size of a request, the duration of its body, and failed sign-ins.
+
+Each limit is checked before anything is parsed, so a refusal costs the same however large the request is.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
+from urllib.parse import parse_qsl
 
 from tidelog.monitor.problems import Problem
 
 if TYPE_CHECKING:
-    from starlette.types import Message, Receive
+    from starlette.requests import Request
+    from starlette.types import Message, Receive, Scope
 
+MAX_URL_BYTES: Final = 16 * 1024
+MAX_HEADER_BYTES: Final = 64 * 1024
+"""For all headers together."""
+MAX_FIELDS: Final = 1_000
+"""For a query, and for a form."""
+MAX_FORM_BYTES: Final = 256 * 1024
 MAX_BODY_BYTES: Final = 16 * 1024 * 1024
 """The limit of an atomic batch, too."""
 _BODY_SECONDS: Final = 30.0
@@ -19,31 +31,64 @@ _MINUTE: Final = 60.0
 _MAX_ADDRESSES: Final = 10_000
 
 
-class LimitedBody:
-    """An ASGI `receive` that stops a body that is too large or too slow.
+def check_head(scope: Scope) -> None:
+    """Raise `Problem` if the URL or the headers of a request are too large."""
+    query: bytes = scope["query_string"]
+    if len(scope["path"]) + len(query) > MAX_URL_BYTES:
+        raise Problem(414, f"The URL has more than {MAX_URL_BYTES:,} bytes.")
+    if query.count(b"&") >= MAX_FIELDS:
+        raise Problem(414, f"The URL has more than {MAX_FIELDS:,} query parameters.")
+    if sum(len(name) + len(value) for name, value in scope["headers"]) > MAX_HEADER_BYTES:
+        raise Problem(431, f"The headers have more than {MAX_HEADER_BYTES:,} bytes.")
 
-    `monitor.gate` can read it before the application does.
-    """
+
+def parse_form(body: bytes) -> list[tuple[str, str]]:
+    """The fields of a form. Raises `Problem` if there are too many."""
+    if body.count(b"&") >= MAX_FIELDS:
+        raise Problem(413, f"The form has more than {MAX_FIELDS:,} fields.")
+    return parse_qsl(body.decode("utf-8", "replace"), keep_blank_values=True)
+
+
+async def read_body(request: Request, max_bytes: int) -> bytes:
+    """The body of a request. Raises `Problem` as soon as it is known to be too large."""
+    declared = request.headers.get("content-length", "").lstrip("0")
+    if declared.isascii() and declared.isdecimal():
+        _check_size(int(declared[:20]), max_bytes)
+    size, parts = 0, []
+    async with aclosing(request.stream()) as stream:
+        async for part in stream:
+            size += len(part)
+            _check_size(size, max_bytes)
+            parts.append(part)
+    return b"".join(parts)
+
+
+def _check_size(size: int, max_bytes: int) -> None:
+    if size > max_bytes:
+        raise Problem(413, f"The body has more than {max_bytes:,} bytes.")
+
+
+def replay(body: bytes, receive: Receive) -> Receive:
+    """An ASGI `receive` that gives the next application a body that has been read already."""
+    unread: list[Message] = [{"type": "http.request", "body": body}]
+
+    async def receive_again() -> Message:
+        return unread.pop() if unread else await receive()
+
+    return receive_again
+
+
+class LimitedBody:
+    """An ASGI `receive` that stops a body that is too large, too slow or incomplete."""
 
     def __init__(self, receive: Receive) -> None:
         self._receive = receive
         self._deadline = asyncio.get_running_loop().time() + _BODY_SECONDS
         self._size = 0
         self._is_complete = False
-        self._messages: list[Message] = []
 
     async def __call__(self) -> Message:
         """The next message."""
-        return self._messages.pop(0) if self._messages else await self._next()
-
-    async def read(self, max_bytes: int) -> bytes:
-        """The whole body. The application can still read it, too."""
-        while not self._is_complete:
-            self._messages.append(await self._next())
-            self._check(max_bytes)
-        return b"".join(message.get("body", b"") for message in self._messages)
-
-    async def _next(self) -> Message:
         if self._is_complete:  # what follows is the client's disconnect, whenever that is
             return await self._receive()
         try:
@@ -55,12 +100,8 @@ class LimitedBody:
             raise Problem(400, "The connection ended before the body was complete.")
         self._size += len(message.get("body", b""))
         self._is_complete = not message.get("more_body", False)
-        self._check(MAX_BODY_BYTES)
+        _check_size(self._size, MAX_BODY_BYTES)
         return message
-
-    def _check(self, max_bytes: int) -> None:
-        if self._size > max_bytes:
-            raise Problem(413, f"The body has more than {max_bytes} bytes.")
 
 
 class Failures:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -30,12 +30,8 @@ IDLE_SECONDS: Final = 10.0
 """Pages are rendered this often even if nothing has changed, because jobs become due as time passes."""
 _REST_FACTOR: Final = 4
 """After a rendering that took t seconds, the next one begins at least 4 t later, to spare Postgres."""
-STREAM_SECONDS: Final = 300.0
-"""The browser then opens a new stream, and its permissions are checked again."""
-MAX_STREAMS: Final = 4
-"""Of a session. Browsers allow six connections to a host over HTTP/1.1, and the next page needs one."""
-HEADERS: Final = {"X-Accel-Buffering": "no"}
-"""Proxies must pass on each message at once."""
+_MAX_TABS: Final = 4
+"""Streams of a session. Browsers allow six connections to a host, and the next page needs one."""
 
 
 @dataclass(slots=True)
@@ -52,11 +48,7 @@ class _Fragment:
 
 
 class Live:
-    """The streams of a monitor. Belongs to one event loop.
-
-    Attributes:
-        is_closed: whether the monitor stops. The API's stream of events then ends.
-    """
+    """The live pages of a monitor. Belongs to one event loop."""
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
@@ -66,7 +58,6 @@ class Live:
         self._changed = asyncio.Event()
         self._poll: asyncio.Task[None] | None = None
         self._behind = 0
-        self.is_closed = False
 
     async def stream(
         self,
@@ -76,7 +67,7 @@ class Live:
         finish: Callable[[str], str],
         *,
         interval: float,
-    ) -> AsyncIterator[bytes]:
+    ) -> AsyncGenerator[bytes]:
         """Server-sent events with a page's live part, whenever it has changed.
 
         Args:
@@ -89,16 +80,15 @@ class Live:
         end = asyncio.Event()
         own = self._streams.setdefault(owner, [])
         own.append(end)
-        for oldest in own[:-MAX_STREAMS]:
+        for oldest in own[:-_MAX_TABS]:
             oldest.set()
         fragment = self._fragments.setdefault(key, _Fragment())
         fragment.users += 1
         if self._poll is None:
             self._poll = asyncio.create_task(self._watch())
         sent, behind = None, None  # so the lag is sent first: a hidden tab may show an old one
-        deadline = time.monotonic() + STREAM_SECONDS
         try:
-            while not end.is_set() and time.monotonic() < deadline:
+            while not end.is_set():
                 await self._update(fragment, render, interval)
                 version, html, error = fragment.version, fragment.html, fragment.error
                 if behind != self._behind:
@@ -111,8 +101,8 @@ class Live:
                     yield b": nothing new\n\n" if html == sent else event(finish(html))
                     sent = html
                 await self._wait(end, version, interval)
-            if end.is_set():  # htmx ignores `retry` in a message without data or a name
-                yield b"retry: 4000\n" + event("", name="replaced")
+            # htmx ignores `retry` in a message without data or a name
+            yield b"retry: 4000\n" + event("", name="replaced")
         finally:
             own.remove(end)
             fragment.users -= 1
@@ -184,13 +174,6 @@ class Live:
         except LogError:  # the pages show that themselves
             return 0
         return round(seconds) if seconds >= FRESH_SECONDS else 0
-
-    def close(self) -> None:
-        """End all streams."""
-        self.is_closed = True
-        for own in self._streams.values():
-            for end in own:
-                end.set()
 
 
 def event(data: str, *, name: str | None = None) -> bytes:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 from starlette.requests import Request
 
 from tidelog.monitor.access import NOTHING, Scope
+from tidelog.monitor.api.bodies import MAX_COMMAND_BYTES, check_size
 from tidelog.monitor.gate import refuse, visit_of
+from tidelog.monitor.limits import read_body, replay
 from tidelog.monitor.problems import Problem
 
 if TYPE_CHECKING:
@@ -28,13 +30,16 @@ class McpEndpoint:
         self._task: asyncio.Task[None] | None = None
 
     async def __call__(self, scope: ASGIScope, receive: Receive, send: Send) -> None:
-        access = visit_of(Request(scope)).access
+        request = Request(scope, receive)
+        access = visit_of(request).access
         if access.grants == NOTHING:
             refuse(access, Scope.VIEW, ())
+        body = await read_body(request, MAX_COMMAND_BYTES)
+        check_size(body)
         async with self._starting:
             if self._manager is None:
                 self._manager = await self._start()
-        await self._manager.handle_request(scope, receive, send)
+        await self._manager.handle_request(scope, replay(body, receive), send)
 
     async def _start(self) -> StreamableHTTPSessionManager:
         try:

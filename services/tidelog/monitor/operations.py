@@ -34,6 +34,8 @@ class Operation(NamedTuple):
     route: str | None = None
 
 
+_MAX_NAMED: Final = 20
+"""The most queues to name in a refusal."""
 _JOB: Final = "POST /jobs/{queue}/{key}/"
 _SCHEDULE: Final = "/schedules/{queue}/{name}"
 OPERATIONS: Final[dict[type[Command], Operation]] = {
@@ -65,8 +67,42 @@ def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> 
     # An enqueue tells whether its parents exist, so those count too.
     queues = {*command.routing_keys(), *map(queue_of, getattr(command, "parents", ()))}
     if not all(access.allows(scope, queue) for queue in queues):
-        refuse(access, scope, sorted(queues))
+        refuse(access, scope, sorted(queues)[:_MAX_NAMED])
+    if isinstance(command, commands.Enqueue | commands.PutSchedule):
+        _require_job_type(access, command, command.wire_name)
     return command
+
+
+def _require_job_type(access: Access, command: Command, wire_name: str | None) -> None:
+    """Raise `Problem` unless the user may send the command for a job type. None: for all types."""
+    scope = OPERATIONS[type(command)].scope
+    for queue in command.routing_keys():
+        if not access.grants.allows_job_type(scope, queue, wire_name):
+            types = "all job types" if wire_name is None else f"the job type {wire_name[:200]!r}"
+            raise Problem(
+                403,
+                f"{access.name} does not have the scope `{scope}` for {types} in the queue {queue}. An "
+                "operator of `tidelog monitor` can grant it.",
+            )
+
+
+async def _check_target(connections: Connections, access: Access, command: Command) -> None:
+    """If a scope is limited to job types, check the type of the existing schedule or batch of a command."""
+    scope = OPERATIONS[type(command)].scope
+    if isinstance(command, commands.Enqueue) or all(
+        access.grants.allows_job_type(scope, queue, None) for queue in command.routing_keys()
+    ):
+        return
+    client = await connections.client()
+    if isinstance(command, ScheduleCommand):
+        schedule = await client.schedule(command.schedule_id)
+        if schedule is not None:
+            _require_job_type(access, command, schedule.wire_name)
+        elif not isinstance(command, commands.PutSchedule):
+            raise ScheduleNotFound(command.schedule_id)
+    else:  # a signal starts jobs of any type
+        job = await client.get(command.job_id) if isinstance(command, JobCommand) else None
+        _require_job_type(access, command, None if job is None else job.wire_name)
 
 
 async def execute(
@@ -79,6 +115,12 @@ async def execute(
         TidelogError: a field is malformed, or there was no reply.
     """
     command = prepare(access, cls, fields)
+    await _check_target(connections, access, command)
+    return await submit(connections, command)
+
+
+async def submit(connections: Connections, command: Command) -> Reply:
+    """Send a command that the user may send. Returns and raises as `execute`."""
     reply = await (await connections.client()).execute(command)
     match reply:
         case InvalidReply():

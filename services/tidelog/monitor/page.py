@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode, urlsplit
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
+from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from tidelog.clock import gather
@@ -20,11 +20,22 @@ from tidelog.doctor.findings import Finding
 from tidelog.formatting import plural, seconds, span
 from tidelog.monitor.access import Scope
 from tidelog.monitor.connections import Connections
-from tidelog.monitor.gate import API, address_of, cookie_name, escape_dots, path_of, require, visit_of
-from tidelog.monitor.live import HEADERS, Live, event
+from tidelog.monitor.gate import (
+    API,
+    address_of,
+    cookie_name,
+    escape_dots,
+    is_own_address,
+    path_of,
+    require,
+    visit_of,
+)
+from tidelog.monitor.limits import MAX_URL_BYTES
+from tidelog.monitor.live import Live, event
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.signing import NOTICE_SECONDS
 from tidelog.monitor.static import static_path
+from tidelog.monitor.streams import EventStream
 from tidelog.why.reasons import cancelled_because
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
@@ -177,25 +188,30 @@ class Page:
         """Whether the user may do something in a queue. None: in all queues."""
         return self.visit.access.allows(scope, queue)
 
-    def url(self, path: str, **query: object) -> str:
+    def url(self, path: str, /, **query: object) -> str:
         """The address of a page, below the prefix of a proxy. Parameters that are None are left out."""
         given = {name: value for name, value in query.items() if value is not None}
         address = self.request.scope.get("root_path", "") + quote(escape_dots(path), safe="/:@+=-._~")
         return f"{address}?{urlencode(given, doseq=True)}" if given else address
 
-    def here(self, **changes: object) -> str:
+    def here(self, /, **changes: object) -> str:
         """The address of this page with other query parameters. None removes one."""
-        query: dict[str, object] = {
-            name: self.request.query_params.getlist(name)
-            for name in self.request.query_params
-            if name != _UPDATES
-        }
+        query: dict[str, list[str]] = {}
+        for name, value in self.request.query_params.multi_items():
+            if name != _UPDATES:
+                query.setdefault(name, []).append(value)
         return self.url(path_of(self.request), **{**query, **changes})
 
     @property
     def updates(self) -> str:
         """The address of the live updates of this page."""
         return self.here(**{_UPDATES: 1})
+
+    @property
+    def sign_in(self) -> str:
+        """The address of the sign-in page. It leads back here, unless the address would be too long."""
+        address = self.url("/sign-in", next=self.here())
+        return address if len(address) <= MAX_URL_BYTES else self.url("/sign-in")
 
     def static(self, name: str) -> str:
         """The address of a static file."""
@@ -230,10 +246,14 @@ class Page:
             position: partition and sequence of the reply to a command. The page waits for them.
         """
         response = RedirectResponse(local_part(self.request.headers.get("referer", "")) or self.url("/"), 303)
+        self.set_notice(response, notice, position)
+        return response
+
+    def set_notice(self, response: Response, notice: str, position: tuple[int, int] | None = None) -> None:
+        """Show a notice on the page to which a response leads. Arguments as for `back`."""
         fields = {"text": notice[:_MAX_NOTICE_CHARS], "position": position}
         text = self.visit.signer.sign("notice", fields, seconds=NOTICE_SECONDS)
         self.set_cookie(response, self.notice_cookie, text, NOTICE_SECONDS)
-        return response
 
     def set_cookie(self, response: Response, name: str, value: str, seconds: int) -> None:
         """Set a cookie that only this monitor gets. Without a value, delete it."""
@@ -242,7 +262,7 @@ class Page:
             value,
             max_age=seconds if value else 0,
             path=self.request.scope.get("root_path") or "/",
-            secure=self.request.url.scheme == "https",
+            secure=self.request.scope.get("scheme") == "https",
             httponly=True,
             samesite="strict",
         )
@@ -372,12 +392,15 @@ def _stream(request: Request, handler: PageHandler, template: str, interval: flo
         page.finish,
         interval=interval,
     )
-    return StreamingResponse(events, media_type="text/event-stream", headers=HEADERS)
+    return EventStream(request, events)
 
 
 def local_part(address: str) -> str:
     """The path and query of an address, without the host, which may be another web site's."""
-    parts = urlsplit(address)
+    try:
+        parts = urlsplit(address)
+    except ValueError:
+        return ""
     path = quote(parts.path, safe="/:@+=-._~%").lstrip("/")
     return f"/{path}{'?' if parts.query else ''}{parts.query}" if address else ""
 
@@ -395,9 +418,8 @@ def error_response(request: Request, problem: Problem) -> Response:
     if request.headers.get("hx-request-type") == "partial":  # for a part of a page
         return HTMLResponse(f"<p>{_with_code(problem.detail)}</p>", problem.status)
     if problem.status == 401 and request.method == "GET":
-        return RedirectResponse(page.url("/sign-in", next=page.here()), 303)
-    sender = urlsplit(request.headers.get("referer", "")).netloc
-    if request.method == "POST" and sender == request.headers.get("host"):
+        return RedirectResponse(page.sign_in, 303)
+    if request.method == "POST" and is_own_address(request, request.headers.get("referer", "")):
         back = page.back(problem.detail)  # reloading a page at this address would send the form again
         if "hx-request" in request.headers:  # htmx shall open the page, not insert a part of it
             back.status_code = problem.status

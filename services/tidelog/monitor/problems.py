@@ -17,7 +17,7 @@ from tidelog.client.errors import (
     CommandRefused,
     ReplyTimeout,
 )
-from tidelog.log.port import LogError, OutcomeUnknown
+from tidelog.log.port import LogError, OutcomeUnknown, RecordTooLarge
 from tidelog_events.errors import TidelogError
 from tidelog_events.replies import Result
 from tidelog_events.wire import encode
@@ -27,6 +27,7 @@ _logger = logging.getLogger(__name__)
 
 MEDIA_TYPE: Final = "application/problem+json"
 _TYPE: Final = "urn:tidelog:problem:"
+_MAX_ERRORS: Final = 20
 STATUS_OF_RESULT: Final = {
     Result.PAYLOAD_TOO_LARGE: 413,
     Result.INVALID: 422,
@@ -92,14 +93,14 @@ def problem_of(error: Exception) -> Problem:
     if isinstance(error, RequestValidationError):
         errors = [
             {"pointer": "/".join(["#", *map(str, each["loc"])]), "detail": each["msg"]}
-            for each in error.errors()
+            for each in error.errors()[:_MAX_ERRORS]
         ]
         return Problem(422, f"{errors[0]['pointer']}: {errors[0]['detail']}", errors=errors)
     if isinstance(error, CommandRefused):
         return Problem(STATUS_OF_RESULT.get(error.result, 409), str(error), result=error.result)
     if isinstance(error, ReplyTimeout | OutcomeUnknown):
         return Problem(504, str(error), outcome="unknown")
-    if isinstance(error, BatchTooLarge):
+    if isinstance(error, BatchTooLarge | RecordTooLarge):
         return Problem(413, str(error))
     if isinstance(error, InvalidQuery):
         return Problem(404, str(error))  # the cursor in the address leads to no page

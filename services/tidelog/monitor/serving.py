@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tidelog.settings import Settings
 
 _STOP_SECONDS: Final = 3
+_MAX_HEAD_BYTES: Final = 256 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +69,9 @@ async def serve_monitor(
         config = uvicorn.Config(
             app,
             access_log=False,
+            # The server drops a request whose head is larger. Up to this size, the gate names the limit.
+            h11_max_incomplete_event_size=_MAX_HEAD_BYTES,
+            http="h11",  # httptools has no such limit
             lifespan="off",
             log_config=None,
             log_level="warning",
@@ -85,7 +89,7 @@ async def serve_monitor(
                 await asyncio.wait([serving, stopped], return_when=asyncio.FIRST_COMPLETED)
             finally:
                 stopped.cancel()
-                app.state.live.close()
+                app.state.streams.closed.set()
                 # It logs a traceback for each request that it cancels now, for example of a slow client.
                 logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
                 server.should_exit = True

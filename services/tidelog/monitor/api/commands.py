@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import re
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ from tidelog.client.checking import check_command
 from tidelog.client.errors import MAX_ATOMIC_JOBS, Duplicate, InvalidCommand
 from tidelog.client.ids import new_id
 from tidelog.monitor.access import Access, Scope
+from tidelog.monitor.api.bodies import json_body, json_text, parse, split_array
 from tidelog.monitor.api.common import (
     PATH_PATTERNS,
     POSITION,
@@ -23,13 +25,13 @@ from tidelog.monitor.api.common import (
     Queue,
     connections_of,
     field_schema,
-    json_body,
     json_response,
     permitted,
     returns,
     schema_of,
 )
-from tidelog.monitor.operations import OPERATIONS, execute, prepare
+from tidelog.monitor.limits import MAX_BODY_BYTES
+from tidelog.monitor.operations import OPERATIONS, execute, prepare, submit
 from tidelog.monitor.problems import Problem
 from tidelog_events import commands
 from tidelog_events.codec import REPLIES
@@ -63,10 +65,11 @@ def _declare(cls: type[Command], scope: Scope, route: str) -> None:
     method, path = route.split()
     subject = next(name for part, name in _FIELDS.items() if part in path)
     hidden = _OURS | {subject}
+    has_body = bool(declared_fields(cls).keys() - hidden)
     is_guarded = "if_version" in declared_fields(cls)
 
     async def send(request: Request, access: Access = permitted(scope)) -> Response:
-        fields = read_fields(cls, await json_body(request), hidden)
+        fields = read_fields(cls, await json_body(request) if has_body else None, hidden)
         fields[subject] = "/".join(request.path_params.values())
         if is_guarded and (etag := request.headers.get("if-match")) is not None:
             fields["if_version"] = _version(etag)
@@ -90,7 +93,7 @@ def _declare(cls: type[Command], scope: Scope, route: str) -> None:
             *([_IDEMPOTENCY_KEY] if cls is TriggerSchedule else []),
         ]
     }
-    if declared_fields(cls).keys() - hidden:
+    if has_body:
         schema = schema_of(cls, hidden)
         extra["requestBody"] = {
             "required": bool(schema["required"]),
@@ -121,7 +124,8 @@ def read_fields(cls: type[Command], body: Json, hidden: frozenset[str] = _OURS) 
     allowed = declared_fields(cls).keys() - hidden
     for name in body:
         if name not in allowed:
-            raise InvalidCommand(name, f"{name} is an unknown field")
+            shown = name[:100].encode(errors="replace").decode()
+            raise InvalidCommand(shown, f"{shown} is an unknown field")
     return dict(body)
 
 
@@ -200,17 +204,19 @@ async def enqueue(
     With the header `Idempotency-Key`, the id comes from it. Then the same request may be sent again: it has
     the same result, and another request with that key is a `Duplicate`.
     """
-    body, key = await json_body(request), idempotency_key(request)
-    jobs = body if isinstance(body, list) else [body]
-    digest = "" if key is None else _digest(await request.body())  # once, since there may be 10,000 jobs
-    all_fields = [_enqueue_fields(access, job, key, index, digest) for index, job in enumerate(jobs)]
+    text, key = await json_text(request, MAX_BODY_BYTES), idempotency_key(request)
+    items = split_array(text)
+    digest = "" if key is None else _digest(text)  # once, since there may be 10,000 jobs
+    jobs = []
+    for index, item in enumerate([text] if items is None else items):
+        jobs.append(prepare(access, Enqueue, _enqueue_fields(access, parse(item), key, index, digest)))
+        await asyncio.sleep(0)  # other requests are served in between
     connections = connections_of(request)
-    if isinstance(body, list):
-        commands = [prepare(access, Enqueue, fields) for fields in all_fields]
-        replies = await (await connections.client()).execute_enqueues(commands) if commands else []
+    if items is not None:
+        replies = await (await connections.client()).execute_enqueues(jobs) if jobs else []
         return json_response({"replies": replies}, 200, {POSITION: _positions(replies)})
     try:
-        return reply_response(await execute(connections, access, Enqueue, all_fields[0]), 201)
+        return reply_response(await submit(connections, jobs[0]), 201)
     except Duplicate as error:
         if key is None:
             raise

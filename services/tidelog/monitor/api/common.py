@@ -11,12 +11,12 @@ from starlette.responses import Response
 
 from tidelog.clock import gather
 from tidelog.monitor.access import NOTHING, Access, Scope
+from tidelog.monitor.api.bodies import json_text, parse
 from tidelog.monitor.connections import Connections
 from tidelog.monitor.gate import API, refuse, require, visit_of
 from tidelog.monitor.problems import MEDIA_TYPE, Problem
 from tidelog_events import schemas
 from tidelog_events.identity import JOB_ID_PATTERN, KNOWN_JOB_ID_PATTERN, QUEUE_PATTERN
-from tidelog_events.jsontext import Json, NotJson, loads
 from tidelog_events.wire import encode
 
 if TYPE_CHECKING:
@@ -31,6 +31,8 @@ DESCRIPTION: Final = (
 POSITION: Final = "Tidelog-Position"
 """The header with the last event that a response knows of: its partition and sequence."""
 _POSITIONS: Final = re.compile(r"\d{1,5}-\d{1,18}(,\d{1,5}-\d{1,18}){0,200}", re.ASCII)
+_MAX_EMPTY_BYTES: Final = 1_024
+"""For operations without a body. Some clients always send one, such as `{}`."""
 _PROBLEM: Final = "Problem"
 _BEARER: Final = HTTPBearer(auto_error=False, description="A token of `tidelog monitor token`.")
 
@@ -107,21 +109,8 @@ async def _refuse_unknown_parameters(request: Request) -> None:
         if name not in known:
             allowed = f"It takes {', '.join(sorted(known))}." if known else "It takes none."
             raise Problem(422, f"There is no query parameter {name[:100]!r} here. {allowed}")
-    if "requestBody" not in operation and await json_body(request):
+    if "requestBody" not in operation and parse(await json_text(request, _MAX_EMPTY_BYTES)):
         raise Problem(422, "This operation takes no body, only parameters in the address.")
-
-
-async def json_body(request: Request) -> Json:
-    """The body as JSON, with integers of any size. None without a body."""
-    text = await request.body()
-    if not text:
-        return None
-    if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
-        raise Problem(415, "The body must be application/json.")
-    try:
-        return loads(text)
-    except NotJson as error:
-        raise Problem(400, f"The body is {error}.") from None
 
 
 def connections_of(request: Request) -> Connections:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Final
 
@@ -12,19 +14,15 @@ from fastapi import Header, Query, Request
 from starlette.responses import StreamingResponse
 
 from tidelog.client.checking import check_queue
-from tidelog.log.port import Log, OffsetOutOfRange, Record, TopicPartition
+from tidelog.log.port import LogError, TopicPartition
 from tidelog.monitor.access import Access
 from tidelog.monitor.api.common import PATH_PATTERNS, V1, Viewer, connections_of
-from tidelog.monitor.live import HEADERS, STREAM_SECONDS, Live
+from tidelog.monitor.api.feed import Event, Feeds
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.visible import visible
+from tidelog.monitor.streams import EventStream
 from tidelog_events.identity import partition_of
-from tidelog_events.jsontext import NotJson, loads
-from tidelog_events.wire import encode
 
-_READ_SECONDS: Final = 1.0
 _KEEP_ALIVE_SECONDS: Final = 15.0
-_BATCH: Final = 100
 _POSITIONS: Final = r"^\d{1,5}-\d{1,18}(,\d{1,5}-\d{1,18})*$"
 
 
@@ -48,20 +46,19 @@ async def events(
     details need the scope `sensitive`. The stream ends after five minutes: connect again with the last id, as
     browsers do by themselves.
     """
-    connections = connections_of(request)
+    request.app.state.streams.check_room(access.name)
+    given, connections = _read_positions(last_event_id), connections_of(request)
     log, topic = await connections.log(), connections.settings.topics.transitions
     count = await log.partitions(topic)
     partitions = range(count) if queue is None else [partition_of(check_queue(queue), count)]
-    given = _read_positions(last_event_id)
     positions: dict[TopicPartition, int] = {}
     for partition in partitions:
         source = TopicPartition(topic, partition)
-        end = await log.end_offset(source)
-        positions[source] = min(max(given.get(partition, end), await log.start_offset(source)), end)
-    stream = _Stream(log, positions, access, queue, frozenset(type or ()))
-    return StreamingResponse(
-        stream.messages(request.app.state.live), media_type="text/event-stream", headers=HEADERS
-    )
+        positions[source] = end = await log.end_offset(source)
+        if partition in given:
+            positions[source] = min(max(given[partition], await log.start_offset(source)), end)
+    stream = _Stream(positions, access, queue, frozenset(type or ()))
+    return EventStream(request, stream.messages(request.app.state.feeds))
 
 
 def _read_positions(text: str | None) -> dict[int, int]:
@@ -77,47 +74,38 @@ def _read_positions(text: str | None) -> dict[int, int]:
 
 @dataclass(slots=True)
 class _Stream:
-    """Reads partitions and selects events."""
+    """The position of a client in each partition, and the events that it has asked for."""
 
-    log: Log
     positions: dict[TopicPartition, int]
     access: Access
     queue: str | None
     types: frozenset[str]
 
-    async def messages(self, live: Live) -> AsyncIterator[bytes]:
-        """The messages of the stream."""
-        reader = await self.log.reader(self.positions)
-        started = sent = time.monotonic()
-        try:
+    async def messages(self, feeds: Feeds) -> AsyncGenerator[bytes]:
+        """The messages of the stream. If the log fails or retention was faster, the client connects again."""
+        with feeds.share() as feed, suppress(LogError):
             yield self._message(None)
-            while not live.is_closed and time.monotonic() - started < STREAM_SECONDS:
-                for record in await reader.read(max_records=_BATCH, timeout=_READ_SECONDS):
-                    self.positions[TopicPartition(record.topic, record.partition)] = record.offset + 1
-                    document = self._select(record)
-                    if document is not None:
-                        yield self._message(document)
+            sent = time.monotonic()
+            while True:
+                changed, before = feed.changed, dict(self.positions)
+                for source, offset in before.items():
+                    events, end = await feed.read(source, offset)
+                    selected = []
+                    for event in filter(self._is_wanted, events):
+                        self.positions[source] = event.offset + 1
+                        selected.append(self._message(event.shown_to(self.access)))
+                    self.positions[source] = end
+                    if selected:
+                        yield b"".join(selected)
                         sent = time.monotonic()
                 if time.monotonic() - sent > _KEEP_ALIVE_SECONDS:
                     yield self._message(None)
                     sent = time.monotonic()
-        except OffsetOutOfRange:  # retention was faster than the client, which now connects again
-            return
-        finally:
-            await reader.close()
+                await (changed.wait() if self.positions == before else asyncio.sleep(0))
 
-    def _select(self, record: Record) -> bytes | None:
-        """The event in a record, if the client has asked for it and may see it."""
-        try:
-            document = loads(record.value or b"")
-        except NotJson:
-            return None
-        if not isinstance(document, dict) or (self.types and document.get("type") not in self.types):
-            return None
-        queue = document.get("queue")
-        if not isinstance(queue, str) or self.queue not in {None, queue}:
-            return None
-        return encode(visible(self.access, document, queue))
+    def _is_wanted(self, event: Event) -> bool:
+        is_of_queue = event.queue is not None and self.queue in {None, event.queue}
+        return is_of_queue and (not self.types or event.type in self.types)
 
     def _message(self, document: bytes | None) -> bytes:
         """An event with the position after it. Without an event, clients only remember the position."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from math import ceil
 from typing import Annotated, Final, Literal, TypeAlias
+from urllib.parse import quote, urlencode
 
 from fastapi import Depends, Query, Request
+from pydantic import Field
 from starlette.responses import Response
 
 from tidelog.client.checking import check_queue
@@ -29,11 +32,12 @@ from tidelog.monitor.gate import require
 from tidelog.monitor.operations import OPERATIONS
 from tidelog.monitor.problems import Problem
 from tidelog.views import ActivityView, QueueView
+from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.commands import Command
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant, to_datetime
 from tidelog_events.states import JobState
-from tidelog_events.wire import to_wire
+from tidelog_events.wire import Tag, to_wire
 from tidelog_events.workflow_record import WorkflowRecord
 from tidelog_projections import audit, failures, jobs, queues, schedules, statistics, upcoming
 from tidelog_projections.audit import AuditFilter, AuditPage
@@ -45,6 +49,7 @@ from tidelog_projections.schedules import ScheduleFilter, SchedulePage
 from tidelog_projections.upcoming import FutureRun
 
 _HOUR: Final = 3_600 * SECOND
+_MAX_TAGS: Final = 500
 _MAX_WINDOWS: Final = 2_000
 _MAX_WITH_VALUES: Final = 100
 """The most jobs with payloads and outputs in a response. Each may have 128 KB of them."""
@@ -80,19 +85,33 @@ def _page_response(
     """A page, with a link to the next one. `content` replaces the page itself."""
     headers = {}
     if page.after is not None:
-        address = request.url.include_query_params(after=page.after)
-        headers["Link"] = f'<{address.path}?{address.query}>; rel="next"'
+        query = [pair for pair in request.query_params.multi_items() if pair[0] != "after"]
+        address = f"{quote(request.scope['path'])}?{urlencode([*query, ('after', page.after)])}"
+        headers["Link"] = f'<{address}>; rel="next"'
     return json_response(content or page, headers=headers)
 
 
 # --- Jobs
 
 
+def _tags(texts: Iterable[str]) -> list[Tag]:
+    """The tags that the filter `tag` stands for. Each becomes a condition of the query."""
+    tags: list[Tag] = []
+    for text in texts:
+        tags += matching_tags(text)
+        if len(tags) > _MAX_TAGS:
+            raise InvalidCommand("tag", f"tag matches more than {_MAX_TAGS} labels and pairs")
+    return tags
+
+
 def job_filter(
     state: Annotated[list[JobState] | None, Query(description="Can be repeated.")] = None,
     queue: QueueFilter = None,
     wire_name: str | None = None,
-    tag: Annotated[list[str] | None, Query(description="`label` or `key=value`. Can be repeated.")] = None,
+    tag: Annotated[
+        list[Annotated[str, Field(max_length=2 * MAX_TAG_CHARS + 1)]] | None,
+        Query(description="`label` or `key=value`. Can be repeated."),
+    ] = None,
     workflow_id: str | None = None,
     member_of: str | None = None,
     schedule_id: str | None = None,
@@ -110,7 +129,7 @@ def job_filter(
         states=state or (),
         queue=queue,
         wire_name=wire_name,
-        tags=[each for text in tag or () for each in matching_tags(text)],
+        tags=_tags(tag or ()),
         workflow_id=workflow_id,
         member_of=member_of,
         schedule_id=schedule_id,

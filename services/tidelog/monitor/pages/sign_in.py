@@ -8,6 +8,7 @@ from starlette.responses import RedirectResponse, Response
 
 from tidelog.monitor.gate import address_of
 from tidelog.monitor.page import Page, Variables, action, local_part, page
+from tidelog.monitor.sessions import Sessions
 from tidelog.monitor.signing import SESSION_SECONDS
 from tidelog_projections.queries import use_link
 
@@ -26,7 +27,7 @@ async def sign_in(page: Page) -> Variables | Response:
         return {"next": after, "error": error, "is_done": False}
     # Not a redirect: if a page of another site has the link, browsers would not send the new cookie with it.
     response = page.response("sign_in.html", {"next": after, "error": None, "is_done": True})
-    _start_session(page, response, name=link["name"], token=None)
+    await _start_session(page, response, name=link["name"], token=None)
     return response
 
 
@@ -40,20 +41,37 @@ async def submit_token(page: Page) -> Response:
         error = "This token is unknown or has expired."
         return page.response("sign_in.html", {"next": after, "error": error, "is_done": False}, 401)
     response = RedirectResponse(after, 303)
-    _start_session(page, response, name=token.name, token=token.sha256)
+    await _start_session(page, response, name=token.name, token=token.sha256)
     return response
 
 
 @action("/sign-out", scope=None)
 async def sign_out(page: Page) -> Response:
-    """End the session in this browser."""
+    """End the session, also for copies of its cookie."""
     response = RedirectResponse(page.url("/sign-in"), 303)
     page.set_cookie(response, page.session_cookie, "", 0)
+    if not await _end_session(page):
+        page.set_notice(
+            response,
+            "You are signed out here. But Postgres has not stored that yet, so other monitors would still "
+            "accept a copy of your cookie. The log of the monitor has the cause.",
+        )
     return response
 
 
-def _start_session(page: Page, response: Response, *, name: str, token: str | None) -> None:
+async def _end_session(page: Page) -> bool:
+    """End the session of the request, if it has one. False if other monitors do not know it yet."""
+    sessions: Sessions = page.request.app.state.sessions
+    # Not `access.session`, which is empty if Postgres could not confirm the session.
+    session = page.visit.signer.read("session", page.request.cookies.get(page.session_cookie, ""))
+    return session is None or await sessions.end(session["id"])
+
+
+async def _start_session(page: Page, response: Response, *, name: str, token: str | None) -> None:
     # Always with a new id, so that nobody can give a user a session that they know.
-    fields = {"id": secrets.token_hex(16), "name": name, "token": token}
+    session_id = secrets.token_hex(16)
+    await _end_session(page)  # nobody could sign out of the old one any more
+    page.request.app.state.sessions.remember(session_id)
+    fields = {"id": session_id, "name": name, "token": token}
     session = page.visit.signer.sign("session", fields, seconds=SESSION_SECONDS)
     page.set_cookie(response, page.session_cookie, session, SESSION_SECONDS)

@@ -59,11 +59,19 @@ def _state_of(group: StepGroup) -> JobState:
     return next(state for state in _STATES if state in states)
 
 
+def _workflow_id(page: Page) -> str:
+    """The workflow of an action. Pages put it in the query, because browsers change line breaks in fields."""
+    workflow_id = page.request.query_params.get("workflow_id", page.visit.form.get("workflow_id"))
+    if workflow_id is None:
+        raise Problem(422, "This form is damaged. Open the page again.")
+    return workflow_id
+
+
 @action("/workflow-actions/repair", scope=Scope.REQUEUE)
 async def repair(page: Page) -> Response:
     """Run what has failed again, and what was cancelled because of it."""
     client = await page.connections.client()
-    done = await client.repair_workflow(page.visit.form["workflow_id"], actor=page.visit.access.actor)
+    done = await client.repair_workflow(_workflow_id(page), actor=page.visit.access.actor)
     return page.back(
         f"{plural(len(done.requeued), 'job')} requeued, {len(done.revived)} wait for them again."
     )
@@ -73,5 +81,5 @@ async def repair(page: Page) -> Response:
 async def cancel(page: Page) -> Response:
     """Cancel all jobs that have not ended."""
     client = await page.connections.client()
-    done = await client.cancel_workflow(page.visit.form["workflow_id"], actor=page.visit.access.actor)
+    done = await client.cancel_workflow(_workflow_id(page), actor=page.visit.access.actor)
     return page.back(f"{plural(len(done), 'job')} cancelled.")

@@ -1,0 +1,115 @@
+"""Responses that last: server-sent events. They are limited in number, and end with their user's access."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+from starlette.responses import StreamingResponse
+
+from tidelog.clock import pause
+from tidelog.monitor.gate import visit_of
+from tidelog.monitor.problems import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Iterator
+
+    from starlette.requests import Request
+    from starlette.types import Message, Receive, Scope, Send
+
+MAX_STREAMS: Final = 400
+"""Of a process. Each takes a file descriptor, of which a process often has 1,024."""
+MAX_USER_STREAMS: Final = 200
+"""Of one name, so that nobody takes them all. Users who have not signed in count as one."""
+STREAM_SECONDS: Final = 300.0
+"""The client then connects again."""
+_CHECK_SECONDS: Final = 2.0
+"""The interval between two checks of a stream's access, and the timeout of each."""
+
+
+class Streams:
+    """Counts the open streams of a monitor. Belongs to one event loop.
+
+    Attributes:
+        closed: set when the monitor stops. All streams then end.
+    """
+
+    def __init__(self) -> None:
+        self._open: Counter[str] = Counter()
+        self.closed = asyncio.Event()
+
+    def check_room(self, user: str) -> None:
+        """Raise `Problem` unless the user may open another stream."""
+        if self._open[user] >= MAX_USER_STREAMS:
+            detail = f"{user} has {MAX_USER_STREAMS} open streams, which is the limit for one user."
+        elif self._open.total() >= MAX_STREAMS:
+            detail = f"This monitor has {MAX_STREAMS} open streams, which is its limit."
+        else:
+            return
+        raise Problem(503, f"{detail} Close some, or start another monitor.", headers={"Retry-After": "10"})
+
+    @contextmanager
+    def admit(self, user: str) -> Iterator[None]:
+        """Count a stream while it is open. Raises as `check_room`."""
+        self.check_room(user)
+        self._open[user] += 1
+        try:
+            yield
+        finally:
+            self._open -= Counter({user: 1})
+
+
+class EventStream(StreamingResponse):
+    """Server-sent events, until the client leaves, its access changes, or `STREAM_SECONDS` have passed."""
+
+    def __init__(self, request: Request, messages: AsyncGenerator[bytes]) -> None:
+        # The header makes proxies pass on each message at once.
+        super().__init__(messages, media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+        self._messages = messages
+        self._visit = visit_of(request)
+        self._streams: Streams = request.app.state.streams
+
+    async def __call__(self, _scope: Scope, receive: Receive, send: Send) -> None:
+        with self._streams.admit(self._visit.access.name):
+            await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+            # A task of its own watches the access, because sending blocks while a client does not read.
+            work = self._send_messages(send), self._watch_access(), self.listen_for_disconnect(receive)
+            tasks = [asyncio.create_task(each) for each in work]
+            try:
+                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
+            for task in done:
+                task.result()
+            with suppress(OSError, TimeoutError):
+                async with asyncio.timeout(_CHECK_SECONDS):
+                    await send(_body(b"", has_more=False))
+
+    async def _send_messages(self, send: Send) -> None:
+        try:
+            with suppress(OSError):  # some servers report a disconnect this way
+                async for message in self._messages:
+                    await send(_body(message, has_more=True))
+        finally:
+            await self._messages.aclose()
+
+    async def _watch_access(self) -> None:
+        """Return when the stream must end. A client whose scopes have changed connects again."""
+        deadline = time.monotonic() + STREAM_SECONDS
+        with suppress(Problem, TimeoutError):
+            while True:
+                await pause(self._streams.closed, _CHECK_SECONDS)
+                if self._streams.closed.is_set() or time.monotonic() > deadline:
+                    return
+                async with asyncio.timeout(_CHECK_SECONDS):
+                    if await self._visit.identify() != self._visit.access:
+                        return
+
+
+def _body(data: bytes, *, has_more: bool) -> Message:
+    return {"type": "http.response.body", "body": data, "more_body": has_more}
