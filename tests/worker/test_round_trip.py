@@ -137,6 +137,15 @@ class Counter:
     seen: int = dataclasses.field(default=0, init=False)
 
 
+@dataclasses.dataclass
+class Square:
+    side: int
+    area: int = dataclasses.field(init=False)
+
+    def __post_init__(self):
+        self.area = self.side**2
+
+
 class Pair(NamedTuple):
     left: int
     right: int
@@ -235,6 +244,7 @@ def test_an_argument_that_would_change_is_refused_with_its_name_and_a_remedy(hin
         (time, time(9, tzinfo=UTC)),
         (deque[int], deque([1])),
         (Pair, Pair(1, 2)),
+        (Square, Square(2)),
         (Any, {"colour": Colour.RED}),
         (SecretStr | None, None),
         (Signup, Signup(email="a")),
@@ -388,6 +398,7 @@ async def test_an_output_that_would_lose_a_part_fails_the_job(hint, value, messa
         (Total, Total(net=1), {"net": 1, "gross": 2}),
         (Renamed, Renamed(user_id=5), {"user_id": 5}),
         (Hidden, Hidden(), {}),
+        (Square, Square(2), {"side": 2}),
         (Signup, Signup(email="a"), {"email": "a", "password": None}),
         (int, "not what the hint says", "not what the hint says"),
     ],

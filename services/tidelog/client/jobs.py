@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final, Literal, Protocol, TypedDict, Unpack
 
 from tidelog.client.checking import check_queue
@@ -19,6 +19,7 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, ScheduleId, WorkerId
 from tidelog_events.instants import Instant, NotAnInstant, from_datetime
 from tidelog_events.replies import Reply, Result
+from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
 from tidelog_events.wire import Tag, read_tag
 from tidelog_projections.jobs import JobFilter, JobOrder, JobPage, JobSummary
@@ -56,7 +57,7 @@ class BulkOptions(TypedDict, total=False):
     dry_run: bool
     bulk_id: str | None
     on_progress: Callable[[BulkResult], object] | None
-    timeout: float
+    timeout: float | timedelta
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +163,11 @@ class JobList:
                 return
 
     async def page(
-        self, *, limit: int = DEFAULT_PAGE, after: str | None = None, timeout: float = DEFAULT_TIMEOUT
+        self,
+        *,
+        limit: int = DEFAULT_PAGE,
+        after: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> JobPage:
         """Read one page.
 
@@ -178,7 +183,7 @@ class JobList:
             InvalidQuery: the limit is out of bounds, or `after` belongs to other filters.
             ProjectionBehind: as for `Client.get`.
         """
-        return await self._read(self._filters, limit=limit, after=after, timeout=timeout)
+        return await self._read(self._filters, limit=limit, after=after, timeout=in_seconds(timeout))
 
     async def cancel(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Cancel all jobs of the list that have not ended. Workers are asked to stop those that run.
@@ -220,8 +225,9 @@ class JobList:
         dry_run: bool = False,
         bulk_id: str | None = None,
         on_progress: Callable[[BulkResult], object] | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> BulkResult:
+        timeout = in_seconds(timeout)
         filters = narrow(self._filters, action)
         total = BulkResult(after=after, bulk_id=new_id() if bulk_id is None else bulk_id)
         while limit is None or total.matched < limit:
@@ -302,7 +308,7 @@ def read_filters(
     if isinstance(states, str):
         raise InvalidCommand("states", f"states is {states!r}; it must be a list: [{states!r}]")
     return JobFilter(
-        states=tuple(map(JobState, states)),
+        states=tuple(map(parse_state, states)),
         queue=None if queue is None else check_queue(queue),
         wire_name=wire_name,
         any_tag=tuple(map(read_tag, encoded_tags(tags))),

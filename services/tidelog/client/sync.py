@@ -715,7 +715,11 @@ class SyncJobList(Protocol):
         Raises the errors of `page`."""
 
     def page(
-        self, *, limit: int = DEFAULT_PAGE, after: str | None = None, timeout: float = DEFAULT_TIMEOUT
+        self,
+        *,
+        limit: int = DEFAULT_PAGE,
+        after: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> JobPage:
         """Read one page.
 

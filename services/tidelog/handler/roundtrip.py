@@ -134,13 +134,16 @@ def omission(value: Any, dumped: Any) -> Loss | None:
 def _omission_of_fields(value: Any, fields: Mapping[str, Any], dumped: Mapping[str, Any]) -> Loss | None:
     declared = getattr(type(value), "__pydantic_fields__", {})
     has_own_form = bool(getattr(getattr(value, "__pydantic_decorators__", None), "model_serializers", None))
+    expected = getattr(value, "model_fields_set", None)
+    if expected is None:  # a dataclass computes the fields that it does not take
+        expected = {field.name for field in dataclasses.fields(value) if field.init}
     for name, item in fields.items():
         field = declared.get(name)
         key = name if name in dumped or field is None else field.serialization_alias
         if key in dumped:
             if loss := _first([(f".{name}", omission(item, dumped[key]))]):
                 return loss
-        elif item is not None and not has_own_form and name in getattr(value, "model_fields_set", fields):
+        elif item is not None and not has_own_form and name in expected:
             return Loss(
                 f".{name}",
                 f"would be left out. Name {type(value).__name__} in the type hint and do not exclude the "
