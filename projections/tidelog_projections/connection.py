@@ -6,14 +6,15 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
-from urllib.parse import parse_qsl, quote, urlencode, urlsplit, urlunsplit
 
 import asyncpg
 
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
+from tidelog_projections.address import PostgresAddress
+from tidelog_projections.connector import Connector, belongs_to_connection, is_transient
+from tidelog_projections.driver import ERRORS, ConnectFailed
 from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
 
 if TYPE_CHECKING:
@@ -23,42 +24,17 @@ if TYPE_CHECKING:
     Pool: TypeAlias = "asyncpg.Pool[asyncpg.Record]"
 
 SCHEMA: Final = "tidelog"
-APPLICATION_NAME: Final = "tidelog"
 _CONNECT_SECONDS: Final = 10.0
 STATEMENT_SECONDS: Final = 60.0
 _CLOSE_SECONDS: Final = 5.0
 _FIRST_DELAY: Final = 0.05
 _LAST_DELAY: Final = 1.0
-_CACHED_STATEMENTS: Final = 100
-"""Prepared statements of a connection. Without them, small batches take up to 1.8 times as long."""
 _POSTGRES_EPOCH: Final = 946_684_800_000_000
 """2000-01-01T00:00:00Z in microseconds since 1970: where the binary form of a timestamptz counts from."""
-
-_TRANSIENT_CLASSES: Final = frozenset({"08", "40", "53", "57"})
-"""Classes of SQLSTATE to retry: connection, rollback, insufficient resources, operator intervention."""
-_READ_ONLY: Final = "25006"
-"""SQLSTATE of a standby that is not promoted yet."""
-_SECRETS: Final = frozenset({"password", "passfile", "sslpassword"})
 
 _CLIENT_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError)
 
 T = TypeVar("T")
-
-
-def address_of(dsn: str) -> str:
-    """A DSN without its secrets, for messages."""
-    try:
-        parts = urlsplit(dsn)
-    except ValueError:
-        return "(a DSN that is no URL)"
-    if not parts.scheme.startswith("postgres"):
-        return "(a DSN that is no postgresql:// URL)"
-    user, at, host = parts.netloc.rpartition("@")
-    netloc = f"{user.partition(':')[0]}{at}{host}"
-    query = urlencode(
-        [pair for pair in parse_qsl(parts.query) if pair[0] not in _SECRETS], safe="/", quote_via=quote
-    )
-    return urlunsplit((parts.scheme, netloc, parts.path, query, ""))
 
 
 class Postgres:
@@ -68,9 +44,10 @@ class Postgres:
         retry_seconds: how long to retry after a lost connection, before `ProjectionUnavailable`.
     """
 
-    def __init__(self, pool: Pool, address: str, *, retry_seconds: float) -> None:
+    def __init__(self, pool: Pool, connector: Connector, *, retry_seconds: float) -> None:
         self._pool = pool
-        self.address = address
+        self._connector = connector
+        self.address = connector.address.shown
         self._retry_seconds = retry_seconds
 
     @classmethod
@@ -89,15 +66,31 @@ class Postgres:
         Raises:
             ProjectionUnavailable: the server does not respond, or rejects the user or the database.
         """
-        address = address_of(dsn)
+        connector = Connector(
+            PostgresAddress.parse(dsn),
+            timeout=min(_CONNECT_SECONDS, statement_seconds),
+            statement_seconds=statement_seconds,
+        )
+        pool = await asyncpg.create_pool(
+            # The pool would try to keep a minimum while Postgres is down, and log a traceback each time.
+            min_size=0,
+            max_size=max_connections,
+            connect=connector.connect,
+            init=_set_codecs,
+            reset=_keep_session,
+        )
+
+        async def connect_once() -> None:
+            await pool.release(await pool.acquire())
+
         try:
-            pool = await _retry(
-                partial(_open_pool, dsn, max_connections, _CACHED_STATEMENTS, statement_seconds),
-                retry_seconds,
-            )
-        except (*_CLIENT_ERRORS, ValueError) as error:
-            raise _unavailable(address, error) from error
-        return cls(pool, address, retry_seconds=retry_seconds)
+            await _retry(connect_once, retry_seconds)
+        except BaseException as error:
+            pool.terminate()
+            if isinstance(error, ERRORS):
+                raise _unavailable(connector.address.shown, error) from error
+            raise
+        return cls(pool, connector, retry_seconds=retry_seconds)
 
     async def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run `work` on a connection. If the connection is lost, run it again on another one.
@@ -111,8 +104,9 @@ class Postgres:
         """
 
         async def attempt() -> T:
-            async with self._acquire() as connection:
-                return await work(connection)
+            with self._connector.watching():
+                async with self._acquire() as connection:
+                    return await work(connection)
 
         try:
             return await _retry(attempt, self._retry_seconds)
@@ -148,6 +142,10 @@ class Postgres:
                 if _is_lost(connection):
                     raise ConnectionResetError(f"the connection was lost: {error}") from error
                 raise
+            except asyncpg.PostgresError as error:
+                if belongs_to_connection(error) and not _is_lost(connection):
+                    connection.terminate()
+                raise
             finally:
                 await self._pool.release(connection)
         except asyncpg.InternalClientError as error:
@@ -160,7 +158,7 @@ class Postgres:
                 f"Postgres at {self.address} took too long for a query. Try again. If that does not help,"
                 " check the load of the server, and whether another session holds a lock"
             )
-        if is_transient(error):
+        if is_transient(error) or isinstance(error, ConnectFailed):
             return _unavailable(self.address, error)
         if isinstance(error, asyncpg.UndefinedTableError | asyncpg.UndefinedColumnError):
             return ProjectionRefused(
@@ -184,44 +182,8 @@ class Postgres:
                 await self._pool.close()
         except TimeoutError:
             self._pool.terminate()
-
-
-async def _open_pool(
-    dsn: str, max_connections: int, cached_statements: int, statement_seconds: float
-) -> Pool:
-    """A pool that has connected once. Behind a pooler, it does not cache prepared statements."""
-    pool = await asyncpg.create_pool(
-        dsn,
-        # The pool would try to keep a minimum while Postgres is down, and log a traceback for each attempt.
-        min_size=0,
-        max_size=max_connections,
-        init=_set_codecs,
-        reset=_keep_session,
-        statement_cache_size=cached_statements,
-        timeout=min(_CONNECT_SECONDS, statement_seconds),
-        command_timeout=statement_seconds,
-        server_settings={"application_name": APPLICATION_NAME},
-    )
-    try:
-        async with pool.acquire(timeout=_CONNECT_SECONDS) as connection:
-            if not cached_statements or not await is_behind_pooler(connection):
-                return pool
-    except BaseException:
-        pool.terminate()
-        raise
-    pool.terminate()
-    return await _open_pool(dsn, max_connections, 0, statement_seconds)
-
-
-async def is_behind_pooler(connection: Connection) -> bool:
-    """Whether this is a connection to a pooler such as PgBouncer.
-
-    In transaction mode each transaction may run on another connection of the server, where a prepared
-    statement is missing or is another client's. A pooler gives its clients a made-up process id.
-    """
-    # Without arguments, so that nothing is prepared. Returns the number of rows.
-    query = f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid()}"
-    return await connection.execute(query) != "SELECT 1"
+        finally:
+            await self._connector.close()
 
 
 async def _retry(attempt: Callable[[], Awaitable[T]], seconds: float) -> T:
@@ -246,15 +208,9 @@ def _is_lost(connection: Connection) -> bool:
         return True
 
 
-def is_transient(error: Exception) -> bool:
-    """Whether a retry may help."""
-    if isinstance(error, asyncpg.PostgresError):
-        sqlstate: str = error.sqlstate or ""
-        return sqlstate[:2] in _TRANSIENT_CLASSES or sqlstate == _READ_ONLY
-    return isinstance(error, OSError)
-
-
 def _unavailable(address: str, error: Exception) -> ProjectionUnavailable:
+    if isinstance(error, ConnectFailed):
+        return ProjectionUnavailable(f"Cannot connect to Postgres at {address}: {error}")
     reason = "no response in time" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
     return ProjectionUnavailable(
         f"Postgres at {address} is not available ({reason}). Check that it runs, and that TIDELOG_POSTGRES "

@@ -22,6 +22,17 @@ class ProjectionUnavailable(ProjectionError):
     """Postgres cannot be reached or does not respond. A batch is written whole or not at all: try again."""
 
 
+class InvalidAddress(ProjectionUnavailable):
+    """The address of Postgres cannot be used. The message quotes nothing of it."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"The address of Postgres is invalid: {self.reason}. Correct TIDELOG_POSTGRES or TIDELOG_LOG"
+
+
 class QueryTimeout(ProjectionUnavailable):
     """Postgres responds, but this query took too long. Others may be faster."""
 

@@ -28,6 +28,10 @@ _MIGRATION_SECONDS: Final = 3_600.0
 _HAS_VERSION: Final = (
     "SELECT EXISTS (SELECT FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = 'schema_version')"
 )
+_MISSING_GRANT: Final = """
+SELECT format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_user)
+WHERE NOT has_database_privilege(current_database(), 'CREATE')
+"""
 
 
 def read_migrations(package: str) -> dict[int, str]:
@@ -85,6 +89,7 @@ async def migrate(
     connection: Connection, schema: str, version: int, migrations: Mapping[int, str] = _MIGRATIONS
 ) -> None:
     """Run the migrations after `version`, in the caller's transaction."""
+    await _require_create(connection)
     await connection.execute(f'CREATE SCHEMA IF NOT EXISTS "{schema}"')
     # With `pg_temp` last: otherwise a function with the rights of its owner would use the caller's tables.
     await connection.execute("SELECT set_config('search_path', $1, true)", f"{schema}, pg_temp")
@@ -96,6 +101,16 @@ async def migrate(
         if number > version:
             await connection.execute(script, timeout=_MIGRATION_SECONDS)
             await connection.execute("INSERT INTO schema_version (version) VALUES ($1)", number)
+
+
+async def _require_create(connection: Connection) -> None:
+    """Raise `ProjectionRefused` unless the role may create schemas."""
+    grant = await connection.fetchval(_MISSING_GRANT)
+    if grant is not None:
+        raise ProjectionRefused(
+            "the role may not create schemas in this database. Tidelog needs that right, even for schemas"
+            f" that exist. As the owner of the database, run: {grant}"
+        )
 
 
 async def _version(connection: Connection, schema: str) -> int:

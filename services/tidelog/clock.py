@@ -15,6 +15,8 @@ from tidelog_events.instants import SECOND, Instant, Micros
 
 Clock = Callable[[], Instant]
 
+_REMINDER_SECONDS = 60.0
+
 T = TypeVar("T")
 
 
@@ -69,7 +71,23 @@ async def pause(stop: asyncio.Event, seconds: float) -> None:
         return
 
 
-class Backoff:
+class Reminder:
+    """Lets a failure that repeats be a warning once a minute, and a debug message in between."""
+
+    def __init__(self) -> None:
+        self._due = 0.0
+
+    @property
+    def log_level(self) -> int:
+        """The level for the message about this failure."""
+        now = time.monotonic()
+        if now < self._due:
+            return logging.DEBUG
+        self._due = now + _REMINDER_SECONDS
+        return logging.WARNING
+
+
+class Backoff(Reminder):
     """Pauses between retries. Each is twice as long as the one before.
 
     Args:
@@ -81,14 +99,10 @@ class Backoff:
     """
 
     def __init__(self, first: float = 0.1, longest: float = 5.0) -> None:
+        super().__init__()
         self._first = first
         self._longest = longest
         self.seconds = first
-
-    @property
-    def log_level(self) -> int:
-        """For the message about a failure: an outage is a warning once, not at each retry."""
-        return logging.WARNING if self.seconds == self._first else logging.DEBUG
 
     async def pause(self, stop: asyncio.Event) -> None:
         """Wait before the next retry, or until `stop` is set."""

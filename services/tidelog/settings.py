@@ -41,6 +41,8 @@ from tidelog.log.kafka.options import (
 from tidelog.log.topics import DEFAULT_PARTITIONS, DEFAULT_PREFIX, Topics
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import MAX_SECONDS, from_seconds
+from tidelog_projections.address import PostgresAddress, is_postgres
+from tidelog_projections.errors import InvalidAddress
 from tidelog_projections.history import History
 
 _logger = logging.getLogger(__name__)
@@ -56,7 +58,7 @@ _TOPIC_PREFIX: Final = re.compile(r"[A-Za-z0-9._-]{1,100}", re.ASCII)
 _PATH: Final = re.compile(r"(/[A-Za-z0-9._~-]+)+", re.ASCII)
 _FUNCTION: Final = re.compile(r"[\w.]+:[\w.]+")
 _KAFKA_SCHEME: Final = "kafka://"
-_POSTGRES_SCHEMES: Final = ("postgresql://", "postgres://", "embedded:")
+_POSTGRES_SCHEMES: Final = ("embedded:",)
 _LOG_SCHEMES: Final = (*_POSTGRES_SCHEMES, _KAFKA_SCHEME)
 _MAX_REPLICAS: Final = 32_767
 _SECRET: Final = frozenset({"postgres", "log", "outbox", "kafka_sasl_password", "kafka_sasl_token_provider"})
@@ -88,15 +90,26 @@ def _read_switch(value: object) -> object:
 
 
 def _read_address(schemes: tuple[str, ...], value: str) -> str:
+    """Check an address of Postgres, or one with one of these schemes."""
+    if is_postgres(value):
+        try:
+            PostgresAddress.parse(value)
+        except InvalidAddress as error:
+            raise ValueError(error.reason) from None
+        return value.strip()
     if any(value.startswith(scheme) and value != scheme for scheme in schemes):
         scheme, colon, path = value.partition(":")
         return f"{scheme}:{Path(path).absolute()}" if scheme + colon == "embedded:" else value
-    raise ValueError(f"must start with {', '.join(schemes[:-1])} or {schemes[-1]}, followed by an address")
+    raise ValueError(f"must start with {' or '.join(('postgresql://', *schemes))}, followed by an address")
 
 
 def _read_outboxes(value: object) -> object:
     # Not at each comma: an address may have several hosts.
-    return re.split(r"\s*,\s*(?=postgres)", value.strip()) if isinstance(value, str) else value
+    return (
+        re.split(r"\s*,\s*(?=postgres(?:ql)?(?:\+\w+)?://|host\s*=)", value.strip())
+        if isinstance(value, str)
+        else value
+    )
 
 
 def _reject_bool(value: object) -> object:
@@ -158,7 +171,7 @@ def _check_networks(value: tuple[str, ...]) -> tuple[str, ...]:
 
 
 Outboxes = Annotated[
-    tuple[Annotated[str, AfterValidator(lambda value: _read_address(_POSTGRES_SCHEMES[:2], value))], ...],
+    tuple[Annotated[str, AfterValidator(lambda value: _read_address((), value))], ...],
     NoDecode,
     BeforeValidator(_read_outboxes),
     Field(repr=False),
@@ -184,7 +197,7 @@ class Settings(BaseSettings):
     directory.
 
     Attributes:
-        postgres: a `postgresql://` DSN, or `embedded:FOLDER`.
+        postgres: an address as psql or SQLAlchemy accept it, or `embedded:FOLDER`.
         log: the log's address: like `postgres`, or `kafka://host:port[,host:port]`. Default: the same
             database as `postgres`.
         outbox: other databases in which applications enqueue jobs in their own transactions, as

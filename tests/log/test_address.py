@@ -18,10 +18,16 @@ async def test_wrong_addresses_are_rejected(address: str) -> None:
 
 @pytest.mark.parametrize(
     "address",
-    ["kafka:", "kafka://", "kafka:broker:9092", "kafka://broker", "kafka://a:1,b", "kafka://u:p@a:1"],
+    ["kafka:", "kafka://", "kafka:broker:9092", "kafka://broker", "kafka://a:1,b"],
 )
 async def test_a_kafka_address_needs_host_and_port_of_each_broker(address: str) -> None:
     with pytest.raises(UnusableAddress, match=rf"'{address}'.*kafka://host:port"):
+        await open_log(address)
+
+
+@pytest.mark.parametrize("address", ["kafka://u:secret@a:1", "mysql://u:secret@db", "kafka://u:secret/a:1"])
+async def test_a_wrong_address_with_a_password_is_not_quoted(address: str) -> None:
+    with pytest.raises(UnusableAddress, match=r"^The log address is wrong.*kafka://host:port"):
         await open_log(address)
 
 

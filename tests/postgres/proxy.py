@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import parse_qs, urlsplit, urlunsplit
@@ -17,7 +18,8 @@ class Proxy:
         hides_end: whether clients do not notice that the server has closed a connection.
     """
 
-    def __init__(self, dsn: str) -> None:
+    def __init__(self, dsn: str, tls: ssl.SSLContext | None = None) -> None:
+        self._tls = tls
         self._target = urlsplit(dsn)
         self.dsn = ""
         self.swallow: bytes | None = None
@@ -31,6 +33,14 @@ class Proxy:
         return await asyncio.open_connection(host, port)
 
     async def _serve(self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+        if self._tls is not None:
+            await from_client.readexactly(8)  # the request for TLS
+            to_client.write(b"S")
+            try:
+                await to_client.start_tls(self._tls)
+            except OSError:  # the client does not trust the certificate
+                to_client.transport.abort()
+                return
         from_server, to_server = await self._connect()
         is_lost = False
 
@@ -63,9 +73,9 @@ class Proxy:
 
     @classmethod
     @asynccontextmanager
-    async def running(cls, dsn: str) -> AsyncIterator[Proxy]:
+    async def running(cls, dsn: str, tls: ssl.SSLContext | None = None) -> AsyncIterator[Proxy]:
         """Run a proxy for a server, and close it with its connections."""
-        proxy = cls(dsn)
+        proxy = cls(dsn, tls)
         server = await asyncio.start_server(proxy._serve, "127.0.0.1", 0)
         user = proxy._target.username or "postgres"
         password = f":{proxy._target.password}" if proxy._target.password else ""

@@ -1,4 +1,4 @@
-"""Addresses, lost connections, and a full pool."""
+"""Lost connections and a full pool."""
 
 from __future__ import annotations
 
@@ -10,42 +10,11 @@ import asyncpg
 import pytest
 from tests.projection.log import BOUND
 
-from tidelog_projections.connection import address_of
 from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
 from tidelog_projections.projection import Projection
 
 if TYPE_CHECKING:
     from tidelog_projections.connection import Connection
-
-
-@pytest.mark.parametrize(
-    ("dsn", "shown"),
-    [
-        ("postgresql://ann:p%40ss@db:5432/jobs", "postgresql://ann@db:5432/jobs"),
-        ("postgres://db/jobs?sslmode=require&password=x", "postgres://db/jobs?sslmode=require"),
-        ("postgresql://postgres:@/jobs?host=/var/run/pg", "postgresql://postgres@/jobs?host=/var/run/pg"),
-        ("host=db password=secret", "(a DSN that is no postgresql:// URL)"),
-        ("postgresql://[db", "(a DSN that is no URL)"),
-    ],
-)
-def test_an_address_for_messages_has_no_secrets(dsn: str, shown: str) -> None:
-    assert address_of(dsn) == shown
-
-
-@pytest.mark.parametrize(
-    ("dsn", "shown"),
-    [
-        ("postgresql://ann:secret@127.0.0.1:1/jobs?password=secret2", "postgresql://ann@127.0.0.1:1/jobs"),
-        ("host=db password=secret", "no postgresql:// URL"),
-        ("postgresql://[db", "no URL"),
-        ("mysql://ann:secret@db/jobs", "no postgresql:// URL"),
-    ],
-)
-async def test_an_error_of_connecting_has_the_address(dsn: str, shown: str) -> None:
-    with pytest.raises(ProjectionUnavailable, match="TIDELOG_POSTGRES") as unavailable:
-        await Projection.connect(dsn, retry_seconds=0)
-    assert shown in str(unavailable.value)
-    assert "secret" not in str(unavailable.value)
 
 
 async def test_a_missing_database_is_reported_at_once(postgres_server: str) -> None:

@@ -35,7 +35,9 @@ class Server:
     def create(self) -> None:
         self._empty()
         self._run("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-sync")
-        self._configure("fsync = off", "wal_keep_size = 1GB", "wal_retrieve_retry_interval = 200ms")
+        self._configure(
+            "fsync = off", "wal_level = logical", "wal_keep_size = 1GB", "wal_retrieve_retry_interval = 50ms"
+        )
         self.start()
 
     def copy_from(self, primary: Server) -> None:
@@ -79,6 +81,10 @@ class Server:
     def resume(self) -> None:
         self._signal_paused(signal.SIGCONT)
         self._paused = []
+
+    def run(self, program: str, *arguments: str) -> None:
+        """Run a program of Postgres, such as `psql`."""
+        self._folder.run(program, *arguments)
 
     def sql(self, statement: str) -> list[tuple]:
         with psycopg.connect(self.dsn, autocommit=True) as connection:

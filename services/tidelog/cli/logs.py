@@ -18,6 +18,8 @@ from tidelog.formatting import escape, escape_json, escape_lines, indent_lines
 
 _KAFKA_CLIENT: Final = "aiokafka"
 _REPEAT_SECONDS: Final = 30.0
+_OUTAGE_SECONDS: Final = 55.0
+"""Less than the minute after which each part warns again, so that the first of them passes."""
 _REMEMBERED: Final = 1_000
 _RECORD_FIELDS: Final = {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"}
 """The fields of every record. All others were passed as `extra`."""
@@ -112,6 +114,31 @@ class _KafkaClientFilter(logging.Filter):
         return True
 
 
+class _OutageFilter(logging.Filter):
+    """Passes one warning a minute for each cause of an outage, however many parts of the process meet it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._logged: dict[str, float] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno != logging.WARNING or not isinstance(record.args, tuple):
+            return True
+        from tidelog.log.port import LogUnavailable, OutcomeUnknown
+        from tidelog_projections.errors import ProjectionUnavailable
+
+        outages = LogUnavailable | OutcomeUnknown | ProjectionUnavailable
+        cause = next((str(error) for error in record.args if isinstance(error, outages)), None)
+        if cause is None or not record.name.startswith("tidelog"):
+            return True
+        now = time.monotonic()
+        self._logged = {text: at for text, at in self._logged.items() if now - at < _OUTAGE_SECONDS}
+        if cause in self._logged:
+            return False
+        self._logged[cause] = now
+        return True
+
+
 def logs_json() -> bool:
     """Whether every line on standard error must be JSON."""
     return any(isinstance(handler.formatter, _JsonFormatter) for handler in logging.getLogger().handlers)
@@ -145,3 +172,4 @@ def set_up_logging(
         logging.getLogger(_KAFKA_CLIENT).setLevel(logging.CRITICAL)
     if level is not LogLevel.DEBUG:
         handler.addFilter(_KafkaClientFilter())
+        handler.addFilter(_OutageFilter())

@@ -27,9 +27,9 @@ def read_settings() -> Settings:
 
 def without_password(address: str) -> str:
     """The address of the log or of Postgres, for messages."""
-    from tidelog_projections.connection import address_of
+    from tidelog_projections.address import shown
 
-    return address_of(address) if address.startswith("postgres") else address
+    return shown(address)
 
 
 @asynccontextmanager

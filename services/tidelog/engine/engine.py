@@ -10,7 +10,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tidelog.clock import Backoff, Clock, pause, wall_clock
+from tidelog.clock import Backoff, Clock, Reminder, pause, wall_clock
 from tidelog.core.state import PartitionState, Retention
 from tidelog.engine.processor import Processor, ProcessorSettings
 from tidelog.formatting import listed
@@ -99,6 +99,7 @@ class Engine:
     _stop: asyncio.Event = field(default_factory=asyncio.Event)
     _logged: frozenset[int] | None = None
     _failures: set[str] = field(default_factory=set)
+    _reminder: Reminder = field(default_factory=Reminder)
 
     @property
     def serving(self) -> frozenset[int]:
@@ -168,7 +169,7 @@ class Engine:
         try:
             await member.changed(timeout=self.settings.poll)
         except LogError as error:
-            logger.warning("Cannot read the partition assignment, retrying: %s", error)
+            logger.log(self._reminder.log_level, "Cannot read the partition assignment, retrying: %s", error)
             await pause(self._stop, self.settings.poll)
 
     def _follow_assignment(self, assignment: frozenset[int]) -> None:
@@ -257,10 +258,12 @@ class Engine:
             await backoff.pause(self._stop)
 
     def _log_failure(self, partition: Partition, error: TidelogError) -> None:
-        """Log an outage once, not for each partition and each retry."""
+        """Log an outage once a minute, not for each partition and each retry."""
+        level = self._reminder.log_level
         if str(error) not in self._failures:
             self._failures.add(str(error))
-            logger.warning("Taking over partition %d again: %s", partition, error)
+            level = logging.WARNING
+        logger.log(level, "Taking over partition %d again: %s", partition, error)
 
     async def _stop_serving(self, *, is_graceful: bool) -> None:
         """Stop all partitions. If it is graceful, first wait for their transactions in flight."""

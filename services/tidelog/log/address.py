@@ -7,8 +7,11 @@ from typing import Final
 
 from tidelog.log.kafka.options import KafkaOptions
 from tidelog.log.port import Log, LogError
+from tidelog_projections.address import is_postgres
 
 _BROKERS: Final = re.compile(r"//[^\s,/@:]+:\d{1,5}(,[^\s,/@:]+:\d{1,5})*")
+_WITHOUT_SECRETS: Final = re.compile(r"(\w*:)?([\w./,-]|:(?=\d{0,5}(,|$)))*")
+"""Names and ports only."""
 
 
 class UnusableAddress(LogError):
@@ -31,7 +34,7 @@ async def open_log(address: str, *, kafka: KafkaOptions | None = None, create: b
     """
     # The adapters are imported here, so that a process only loads the libraries of the log that it uses.
     scheme, _, rest = address.partition(":")
-    if scheme in {"postgresql", "postgres", "embedded"} and rest:
+    if is_postgres(address) or (scheme == "embedded" and rest):
         from tidelog.log.postgres.log import PostgresLog
 
         return await PostgresLog.open(address, create=create)
@@ -46,7 +49,8 @@ async def open_log(address: str, *, kafka: KafkaOptions | None = None, create: b
                 " pip install 'tidelog[kafka]'"
             ) from error
         return await KafkaLog.open(rest.removeprefix("//"), kafka)
+    quoted = f" {address!r}" if _WITHOUT_SECRETS.fullmatch(address) else ""
     raise UnusableAddress(
-        f"The log address {address!r} is wrong. Use postgresql://user@host/database, embedded:FOLDER, or"
+        f"The log address{quoted} is wrong. Use postgresql://user@host/database, embedded:FOLDER, or"
         " kafka://host:port[,host:port]."
     )

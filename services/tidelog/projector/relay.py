@@ -60,10 +60,8 @@ class Relay:
                 _logger.log(self._backoff.log_level, "%s", error)
                 await self._backoff.pause(stop)
             except TidelogError as error:
-                _logger.warning(
-                    "Jobs in an outbox are not forwarded; retrying in %.1f s: %s",
-                    self._backoff.seconds,
-                    error,
+                _logger.log(
+                    self._backoff.log_level, "Jobs in an outbox are not forwarded; retrying: %s", error
                 )
                 await self._backoff.pause(stop)
 

@@ -121,7 +121,8 @@ class ScheduleSync:
                     if self._prunes:
                         await self._prune(client)
             except TidelogError as error:
-                _logger.warning(
+                _logger.log(
+                    self._backoff.log_level,
                     "Could not create or update all declared schedules. Retrying in %g s: %s",
                     self._backoff.seconds,
                     error,

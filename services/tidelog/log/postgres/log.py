@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Self, TypeVar
 from weakref import WeakSet
 
+from tidelog.clock import Reminder
 from tidelog.log.adapter import check_specs, group_in_use
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
@@ -245,7 +246,7 @@ class PostgresLog(Log):
             )
 
     async def _keep_cleaning(self) -> None:
-        is_failing = False
+        reminder = Reminder()
         while True:
             await asyncio.sleep(_CLEAN_SECONDS)
             try:
@@ -253,11 +254,10 @@ class PostgresLog(Log):
                 ((is_cleaner,),) = await self._session.fetch("SELECT tidelog_log.has_cleaner($1)", members)
                 if is_cleaner:
                     await self.clean(compact_after=_COMPACT_AFTER)
-                is_failing = False
             except LogError as error:
-                if not is_failing:
-                    is_failing = True
-                    logger.warning("Old records of the log were not deleted; trying again: %s", error)
+                logger.log(
+                    reminder.log_level, "Old records of the log were not deleted; trying again: %s", error
+                )
 
     async def close(self) -> None:
         if self._cleaning is not None:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
+from tidelog.clock import Reminder
 from tidelog.log.adapter import SignalledMember, assign, process_name
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError, LogUnavailable
 from tidelog.log.postgres.session import SCHEMA, STATEMENT_SECONDS, Session, transaction
@@ -103,7 +104,7 @@ class PostgresMember(SignalledMember):
         self._wake.set()
 
     async def _keep_beating(self) -> None:
-        is_failing = False
+        reminder = Reminder()
         while True:
             try:
                 async with asyncio.timeout(HEARTBEAT_SECONDS):
@@ -113,11 +114,8 @@ class PostgresMember(SignalledMember):
             self._wake.clear()
             try:
                 await self._beat()
-                is_failing = False
             except LogError as error:
-                if not is_failing:
-                    is_failing = True
-                    logger.warning("A heartbeat for the group failed; retrying: %s", error)
+                logger.log(reminder.log_level, "A heartbeat for the group failed; retrying: %s", error)
 
     async def _beat(self) -> None:
         """Send a heartbeat. If the assignment does not fit the living members, change it."""

@@ -19,7 +19,7 @@ from tidelog.log.postgres.session import STATEMENT_SECONDS, channel_of
 from tidelog.log.postgres.topics import Topic
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
-from tidelog_projections.connection import address_of
+from tidelog_projections.address import shown
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection, Session
@@ -91,7 +91,7 @@ class Outbox:
         try:
             log = await PostgresLog.open(address, create=create)
         except LogNotFound as error:
-            raise _missing(_shown(address), commands) from error
+            raise _missing(shown(address), commands) from error
         try:
             return cls(log, log.session, await _find_topic(log, commands, create=create))
         except BaseException:
@@ -178,14 +178,10 @@ def _missing(address: str, commands: str) -> LogNotFound:
     )
 
 
-def _shown(address: str) -> str:
-    return address_of(address) if address.startswith("postgres") else address
-
-
 async def outbox_status(address: str, commands: str) -> OutboxStatus:
     """What waits in a database, or why it cannot be read."""
     try:
         async with asyncio.timeout(STATEMENT_SECONDS), await Outbox.open(address, commands) as outbox:
             return await outbox.status()
     except (TidelogError, TimeoutError) as error:
-        return OutboxStatus(_shown(address), None, error=str(error) or "Postgres does not answer")
+        return OutboxStatus(shown(address), None, error=str(error) or "Postgres does not answer")

@@ -20,9 +20,11 @@ import asyncpg
 from tidelog.clock import Backoff
 from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogUnavailable, OutcomeUnknown
-from tidelog_projections.connection import APPLICATION_NAME, address_of, is_behind_pooler, is_transient
+from tidelog_projections.address import PostgresAddress
+from tidelog_projections.connector import Connector, belongs_to_connection, is_transient
+from tidelog_projections.driver import ERRORS, ConnectFailed
 from tidelog_projections.embedded import EmbeddedPostgres
-from tidelog_projections.errors import EmbeddedPostgresError, ProjectionError
+from tidelog_projections.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
 from tidelog_projections.migration import MIGRATION_LOCK, ensure_schema, read_migrations
 
 if TYPE_CHECKING:
@@ -46,10 +48,15 @@ _POLL_SECONDS: Final = 5.0
 _POLL_SECONDS_WITHOUT_NOTIFICATIONS: Final = 0.2
 _QUIET_SECONDS: Final = 1.0
 """After so long without statements, the next ones do not keep other connections open."""
-_CACHED_STATEMENTS: Final = 100
+_LONGEST_PAUSE_SECONDS: Final = 2.0
 _FIRST_REPEAT_SECONDS: Final = 0.01
 _CREATE_ENQUEUE: Final = "FUNCTION tidelog.enqueue("
-"""Part of the migration that creates this function."""
+"""Part of each migration that creates or changes this function."""
+
+_GRANT: Final = (
+    f". Use the role that ran `tidelog init` and owns the schema {SCHEMA}, or make this role a member of it:"
+    " GRANT owner TO role"
+)
 
 _OUTDATED: Final = asyncpg.UndefinedTableError, asyncpg.UndefinedColumnError, asyncpg.UndefinedFunctionError
 """Errors of a process on the schema of an earlier release."""
@@ -63,11 +70,8 @@ _NOTIFY: Final = """
 SELECT set_config('synchronous_commit', 'off', true), pg_notify(channel, '')
 FROM unnest($1::text[]) AS channel
 """
-_IS_READ_COMMITTED: Final = "SELECT WHERE current_setting('default_transaction_isolation') = 'read committed'"
 _HAS_MOVED: Final = "SELECT true FROM tidelog_log.topics WHERE moved_to = $1"
 _NOTIFY_STEADILY: Final = "CALL tidelog_log.notify_steadily($1)"
-# TimeoutError is an OSError. asyncpg raises InternalClientError for some connections that were lost.
-_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 
 _warned: Final[set[str]] = set()
 """The addresses of poolers that this process has warned of."""
@@ -87,20 +91,15 @@ class Session:
     """The connections of a `PostgresLog`. Use `open`.
 
     Args:
-        connect: opens a connection.
+        connector: opens connections.
         listener: the first one. None behind a connection pooler, which passes on no notifications.
-        address: for messages.
         server: the embedded server. It is started again if it dies.
     """
 
     def __init__(
-        self,
-        connect: Callable[[], Awaitable[Connection]],
-        listener: Connection | None,
-        address: str,
-        server: EmbeddedPostgres | None,
+        self, connector: Connector, listener: Connection | None, server: EmbeddedPostgres | None
     ) -> None:
-        self._connect = connect
+        self._connector = connector
         self._places = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._connections: set[Connection] = set()
         """All but the listener."""
@@ -109,7 +108,7 @@ class Session:
         self._unused = 0
         """How many of them have not been used since `_close_unused`."""
         self._closing: asyncio.TimerHandle | None = None
-        self.address = address
+        self.address = connector.address.shown
         self._server = server
         self._callbacks: defaultdict[str, set[Callback]] = defaultdict(set)
         self._unsent: set[str] = set()
@@ -133,34 +132,24 @@ class Session:
             LogUnavailable: Postgres does not respond.
             LogError: its settings do not suit the log.
         """
-        address = address_of(dsn)
-        settings = {"application_name": APPLICATION_NAME}
-        is_pooled = False
-
-        async def connect() -> Connection:
-            return await asyncpg.connect(
-                dsn,
-                timeout=STATEMENT_SECONDS,
-                # Behind a pooler, each transaction may run on another connection of the server.
-                statement_cache_size=0 if is_pooled else _CACHED_STATEMENTS,
-                server_settings=settings,
-            )
-
+        try:
+            connector = Connector(PostgresAddress.parse(dsn), timeout=STATEMENT_SECONDS)
+        except InvalidAddress as error:
+            raise LogError(str(error)) from None
+        address = connector.address.shown
         listener: Connection | None = None
         try:
-            listener = await connect()
-            is_pooled = await is_behind_pooler(listener)
-            is_read_committed = await listener.execute(_IS_READ_COMMITTED) == "SELECT 1"
+            listener = await connector.connect()
+            assert connector.server is not None  # noqa: S101  set by each connection
+            is_pooled, is_read_committed = connector.server.is_pooled, connector.server.is_read_committed
             if is_pooled or not is_read_committed:
                 listener.terminate()
                 listener = None
             if not is_read_committed and not is_pooled:
                 # The statements of the log wait for locks, and must then see what was committed before.
-                settings["default_transaction_isolation"] = "read committed"
-                listener = await connect()
-        except _ERRORS as error:
-            if listener is not None:
-                listener.terminate()
+                connector.settings["default_transaction_isolation"] = "read committed"
+                listener = await connector.connect()
+        except ERRORS as error:
             raise _unavailable(address, error, STATEMENT_SECONDS) from error
         if is_pooled:
             _warn_of_pooler(address)
@@ -170,7 +159,7 @@ class Session:
                     " connection pooler does not let Tidelog change it. Run ALTER ROLE ... SET"
                     " default_transaction_isolation = 'read committed' for the role of Tidelog."
                 )
-        return cls(connect, listener, address, server)
+        return cls(connector, listener, server)
 
     async def prepare(self, *, create: bool) -> None:
         """Create or upgrade the schema; or only check that it is there.
@@ -240,17 +229,18 @@ class Session:
                 connection = listener or await self._take_connection()
                 has_begun = True
                 try:
-                    return await work(connection)
+                    with self._connector.watching():
+                        return await work(connection)
                 except BaseException as error:
-                    # A statement may still run, and cancelling it takes as long as the server likes. After
-                    # FATAL, the server closes the connection anyway.
                     if getattr(error, "severity_en", None) != "ERROR":
+                        self._connector.abandon(connection)
+                    elif belongs_to_connection(error):
                         connection.terminate()
                     raise
                 finally:
                     if listener is None:
                         self._put_back(connection)
-        except _ERRORS as error:
+        except ERRORS as error:
             if not has_begun or (_is_rolled_back(error) and is_transient(error)):
                 raise _unavailable(self.address, error, timeout) from error
             reason = _reason(error, timeout)
@@ -260,7 +250,8 @@ class Session:
                     f" ({reason}). Run `tidelog init`, which upgrades it."
                 ) from error
             if _is_rolled_back(error):
-                raise LogError(f"Postgres at {self.address} refused: {reason}") from error
+                hint = _GRANT if isinstance(error, asyncpg.InsufficientPrivilegeError) else ""
+                raise LogError(f"Postgres at {self.address} refused: {reason}{hint}") from error
             raise OutcomeUnknown(f"Postgres at {self.address} did not confirm: {reason}") from error
 
     def check_open(self) -> None:
@@ -286,7 +277,7 @@ class Session:
             if not connection.is_closed():
                 return connection
             self._connections.discard(connection)
-        connection = await self._connect()
+        connection = await self._connector.connect()
         self._connections.add(connection)
         return connection
 
@@ -343,7 +334,7 @@ class Session:
                     raise
                 finally:
                     self._put_back(connection)
-        except _ERRORS as error:
+        except ERRORS as error:
             logger.debug("Each append notifies: %s", error)
 
     async def _keep_sending(self) -> None:
@@ -363,26 +354,25 @@ class Session:
 
     async def _keep_listening(self, connection: Connection | None) -> None:
         """Keep a connection for notifications, until `close`."""
-        backoff, never = Backoff(), asyncio.Event()
-        is_failing = False
+        backoff, never = Backoff(longest=_LONGEST_PAUSE_SECONDS), asyncio.Event()
         while True:
+            began = time.monotonic()
             try:
                 if connection is None:
                     if self._server is not None:
                         await self._server.ensure_running()
-                    connection = await self._connect()
-                backoff.reset()
-                is_failing = False
+                    connection = await self._connector.connect()
                 await self._serve(connection)
-            except (*_ERRORS, EmbeddedPostgresError) as error:
-                if not is_failing:
-                    is_failing = True
-                    logger.warning("No notifications from the log at %s; retrying: %s", self.address, error)
+            except (*ERRORS, EmbeddedPostgresError) as error:
+                message = "No notifications from the log; retrying: %s"
+                logger.log(backoff.log_level, message, _unavailable(self.address, error, STATEMENT_SECONDS))
             finally:
                 self._listener = None
                 if connection is not None:
                     connection.terminate()
             connection = None
+            if time.monotonic() - began > _LONGEST_PAUSE_SECONDS:  # a standby accepts it, but refuses LISTEN
+                backoff.reset()
             await backoff.pause(never)
 
     async def _serve(self, connection: Connection) -> None:
@@ -395,12 +385,13 @@ class Session:
             unsent, self._unsent = self._unsent, set()
             if unheard or unwanted or unsent:
                 async with self._listener_lock:
-                    for channel in unheard:
-                        await connection.add_listener(channel, self._receive)
-                    for channel in unwanted:
-                        await connection.remove_listener(channel, self._receive)
-                    if unsent:
-                        await connection.execute(_NOTIFY, list(unsent), timeout=STATEMENT_SECONDS)
+                    with self._connector.watching():
+                        for channel in unheard:
+                            await connection.add_listener(channel, self._receive)
+                        for channel in unwanted:
+                            await connection.remove_listener(channel, self._receive)
+                        if unsent:
+                            await connection.execute(_NOTIFY, list(unsent), timeout=STATEMENT_SECONDS)
             heard = (heard | unheard) - unwanted
             self._listener = connection
             for channel in unheard:
@@ -460,6 +451,7 @@ class Session:
             self._closing.cancel()
         for connection in self._connections:
             connection.terminate()
+        await self._connector.close()
 
 
 def _is_rolled_back(error: Exception) -> bool:
@@ -483,6 +475,13 @@ def _reason(error: Exception, timeout: float) -> str:
 
 
 def _unavailable(address: str, error: Exception, timeout: float) -> LogUnavailable:
+    if isinstance(error, ConnectFailed):
+        return LogUnavailable(f"Cannot connect to the log in Postgres at {address}: {error}.")
+    if isinstance(error, asyncpg.ReadOnlySQLTransactionError):
+        return LogUnavailable(
+            f"Postgres at {address} is a standby, or read-only. Tidelog continues when this address leads to"
+            " the primary."
+        )
     if isinstance(error, asyncpg.DiskFullError):
         return LogUnavailable(
             f"The disk of Postgres at {address} is full ({error}). Make room on it. Tidelog then continues."
@@ -520,4 +519,6 @@ async def _ensure_schema(connection: Connection) -> None:
         async with connection.transaction():
             await connection.execute("SELECT pg_advisory_xact_lock($1)", MIGRATION_LOCK)
             await connection.execute("SET LOCAL search_path = tidelog_log, pg_temp")
-            await connection.execute(next(file for file in migrations.values() if _CREATE_ENQUEUE in file))
+            for script in migrations.values():
+                if _CREATE_ENQUEUE in script:
+                    await connection.execute(script)

@@ -1,0 +1,285 @@
+"""Parses the address of a Postgres database: a URL as psql and SQLAlchemy accept it, or `host=… dbname=…`.
+
+No message has any part of a password. In an address that does not parse, any word could be one, so errors
+quote nothing but the names of known options.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote, unquote_plus, urlencode
+
+from tidelog_projections.errors import InvalidAddress
+
+_URL: Final = re.compile(r"(postgres(?:ql)?)(?:\+\w+)?://(.*)", re.DOTALL | re.IGNORECASE)
+_AUTHORITY: Final = re.compile(r"[^/?]*")
+_HOST: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(.*))?", re.DOTALL)
+_KEYWORD: Final = re.compile(r"(\w+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)(?:[^\s\\]|\\.)*|$))\s*")
+_STRAY_PASSWORD: Final = re.compile(r"(?:password|passwd|pwd)\s*[=:]", re.IGNORECASE)
+_ENCODE: Final = "In a user name or password, write / as %2F, ? as %3F, @ as %40, & as %26 and % as %25"
+_FORMS: Final = "postgresql://user:password@host:5432/database or host=… dbname=…"
+
+_SECRETS: Final = frozenset({"password", "sslpassword"})
+_SHOWN: Final = frozenset({"host", "port", "user", "dbname", "service", "sslmode"})
+DRIVER_OPTIONS: Final = frozenset(
+    """dbname user password passfile service sslmode sslcert sslkey sslrootcert sslnegotiation sslcrl
+    sslpassword ssl_min_protocol_version ssl_max_protocol_version target_session_attrs krbsrvname gsslib
+    """.split()  # noqa: SIM905
+)
+"""Options that asyncpg understands as libpq does."""
+_NUMBERS: Final = frozenset(
+    "connect_timeout keepalives keepalives_idle keepalives_interval keepalives_count tcp_user_timeout".split()  # noqa: SIM905
+)
+_WITHOUT_EFFECT: Final = frozenset(
+    """client_encoding fallback_application_name sslcompression sslsni sslkeylogfile gssdelegation
+    load_balance_hosts min_protocol_version max_protocol_version async_fallback prepare_threshold
+    prepared_statement_cache_size statement_cache_size pgbouncer""".split()  # noqa: SIM905
+)
+"""Options of libpq and of SQLAlchemy's drivers that protect nothing, and that Tidelog decides for itself."""
+_UNSUPPORTED: Final[Mapping[str, frozenset[str]]] = {
+    "gssencmode": frozenset({"disable", "prefer"}),
+    "sslcertmode": frozenset({"allow"}),
+    "replication": frozenset({"0", "false", "off", "no"}),
+} | dict.fromkeys(
+    """require_auth requirepeer sslcrldir oauth_issuer oauth_client_id oauth_client_secret oauth_scope
+    scram_client_key scram_server_key""".split(),  # noqa: SIM905
+    frozenset(),
+)
+"""Options that asyncpg cannot honour, with the values that ask for nothing."""
+_CHOICES: Final = {
+    "sslmode": ("disable", "allow", "prefer", "require", "verify-ca", "verify-full"),
+    "channel_binding": ("disable", "prefer", "require"),
+    "target_session_attrs": ("any", "read-write", "read-only", "primary", "standby", "prefer-standby"),
+}
+_KNOWN: Final = (
+    DRIVER_OPTIONS | _NUMBERS | _WITHOUT_EFFECT | {*_UNSUPPORTED, *_CHOICES}
+    | {"host", "hostaddr", "port", "database", "ssl", "requiressl", "options", "application_name"}
+)  # fmt: skip
+
+
+class Host(NamedTuple):
+    """A name or the folder of a socket, and a port. None stands for the default of libpq."""
+
+    name: str | None
+    port: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class PostgresAddress:
+    """A parsed address. Use `parse`."""
+
+    shown: str
+    """The address for messages."""
+    hosts: tuple[Host, ...] = field(repr=False)
+    options: Mapping[str, str] = field(repr=False)
+    """The options of the client, by their names in libpq."""
+    settings: Mapping[str, str] = field(repr=False)
+    """All other parameters, such as `search_path`. The server gets them as settings."""
+    is_ambiguous: bool
+    """Whether a piece of the password may have been read as something else, which the server would quote."""
+
+    @classmethod
+    def parse(cls, text: str) -> PostgresAddress:
+        """Parse an address. Raises `InvalidAddress`."""
+        text = text.strip()
+        if "\0" in unquote(text):
+            raise InvalidAddress("it has a NUL character")
+        url = _URL.fullmatch(text)
+        pairs, is_ambiguous = _read_url(url[2]) if url else (list(_read_keywords(text)), False)
+        given = _merge(pairs)
+        if any(_STRAY_PASSWORD.search(given.get(name, "")) for name in _SHOWN | {"options"}):
+            raise InvalidAddress(f"its password is in the wrong place. Write {_FORMS}")
+        names = [name for name, _ in pairs]
+        after_secret = next((names[i:] for i, name in enumerate(names) if name in _SECRETS), [])  # `a&b=c`
+        options = _checked({name: value for name, value in given.items() if name in _KNOWN})
+        settings = {name: value for name, value in given.items() if name not in _KNOWN}
+        settings |= {name: options.pop(name) for name in ("options", "application_name") if name in options}
+        hosts = _pair_hosts(options)
+        shown = _show(url[1].lower() if url else "postgresql", hosts, options)
+        return cls(
+            "(an address with an unescaped @)" if is_ambiguous else shown,
+            hosts,
+            options,
+            settings,
+            is_ambiguous or not _KNOWN.issuperset(after_secret),
+        )
+
+    @property
+    def advice(self) -> str:
+        """Takes the place of the reason for a failed connection if the address `is_ambiguous`."""
+        return f"the reason is not shown, because it may have a piece of the password. {_ENCODE}"
+
+
+def shown(address: str) -> str:
+    """Any address of a log or a database, for messages."""
+    if address.startswith("embedded:") or re.fullmatch(r"kafka://[\w.,:\[\]-]*", address):
+        return address
+    try:
+        return PostgresAddress.parse(address).shown
+    except InvalidAddress:
+        return "(an invalid address)"
+
+
+def is_postgres(address: str) -> bool:
+    """Whether this is meant as the address of a Postgres server, valid or not."""
+    return re.match(r"\s*(postgres(ql)?(\+\w+)?://|\w+\s*=)", address, re.IGNORECASE) is not None
+
+
+def _read_url(rest: str) -> tuple[list[tuple[str, str]], bool]:
+    """The options in a URL after its scheme, and whether they are ambiguous.
+
+    Generated passwords often have `/`, `?` or `@`, and SQLAlchemy and psql accept some of these unescaped.
+    """
+    authority = rest[: _AUTHORITY.match(rest).end()]  # type: ignore[union-attr]  # it matches any text
+    credentials = authority.rpartition("@")[0]
+    before_last_at, _, after_last_at = rest.rpartition("@")
+    if before_last_at == credentials or ":" not in before_last_at:
+        return list(_split_url(credentials, rest[len(credentials) :].removeprefix("@"))), False
+    # There is an @ after the host. Either it is in a value, or the password reaches up to it.
+    if authority.endswith(":") and rest.count("@") == 1:  # it begins with / or ?
+        return list(_split_url(before_last_at, after_last_at)), False
+    try:
+        pairs = list(_split_url(credentials, rest[len(credentials) :].removeprefix("@")))
+    except InvalidAddress:
+        if rest.count("@") > 1:
+            raise InvalidAddress(f"it is not clear where its password ends. {_ENCODE}") from None
+        return list(_split_url(before_last_at, after_last_at)), False
+    path, _, query = rest[len(authority) :].partition("?")
+    if "@" not in path and all(pair.partition("=")[0] in _KNOWN for pair in query.split("&") if "@" in pair):
+        return pairs, False
+    if "/" in after_last_at.partition("?")[0]:
+        raise InvalidAddress(f"it is not clear where its password ends. {_ENCODE}")
+    return pairs, True
+
+
+def _split_url(credentials: str, rest: str) -> Iterator[tuple[str, str]]:
+    user, _, password = credentials.partition(":")
+    location, _, query = rest.partition("?")
+    hosts, _, database = location.partition("/")
+    split = [_split_host(host) for host in hosts.split(",")]
+    yield "user", unquote(user)
+    yield "host", ",".join(unquote(host) for host, _ in split)
+    yield "port", ",".join(port for _, port in split)
+    yield "dbname", unquote(database)
+    yield "userinfo password", unquote(password)
+    query_hosts = []
+    for pair in filter(None, query.split("&")):
+        name, equals, value = pair.partition("=")
+        if not equals or not re.fullmatch(r"[A-Za-z_][\w.]*", name):
+            raise InvalidAddress(f"what follows its ? is not name=value&name=value. {_ENCODE}")
+        if name == "host":
+            query_hosts += unquote_plus(value).split(",")  # SQLAlchemy repeats it for several hosts
+        else:
+            yield name, unquote_plus(value)
+    if query_hosts:
+        split = [(host, "") if _is_without_port(host) else _split_host(host) for host in query_hosts]
+        yield "host", ",".join(host for host, _ in split)
+        yield "port", ",".join(port for _, port in split)
+
+
+def _is_without_port(host: str) -> bool:
+    """Whether this is the folder of a socket, or an IPv6 address without brackets."""
+    return host.startswith("/") or (host.count(":") > 1 and "[" not in host)
+
+
+def _split_host(text: str) -> tuple[str, str]:
+    found = _HOST.fullmatch(text)
+    if found is None or not re.fullmatch(r"[0-9]*", found[3] or ""):
+        raise InvalidAddress(f"its host and port are not name:number. {_ENCODE}")
+    return found[1] or found[2], found[3] or ""
+
+
+def _read_keywords(text: str) -> Iterator[tuple[str, str]]:
+    if not re.match(r"\w+\s*=", text):
+        raise InvalidAddress(f"it is not {_FORMS}")
+    position, has_secret = 0, False
+    while position < len(text):
+        found = _KEYWORD.match(text, position)
+        if found is None or (has_secret and found[1] not in _KNOWN):
+            raise InvalidAddress(
+                "it is not a list of known options such as host=db dbname=shop. Put a value with spaces in"
+                " single quotes"
+            )
+        if found[1] not in _KNOWN:
+            raise InvalidAddress(f"Postgres has no option {found[1]!r} for addresses")
+        has_secret |= found[1] in _SECRETS
+        yield found[1], re.sub(r"\\(.)", r"\1", found[3] if found[2] is None else found[2])
+        position = found.end()
+
+
+def _merge(pairs: list[tuple[str, str]]) -> dict[str, str]:
+    """The last value of each option, under its name in libpq. An empty value means that it is not set."""
+    aliases = {"database": "dbname", "userinfo password": "password"}
+    return {
+        aliases.get(name, name): value
+        for name, value in pairs
+        if (value.strip(",") if name in {"host", "port"} else value)
+    }
+
+
+def _checked(given: dict[str, str]) -> dict[str, str]:
+    """The options that have an effect. Raises `InvalidAddress` for wrong values and missing protection."""
+    options = {name: value for name, value in given.items() if name not in _WITHOUT_EFFECT}
+    for name, harmless in _UNSUPPORTED.items():
+        if name in options and options.pop(name) not in harmless:
+            raise InvalidAddress(
+                f"Tidelog's driver cannot honour its option {name}. Remove it. To encrypt the connection and"
+                " authenticate the server, use sslmode=verify-full"
+            )
+    if (ssl := options.pop("ssl", None)) is not None:
+        options.setdefault("sslmode", {"true": "require", "false": "disable"}.get(ssl.lower(), ssl))
+    if options.pop("requiressl", "0") != "0":
+        options.setdefault("sslmode", "require")
+    if "sslmode" in options:
+        options["sslmode"] = options["sslmode"].replace("_", "-")
+    for name, choices in _CHOICES.items():
+        if options.get(name, choices[0]) not in choices:
+            raise InvalidAddress(f"its option {name} must be one of {', '.join(choices)}")
+    for name in sorted(_NUMBERS & options.keys()):
+        if not re.fullmatch(r"-?[0-9]{1,9}", options[name]):
+            raise InvalidAddress(f"its option {name} must be a whole number")
+    if options.get("channel_binding") == "require" and options.get("sslmode") == "disable":
+        raise InvalidAddress("its option channel_binding=require needs TLS. Remove sslmode=disable")
+    if options.get("sslrootcert") == "system" and options.get("sslmode", "verify-full") != "verify-full":
+        raise InvalidAddress("its option sslrootcert=system needs sslmode=verify-full")
+    if "hostaddr" in options:
+        is_verified = options.get("sslmode") == "verify-full" or options.get("channel_binding") == "require"
+        if "host" in options and is_verified:
+            raise InvalidAddress(
+                "with its option hostaddr, Tidelog's driver cannot verify the host's name. Remove hostaddr"
+            )
+        options["host"] = options.pop("hostaddr")
+    return options
+
+
+def _pair_hosts(options: dict[str, str]) -> tuple[Host, ...]:
+    """Take the hosts and their ports out of the options."""
+    hosts, ports = options.pop("host", "").split(","), options.pop("port", "").split(",")
+    if not all(re.fullmatch(r"[0-9]{0,5}", port) and 0 < int(port or 1) < 2**16 for port in ports):
+        raise InvalidAddress(f"its port is not a number from 1 to 65535. {_ENCODE}")
+    if len(ports) not in {1, len(hosts)}:
+        raise InvalidAddress("it must have one port, or one for each host")
+    ports *= len(hosts) // len(ports)
+    return tuple(
+        Host(host or None, int(port) if port else None) for host, port in zip(hosts, ports, strict=True)
+    )
+
+
+def _show(scheme: str, hosts: tuple[Host, ...], options: Mapping[str, str]) -> str:
+    query = {name: options[name] for name in ("service", "sslmode") if name in options}
+    (first, first_port), *others = hosts
+    if first is not None and first.startswith("/") and not others:
+        query = {"host": first} | ({"port": str(first_port)} if first_port else {}) | query
+        hosts = ()
+    places = ",".join(
+        (f"[{quote(host, safe=':')}]" if host and ":" in host else quote(host or "", safe=""))
+        + (f":{port}" if port else "")
+        for host, port in hosts
+    )
+    user = f"{quote(options['user'], safe='')}@" if "user" in options else ""
+    database = f"/{quote(options['dbname'], safe='')}" if "dbname" in options else ""
+    rest = f"?{urlencode(query, safe='/', quote_via=quote)}" if query else ""
+    return f"{scheme}://{user}{places}{database}{rest}"

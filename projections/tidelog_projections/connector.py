@@ -1,0 +1,259 @@
+"""Opens connections to Postgres, for the log and for the tables, and follows the primary when it moves.
+
+An open connection stays on its server, also after the name has moved on. That server may have become a
+standby, or may be silent. So while a statement is slow, or while the only server found is read-only, the
+connector looks every few seconds where a new connection leads. Once that is another primary, it closes the
+connections to all other servers, and their statements fail as after any lost connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+import asyncpg
+
+from tidelog_projections.driver import ERRORS, open_connection
+
+if TYPE_CHECKING:
+    from tidelog_projections.address import Host, PostgresAddress
+    from tidelog_projections.driver import Connection
+
+APPLICATION_NAME: Final = "tidelog"
+_CACHED_STATEMENTS: Final = 100
+"""Prepared statements of a connection. Without them, small batches take up to 1.8 times as long."""
+_SLOW_SECONDS: Final = 2.0
+"""After so long, a statement or an attempt to connect may be waiting for a server that is gone."""
+_MAX_ABANDONED: Final = 2
+"""No connection is opened while the server still runs so many statements whose callers have given up."""
+
+_DESCRIBE: Final = """
+SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_setting('transaction_read_only') = 'off',
+    current_setting('default_transaction_isolation') = 'read committed'
+"""
+_STILL_RUNNING: Final = """
+SELECT pid FROM pg_stat_activity WHERE pid = ANY($1) AND state = 'active' AND pid <> pg_backend_pid()
+    AND (wait_event = 'SyncRep' OR query_start < clock_timestamp() - interval '5 seconds')
+"""
+_OF_CONNECTION: Final = ("08", "25", "26", "0A000", "42P05", "55000", "57P")
+"""SQLSTATEs that belong to a connection or its server: lost, read-only, prepared statements that are missing,
+outdated or another client's, tables and functions that a standby does not have, shutting down."""
+_TRANSIENT: Final = (*_OF_CONNECTION, "40", "53", "57")
+"""With them: rollbacks, insufficient resources, interventions of an operator."""
+
+
+def belongs_to_connection(error: BaseException) -> bool:
+    """Whether the statement may succeed on a new connection, but never on this one."""
+    return isinstance(error, asyncpg.PostgresError) and (error.sqlstate or "").startswith(_OF_CONNECTION)
+
+
+def is_transient(error: Exception) -> bool:
+    """Whether a retry may help."""
+    if isinstance(error, asyncpg.PostgresError):
+        return (error.sqlstate or "").startswith(_TRANSIENT)
+    return isinstance(error, OSError)
+
+
+class Server(NamedTuple):
+    """What a new connection found."""
+
+    started_at: str
+    """Tells servers apart, whatever name or proxy leads to them."""
+    is_writable: bool
+    is_read_committed: bool
+    is_pooled: bool
+    """Whether it is behind a pooler such as PgBouncer. Each transaction may then run on another connection of
+    the server, where a prepared statement is missing or is another client's."""
+
+
+_Attempt: TypeAlias = "asyncio.Task[tuple[Connection, Server]]"
+
+
+class Connector:
+    """Opens the connections of one pool. Use it on one event loop, and `close` it.
+
+    Args:
+        address: where to connect.
+        timeout: seconds for connecting, unless the address has `connect_timeout`.
+        statement_seconds: asyncpg's limit for each statement.
+    """
+
+    def __init__(
+        self, address: PostgresAddress, *, timeout: float, statement_seconds: float | None = None
+    ) -> None:
+        self.address = address
+        self.settings = {"application_name": APPLICATION_NAME, **address.settings}
+        """The settings of new connections."""
+        self.server: Server | None = None
+        """What the newest connection found."""
+        self._timeout = max(int(address.options.get("connect_timeout", 0)), 0) or timeout
+        self._statement_seconds = statement_seconds
+        self._hosts = deque(address.hosts)
+        self._open: dict[Connection, Server] = {}
+        self._abandoned: set[int] = set()
+        self._refuses_until = 0.0
+        self._began: dict[object, float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._looking: asyncio.Task[None] | None = None
+
+    async def connect(self, *_: object, **__: object) -> Connection:
+        """Connect to the primary if a host is one, else to any host. Raises one of `ERRORS`."""
+        if time.monotonic() < self._refuses_until:
+            raise self._pile_up()
+        connection = await self._find_server()
+        try:
+            if self._abandoned:
+                async with asyncio.timeout(self._timeout):
+                    asked = set(self._abandoned)
+                    running = {pid for (pid,) in await connection.fetch(_STILL_RUNNING, list(asked))}
+                self._abandoned -= asked - running
+                if len(running) >= _MAX_ABANDONED:
+                    self._refuses_until = time.monotonic() + 1.0
+                    raise self._pile_up()  # noqa: TRY301
+        except BaseException:
+            connection.terminate()
+            raise
+        return connection
+
+    def abandon(self, connection: Connection) -> None:
+        """Close a connection whose statement may still run.
+
+        The statement is not cancelled. A commit that waits for a synchronous standby would then be visible
+        although the standby does not have it. Its backend stays until the standby is back, so it is counted.
+        """
+        server = self._open.get(connection)
+        if server is not None and not server.is_pooled and not connection.is_closed():
+            self._abandoned.add(connection.get_server_pid())
+        connection.terminate()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Look for another primary while the block is slow."""
+        token = object()
+        self._began[token] = time.monotonic()
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(_SLOW_SECONDS, self._watch)
+        try:
+            yield
+        finally:
+            del self._began[token]
+
+    async def close(self) -> None:
+        """Stop looking for the primary. The connections are the caller's to close."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._looking is not None:
+            self._looking.cancel()
+            await asyncio.wait([self._looking])
+
+    def _watch(self) -> None:
+        oldest = next(iter(self._began.values()), None)
+        self._timer = None if oldest is None else asyncio.get_running_loop().call_later(1.0, self._watch)
+        is_slow = oldest is not None and time.monotonic() - oldest >= _SLOW_SECONDS
+        is_on_standby = self.server is not None and not self.server.is_writable
+        if (is_slow or is_on_standby) and (self._looking is None or self._looking.done()):
+            self._looking = asyncio.create_task(self._look(), name="tidelog looks for the primary")
+
+    async def _look(self) -> None:
+        with suppress(*ERRORS):
+            (await self._find_server()).terminate()
+        await asyncio.sleep(_SLOW_SECONDS)
+
+    async def _find_server(self) -> Connection:
+        attempts: dict[_Attempt, Host] = {}
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._timeout * len(self._hosts)):
+                    await self._try_hosts(attempts)
+            await _cancel(attempts)
+        except BaseException:
+            await _cancel(attempts)
+            for attempt in _successful(attempts):
+                attempt.result()[0].terminate()
+            raise
+        found = sorted(_successful(attempts), key=lambda attempt: not self._is_wanted(attempt))
+        if not found:
+            errors = [error for task in attempts if not task.cancelled() and (error := task.exception())]
+            # What a server says is of more use than that another host is down.
+            raise min(errors, key=lambda error: isinstance(error, OSError), default=TimeoutError())
+        for attempt in found[1:]:
+            attempt.result()[0].terminate()
+        self._hosts.rotate(-self._hosts.index(attempts[found[0]]))
+        self._adopt(*found[0].result())
+        return found[0].result()[0]
+
+    async def _try_hosts(self, attempts: dict[_Attempt, Host]) -> None:
+        """Try the hosts in turn, the last good one first. A silent attempt does not hold up the next one."""
+        hosts = list(self._hosts)
+        while {host for attempt, host in attempts.items() if attempt.done()} != set(hosts):
+            host = hosts[len(attempts) % len(hosts)]
+            attempts[asyncio.create_task(self._attempt(host))] = host
+            running = [attempt for attempt in attempts if not attempt.done()]
+            await asyncio.wait(running, timeout=_SLOW_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            found = _successful(attempts)
+            if any(map(self._is_wanted, found)) or (found and len(attempts) >= len(hosts)):
+                return
+
+    def _is_wanted(self, attempt: _Attempt) -> bool:
+        wanted = self.address.options.get("target_session_attrs")
+        return attempt.result()[1].is_writable != (wanted in {"read-only", "standby", "prefer-standby"})
+
+    def _adopt(self, connection: Connection, server: Server) -> None:
+        if self.server is not None and self.server.started_at != server.started_at:
+            self._abandoned.clear()
+            self._refuses_until = 0.0
+        for other, its_server in tuple(self._open.items()):
+            if server.is_writable and its_server.started_at != server.started_at:
+                other.terminate()
+            if other.is_closed():
+                del self._open[other]
+        self._open[connection] = self.server = server
+
+    async def _attempt(self, host: Host) -> tuple[Connection, Server]:
+        was_pooled = self.server is not None and self.server.is_pooled
+        connection = await self._open_connection(host, is_pooled=was_pooled)
+        try:
+            # A pooler gives its clients a made-up process id. Without arguments, nothing is prepared.
+            query = f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid()}"
+            is_pooled = await connection.execute(query) != "SELECT 1"
+            if is_pooled and not was_pooled:
+                connection.terminate()
+                connection = await self._open_connection(host, is_pooled=True)
+            ((started_at, is_writable, is_read_committed),) = await connection.fetch(_DESCRIBE)
+            if not is_pooled:
+                with suppress(asyncpg.InvalidParameterValueError, asyncpg.UndefinedObjectError):
+                    # Ends a statement that waits for a lock after its client has gone. Some systems lack it.
+                    await connection.execute("SET client_connection_check_interval = '2s'")
+        except BaseException:
+            connection.terminate()
+            raise
+        return connection, Server(started_at, is_writable, is_read_committed, is_pooled)
+
+    async def _open_connection(self, host: Host, *, is_pooled: bool) -> Connection:
+        return await open_connection(
+            self.address,
+            host,
+            settings=self.settings,
+            timeout=self._timeout,
+            statement_seconds=self._statement_seconds,
+            cached_statements=0 if is_pooled else _CACHED_STATEMENTS,
+        )
+
+    def _pile_up(self) -> ConnectionError:
+        return ConnectionError(
+            "it has not finished earlier statements of this process, so no more connections are opened. If it"
+            " has a synchronous standby, that one is probably away"
+        )
+
+
+def _successful(attempts: Iterable[_Attempt]) -> list[_Attempt]:
+    return [task for task in attempts if task.done() and not task.cancelled() and task.exception() is None]
+
+
+async def _cancel(attempts: Iterable[_Attempt]) -> None:
+    if running := [attempt for attempt in attempts if attempt.cancel()]:
+        await asyncio.wait(running)

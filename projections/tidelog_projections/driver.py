@@ -1,0 +1,148 @@
+"""Opens one connection with asyncpg, and does for it what only libpq knows: keepalives and parts of TLS."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import ssl
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeAlias
+from urllib.parse import urlencode
+
+import asyncpg
+
+from tidelog_projections.address import DRIVER_OPTIONS, Host, PostgresAddress
+
+if TYPE_CHECKING:
+    Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
+
+_logger: Final = logging.getLogger(__name__)
+
+ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
+"""What asyncpg raises. TimeoutError is an OSError, and some lost connections raise InternalClientError."""
+
+_SOCKET_OPTIONS: Final = {
+    "keepalives_idle": "TCP_KEEPIDLE",
+    "keepalives_interval": "TCP_KEEPINTVL",
+    "keepalives_count": "TCP_KEEPCNT",
+    "tcp_user_timeout": "TCP_USER_TIMEOUT",
+}
+_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
+_UNSUPPORTED_VARIABLES: Final = ("PGGSSENCMODE", "PGREQUIREAUTH", "PGREQUIREPEER")
+
+
+class ConnectFailed(asyncpg.InterfaceError):
+    """No connection was opened, and only a change of the address or of its files can help."""
+
+
+async def open_connection(
+    address: PostgresAddress,
+    host: Host,
+    *,
+    settings: Mapping[str, str],
+    timeout: float,
+    statement_seconds: float | None,
+    cached_statements: int,
+) -> Connection:
+    """Connect to one host of an address. Raises one of `ERRORS`, whose text has no password."""
+    options = _driver_options(address)
+    try:
+        connection: Connection = await asyncpg.connect(
+            f"postgresql://?{urlencode(options)}",
+            host=host.name,
+            port=host.port,
+            timeout=timeout,
+            command_timeout=statement_seconds,
+            statement_cache_size=cached_statements,
+            server_settings=dict(settings),
+        )
+    except asyncpg.TargetServerAttributeNotMatched:
+        raise ConnectionRefusedError("the server is not of the kind in target_session_attrs") from None
+    except (*ERRORS, ValueError) as error:
+        if (clearer := _explained(error, address)) is not None:
+            raise clearer from None
+        raise
+    _set_keepalives(connection, address.options)
+    return connection
+
+
+def _driver_options(address: PostgresAddress) -> dict[str, str]:
+    options = {name: value for name, value in address.options.items() if name in DRIVER_OPTIONS}
+    authorities = options.get("sslrootcert", os.environ.get("PGSSLROOTCERT"))
+    if _binds_channel(address):
+        # Channel binding authenticates the server. A verified certificate does, too.
+        _warn_once(
+            f"channel_binding=require for Postgres at {address.shown}: Tidelog's driver has no channel"
+            " binding. Over TCP it verifies the server's certificate instead, as with sslmode=verify-full."
+        )
+        options["sslmode"] = "verify-full"
+        if not authorities and not os.path.exists(os.path.expanduser("~/.postgresql/root.crt")):  # noqa: PTH110, PTH111  never raise
+            authorities = "system"
+    if authorities == "system":
+        options |= {"sslmode": "verify-full", "sslrootcert": _system_authorities()}
+    for name in _UNSUPPORTED_VARIABLES:
+        if os.environ.get(name, "") not in {"", "disable", "prefer"}:
+            _warn_once(f"{name} has no effect on Tidelog, whose driver cannot honour it.")
+    return options
+
+
+def _binds_channel(address: PostgresAddress) -> bool:
+    return address.options.get("channel_binding") == "require"
+
+
+def _system_authorities() -> str:
+    """The file with the certificate authorities that this host trusts."""
+    paths = ssl.get_default_verify_paths()
+    bundles = [f"{paths.capath}/{name}" for name in ("ca-certificates.crt", "ca-bundle.crt")]
+    for file in filter(None, (paths.cafile, *bundles)):
+        if Path(file).is_file():
+            return file
+    raise ConnectFailed("this host has no file of trusted authorities. Name one with sslrootcert=FILE")
+
+
+def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
+    """A replacement for an error that does not name its cause, or that may quote a password."""
+    if address.is_ambiguous and isinstance(error, OSError):
+        return ConnectionError(f"{type(error).__name__}; {address.advice}")
+    if address.is_ambiguous:
+        return ConnectFailed(f"{type(error).__name__}; {address.advice}")
+    if isinstance(error, FileNotFoundError | PermissionError):
+        for name in _FILES:
+            if address.options.get(name, "system") != "system" and not os.access(
+                address.options[name], os.R_OK
+            ):
+                return ConnectFailed(f"the file of its option {name} cannot be read")
+    if isinstance(error, ssl.SSLCertVerificationError):
+        reason = ", which channel_binding=require demands" if _binds_channel(address) else ""
+        return ConnectFailed(
+            f"its certificate was not verified{reason}: {error.verify_message}. Name its authority with"
+            " sslrootcert=FILE, and use the host name in the certificate"
+        )
+    if isinstance(error, asyncpg.UndefinedObjectError) and address.settings:
+        return ConnectFailed(f"{error}. Remove it from the address")
+    if isinstance(error, ValueError):
+        asks_for_file = address.options.get("sslmode", "").startswith("verify")
+        remedy = ". Add sslrootcert=system or sslrootcert=FILE to the address" if asks_for_file else ""
+        return ConnectFailed(f"{str(error).partition(chr(10))[0]}{remedy}")
+    return None
+
+
+def _set_keepalives(connection: Connection, options: Mapping[str, str]) -> None:
+    """Set what libpq sets. An option that the operating system lacks has no effect there either."""
+    endpoint = connection._transport.get_extra_info("socket")  # type: ignore[attr-defined]  # noqa: SLF001
+    if endpoint is None or endpoint.family == socket.AF_UNIX or options.get("keepalives") == "0":
+        return
+    with suppress(OSError):
+        endpoint.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, constant in _SOCKET_OPTIONS.items():
+            if int(options.get(name, 0)) > 0 and hasattr(socket, constant):
+                endpoint.setsockopt(socket.IPPROTO_TCP, getattr(socket, constant), int(options[name]))
+
+
+@cache
+def _warn_once(message: str) -> None:
+    _logger.warning("%s", message)
