@@ -7,6 +7,7 @@ import os
 import re
 import tomllib
 from collections.abc import Iterable
+from datetime import timedelta
 from difflib import get_close_matches
 from ipaddress import ip_network
 from pathlib import Path
@@ -22,10 +23,10 @@ from pydantic import (
 )
 from pydantic_settings import (
     BaseSettings,
+    InitSettingsSource,
     NoDecode,
     PydanticBaseSettingsSource,
     SettingsConfigDict,
-    TomlConfigSettingsSource,
 )
 
 from tidelog.core.state import Retention
@@ -41,6 +42,7 @@ from tidelog.log.kafka.options import (
 from tidelog.log.topics import DEFAULT_PARTITIONS, DEFAULT_PREFIX, Topics
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import MAX_SECONDS, from_seconds
+from tidelog_events.spellings import decode_text, in_seconds, parse_duration
 from tidelog_projections.address import PostgresAddress, is_postgres
 from tidelog_projections.errors import InvalidAddress
 from tidelog_projections.history import History
@@ -50,10 +52,14 @@ _logger = logging.getLogger(__name__)
 SETTINGS_FILE: Final = "tidelog.toml"
 PREFIX: Final = "TIDELOG_"
 _TESTS_PREFIX: Final = "TIDELOG_TEST_"
+_ENV_FILE: Final = ".env"
+_ENV_LINE: Final = re.compile(
+    rf"""^[ \t]*(?:export[ \t]+)?((?!{_TESTS_PREFIX}){PREFIX}\w+)[ \t]*=[ \t]*(?!""|'')[^\s#]""",
+    re.MULTILINE | re.IGNORECASE,
+)
+"""A line that gives one of our variables a value."""
 _MAX_PARTITIONS: Final = 10_000
-_UNITS: Final = {"": 1, "s": 1, "m": 60, "h": 3_600, "d": 24 * 3_600}
 _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
-_DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([smhd]?)", re.ASCII)
 _TOPIC_PREFIX: Final = re.compile(r"[A-Za-z0-9._-]{1,100}", re.ASCII)
 _PATH: Final = re.compile(r"(/[A-Za-z0-9._~-]+)+", re.ASCII)
 _FUNCTION: Final = re.compile(r"[\w.]+:[\w.]+")
@@ -70,12 +76,7 @@ class SettingsError(TidelogError):
 
 
 def _read_duration(value: object) -> float:
-    if isinstance(value, int | float) and not isinstance(value, bool):
-        seconds = float(value)
-    elif isinstance(value, str) and (matched := _DURATION.fullmatch(value.strip())) is not None:
-        seconds = float(matched[1]) * _UNITS[matched[2]]
-    else:
-        raise ValueError("must be a number of seconds, or a duration such as 90m, 24h or 14d")
+    seconds = in_seconds(value) if isinstance(value, timedelta) else parse_duration(str(value))
     if not 0 < seconds <= MAX_SECONDS:
         raise ValueError(f"must be more than 0 and at most {MAX_SECONDS} seconds")
     return seconds
@@ -192,9 +193,9 @@ class Settings(BaseSettings):
     """The settings of Tidelog.
 
     Each is read from the environment variable `TIDELOG_<NAME>`, or from the key `<name>` of `tidelog.toml` in
-    the working directory. Arguments override variables, and variables override the file. Unknown names are
-    logged as warnings. Relative paths become absolute at once, because handlers may change the working
-    directory.
+    the working directory. Arguments override variables, and variables override the file. An empty variable
+    is not set. Unknown names are logged as warnings, and so are those in a file `.env` that nothing has
+    loaded. Relative paths become absolute at once, because handlers may change the working directory.
 
     Attributes:
         postgres: an address as psql or SQLAlchemy accept it, or `embedded:FOLDER`.
@@ -205,7 +206,7 @@ class Settings(BaseSettings):
         prefix: the prefix of all topic names.
         partitions: the partition count of new topics. It cannot be changed later.
         retention_succeeded, retention_cancelled, retention_dead_lettered, retention_quarantined: how long an
-            ended job is kept, in seconds, or with a unit: `90m`, `24h`, `14d`.
+            ended job is kept, in seconds, or with a unit: `90m`, `1h30m`, `14d`, `1w`.
         remember: how long the id of a deleted job stays taken, so that the same key does not run it again.
         store: the folder in which engines keep ended jobs, on a local disk. You may delete it while no engine
             runs. The next start then takes longer.
@@ -245,7 +246,7 @@ class Settings(BaseSettings):
     """
 
     model_config = SettingsConfigDict(
-        env_prefix=PREFIX, toml_file=SETTINGS_FILE, extra="ignore", frozen=True, hide_input_in_errors=True
+        env_prefix=PREFIX, env_ignore_empty=True, extra="ignore", frozen=True, hide_input_in_errors=True
     )
 
     postgres: Annotated[
@@ -351,7 +352,9 @@ class Settings(BaseSettings):
 
     def model_post_init(self, _context: object, /) -> None:
         """Log warnings about unknown names, and about settings that have no effect."""
-        _warn_of_unknown(os.environ, _file_keys())
+        keys = _read_settings_file().keys()
+        _warn_of_unknown(os.environ, keys)
+        _warn_of_env_file(self.model_fields_set - keys)
         _warn_of_unused_kafka(self)
 
     @classmethod
@@ -364,17 +367,37 @@ class Settings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003 - neither are these
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """The sources. The first one takes precedence."""
-        try:
-            return init_settings, env_settings, TomlConfigSettingsSource(settings_cls)
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError, OSError) as error:
-            raise SettingsError(
-                f"{SETTINGS_FILE} is not valid TOML: {error}. Correct or remove the file."
-            ) from None
+        return init_settings, env_settings, InitSettingsSource(settings_cls, _read_settings_file())
 
 
-def _file_keys() -> Iterable[str]:
+def _read_settings_file() -> dict[str, object]:
     path = Path(SETTINGS_FILE)
-    return tomllib.loads(path.read_text(encoding="utf-8")) if path.is_file() else ()
+    try:
+        return tomllib.loads(decode_text(path.read_bytes())) if path.is_file() else {}
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError, OSError) as error:
+        raise SettingsError(
+            f"{SETTINGS_FILE} is not valid TOML: {error}. Correct or remove the file."
+        ) from None
+
+
+def _warn_of_env_file(given: Iterable[str]) -> None:
+    """Warn of variables in `.env` that nothing has loaded. `given` are the fields that are set all the same.
+
+    The file is never read unasked: that would move an existing installation to another database.
+    """
+    path = Path(_ENV_FILE)
+    try:
+        text = decode_text(path.read_bytes()) if path.is_file() else ""
+    except (OSError, UnicodeDecodeError):
+        return
+    loaded = {name.upper() for name, value in os.environ.items() if value}
+    loaded |= {f"{PREFIX}{field.upper()}" for field in given}
+    if ignored := sorted({name.upper() for name in _ENV_LINE.findall(text)} - loaded):
+        _logger.warning(
+            "%s sets %s, but Tidelog reads this file only when asked. Pass `--env-file %s` to `tidelog`, and "
+            "load the file in your application.",
+            *(_ENV_FILE, ", ".join(ignored), _ENV_FILE),
+        )
 
 
 def _settings_error(wrong: Iterable[str]) -> SettingsError:
@@ -462,7 +485,7 @@ def _names_of(field: str) -> str:
 def _source_of(field: str) -> str:
     variable = f"{PREFIX}{field.upper()}"
     value = {name.upper(): value for name, value in os.environ.items()}.get(variable)
-    if value is None:
+    if not value:
         return _names_of(field)
     return variable if field in _SECRET else f"{variable}={value!r}"
 

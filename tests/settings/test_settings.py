@@ -126,7 +126,7 @@ def test_arguments_override_variables_which_override_the_file(
 @pytest.mark.parametrize(
     ("variables", "message"),
     [
-        ({"LOG": ""}, r"TIDELOG_LOG: must start with postgresql://.* or kafka://"),
+        ({"LOG": "kafka:"}, r"TIDELOG_LOG: must start with postgresql://.* or kafka://"),
         ({"LOG": "embedded:"}, r"TIDELOG_LOG: must .* followed by an address"),
         ({"POSTGRES": "mysql://me:secret@db"}, r"TIDELOG_POSTGRES: must start with postgresql://[^;]*$"),
         ({"PREFIX": "a b"}, r"TIDELOG_PREFIX='a b': must be 1 to 100 characters"),
@@ -135,7 +135,7 @@ def test_arguments_override_variables_which_override_the_file(
             {"PARTITIONS": "x", "HISTORY": "y"},
             r"TIDELOG_PARTITIONS='x': .*; TIDELOG_HISTORY='y': must be 'off', ",
         ),
-        ({"RETENTION_SUCCEEDED": "2 weeks"}, r"'2 weeks': must be a number of seconds, or a duration"),
+        ({"RETENTION_SUCCEEDED": "2 months"}, r"'2 months': must be a number of seconds, or a duration"),
         ({"RETENTION_CANCELLED": "0"}, r"TIDELOG_RETENTION_CANCELLED='0': must be more than 0"),
         ({"ARCHIVE": "14d"}, r"TIDELOG_ARCHIVE='14d': must be on or off"),
         (
@@ -148,7 +148,6 @@ def test_arguments_override_variables_which_override_the_file(
             {"LOG": KAFKA, "KAFKA_SECURITY_PROTOCOL": "SASL_SSL", "KAFKA_SASL_MECHANISM": "OAUTHBEARER"},
             r"^[^;]*TIDELOG_KAFKA_SASL_TOKEN_PROVIDER .* is missing[^;]*$",
         ),
-        ({"KAFKA_SASL_PASSWORD": ""}, r"TIDELOG_KAFKA_SASL_PASSWORD: must not be empty"),
         (
             {"LOG": KAFKA, "KAFKA_REPLICATION_FACTOR": "2", "KAFKA_MIN_INSYNC_REPLICAS": "3"},
             r"TIDELOG_KAFKA_MIN_INSYNC_REPLICAS='3': must be at most the replication factor, 2",
