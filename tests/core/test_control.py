@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from tests.core.playing import Script, cancel, claim, enqueue, limit, pause, resume
+from tests.core.stored import StoredPartition
+
+from tidelog.core.decide import decide
+from tidelog_events.commands import Cancel, Enqueue
 
 
 def test_each_cancel_request_is_written_and_sent_to_the_worker() -> None:
@@ -27,3 +31,15 @@ def test_a_job_that_is_cancelled_without_an_actor_has_a_cause() -> None:
     script = Script()
     script.do(0, enqueue("q/a"))
     assert script.do(1, cancel("q/a")).event["terminal_cause"] == "operator-cancel"
+
+
+def test_a_guard_accepts_a_job_whose_entry_has_no_version() -> None:
+    """An engine of 0.1.0 wrote the entry, and a later projector gave the job's row a version."""
+    stored = StoredPartition()
+    decide(stored.state, Enqueue(wire_name="w", job_id="q/a", queue="q"), 0, (0, 0))
+    stored.commit()
+    assert b',"changed":0' in stored.changelog["q/a"]
+    stored.changelog["q/a"] = stored.changelog["q/a"].replace(b',"changed":0', b"")
+    stored.restart()
+    decide(stored.state, Cancel(job_id="q/a", if_version=0), 1, (0, 1))
+    assert stored.state.job("q/a").state == "Cancelled"

@@ -25,6 +25,7 @@ from tidelog_events.commands import (
     SetKeyLimit,
     SetRateLimit,
 )
+from tidelog_events.identity import NO_SEQUENCE
 from tidelog_events.replies import CancelRequestedPush, Result
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_events.transitions import (
@@ -57,7 +58,9 @@ def _find(
         state.pending.changed[command.job_id] = None
         return None
     job = state.job(command.job_id)
-    if command.if_version is not None and (job is None or job.version != command.if_version):
+    # The entries of 0.1.0 have no version, although a later projector may have given the job's row one.
+    accepted = (command.if_version, NO_SEQUENCE)
+    if command.if_version is not None and (job is None or job.version not in accepted):
         decision.reply(command, Result.CHANGED)
     elif job is None or job.state not in states:
         decision.reply(command, otherwise)
