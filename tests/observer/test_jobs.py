@@ -103,13 +103,14 @@ async def test_each_delivery_finds_its_job_as_the_event_left_it(house: House, st
     assert records[max(records) - 1].tags == ("first", "second", "third")
 
 
-async def test_an_observer_that_is_behind_may_find_a_newer_record(house: House, stage: Stage) -> None:
+async def test_an_observer_that_is_behind_finds_the_job_as_each_event_left_it(house: House, stage: Stage) -> None:
     await enqueue(house, "a")
     await run_all(house, "done")
     found = Found()
     async with stage.observing(found.find, share=1):
         await eventually(lambda: len(found) == 3)
-    assert [job and job.state for job in found.values()] == 3 * ["Succeeded"]
+    assert [job and job.state for job in found.values()] == ["Scheduled", "Leased", "Succeeded"]
+    assert found == await expected(house)
 
 
 async def test_an_observer_that_starts_late_finds_all_jobs(house: House, stage: Stage) -> None:

@@ -1,13 +1,15 @@
 """Finds the job of an event, for `ObserverContext.job`.
 
 Only a job's first event has its payload. So when a handler first asks for a job, all jobs of the partition
-are loaded from `state`, the engines' changelog. From then on each event is applied to them. A job that the
-changelog no longer has is rebuilt from its events.
+are loaded from `state`, the engines' changelog. Those that are ahead of the observer there are rebuilt from
+their events, in one search. From then on each event is applied to them. A job that the changelog no longer
+has is rebuilt when it is asked for.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import aclosing
 from copy import copy
 from typing import Final
@@ -41,10 +43,11 @@ class PartitionJobs:
         self._ended: JobId | None = None
         """The job that the last event ended. It is kept for the handler of that event."""
         self._sequence = Sequence(-1)
+        self._offset = -1
 
-    def apply(self, event: Transition) -> None:
+    def apply(self, event: Transition, offset: int) -> None:
         """Apply the next event of the partition."""
-        self._sequence = event.sequence
+        self._sequence, self._offset = event.sequence, offset
         if not isinstance(event, (JobEvent, Purged)):
             return
         if self._jobs is None:
@@ -58,7 +61,7 @@ class PartitionJobs:
             self._ended = event.job_id
 
     async def find(self, event: Transition, offset: int) -> JobRecord | None:
-        """The job of an event: as the event left it, or newer. None if the log no longer has it.
+        """The job of an event: as the event left it. Newer or None if the log has lost its first event.
 
         Raises:
             LogUnavailable: the log does not respond.
@@ -74,7 +77,7 @@ class PartitionJobs:
         record = self._jobs.get(event.job_id)
         if (
             record is not None
-            and record.enqueue_sequence <= event.sequence  # else a new job has the same id
+            and event.sequence == self._sequence  # else the handler has outlived its delivery
             and (record.sequence >= event.sequence or isinstance(event, Purged))
         ):
             return copy(record)
@@ -93,10 +96,10 @@ class PartitionJobs:
             self._loading = None
 
     async def _load(self) -> dict[JobId, JobRecord]:
-        """The jobs in the changelog, except those that can only be purged since before the last event."""
+        """The jobs as the last event left them, except those that can only be purged since before it."""
         jobs: dict[JobId, JobRecord] = {}
         position: bytes | None = None
-        last = self._sequence
+        last, end_of_events = self._sequence, self._offset + 1
         self._changed.clear()
         # The uncommitted end, because entries may become visible later than the events of their transaction.
         end = await self._log.end_offset(self._state, Isolation.UNCOMMITTED)
@@ -110,10 +113,13 @@ class PartitionJobs:
                         continue
                     jobs.pop(JobId(key), None)
                     record = None if entry.value is None else derive(JobRecord, decode_job(entry.value))
-                    if record is not None and (record.sequence >= last or not _is_final(record)):
+                    if record is None or record.enqueue_sequence > last:
+                        continue
+                    if record.sequence >= last or not _is_final(record):
                         jobs[record.job_id] = record
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
         missing = range(0) if position is None else delayed_range(position)
+        missing = range(missing.start, min(missing.stop, last + 1))
         async with aclosing(scan_events(self._log, self._transitions, missing)) as parts:
             async for events in parts:
                 for event in events:
@@ -123,6 +129,8 @@ class PartitionJobs:
                         and event.sequence < last
                     ):
                         del jobs[event.job_id]
+        ahead = [job_id for job_id, record in jobs.items() if record.sequence > last]
+        jobs |= await _rebuild_jobs(self._log, self._transitions, ahead, end_of_events)
         for job_id in self._changed:
             jobs.pop(job_id, None)
         return jobs
@@ -151,32 +159,41 @@ def _is_final(record: JobRecord) -> bool:
 
 
 async def rebuild_job(log: Log, source: TopicPartition, event: Transition, offset: int) -> JobRecord | None:
-    """Rebuild a job from its events, up to the one at `offset`. None if the log no longer has the first one.
+    """Rebuild a job from its events, up to the one at `offset`. None if the log has lost the first one."""
+    if not isinstance(event, (JobEvent, Purged)):
+        return None
+    return (await _rebuild_jobs(log, source, [event.job_id], offset + 1)).get(event.job_id)
+
+
+async def _rebuild_jobs(
+    log: Log, source: TopicPartition, job_ids: Iterable[JobId], end: int
+) -> dict[JobId, JobRecord]:
+    """Rebuild jobs from their events before the offset `end`, if the log still has their first one.
 
     Reads backwards in growing windows, since most jobs do not take long.
     """
-    if not isinstance(event, (JobEvent, Purged)):
-        return None
-    start = await log.start_offset(source)
-    end, window = offset + 1, _FIRST_WINDOW
-    later: list[JobEvent] = []
-    while end > start:
+    jobs: dict[JobId, JobRecord] = {}
+    later: dict[bytes | None, list[JobEvent]] = {job_id.encode(): [] for job_id in job_ids}
+    """The events that were found so far of each job that is still wanted, newest first."""
+    start, window = await log.start_offset(source), _FIRST_WINDOW
+    while later and end > start:
         begin = max(start, end - window)
-        found: list[JobEvent] = []
+        found: list[Record] = []
         async with aclosing(scan(log, source, end, begin=begin)) as batches:
             async for records, _ in batches:
-                facts = (_job_event_in(record) for record in records if record.key == event.job_id.encode())
-                found += [fact for fact in facts if fact is not None]
-        later[:0] = found
-        for index in reversed(range(len(found))):
-            first = later[index]
-            if isinstance(first, Enqueued):
-                job = JobRecord.created(first)
-                for fact in later[index + 1 :]:
+                found += [record for record in records if record.key in later]
+        for number, record in enumerate(reversed(found), 1):
+            event = _job_event_in(record) if record.key in later else None
+            if isinstance(event, Enqueued):
+                job = jobs[event.job_id] = JobRecord.created(event)
+                for fact in reversed(later.pop(record.key)):
                     job.apply(fact)
-                return job
+            elif event is not None:
+                later[record.key].append(event)
+            if number % _FIRST_WINDOW == 0:
+                await asyncio.sleep(0)  # the loop also sends the group's heartbeats
         end, window = begin, window * _WINDOW_GROWTH
-    return None
+    return jobs
 
 
 def _job_event_in(record: Record) -> JobEvent | None:

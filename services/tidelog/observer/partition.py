@@ -156,7 +156,7 @@ class PartitionConsumer:
             return False
         if event is None:
             return True
-        self._jobs.apply(event)
+        self._jobs.apply(event, record.offset)
         if not self._filter.matches(event):
             self._deliveries.counters.skipped += 1
             return True
