@@ -32,7 +32,7 @@ from tidelog_events.replies import (
     TriggerReply,
 )
 from tidelog_events.transitions import TRANSITION_CLASSES, Transition
-from tidelog_events.wire import MessageT, Unreadable, decode, encode
+from tidelog_events.wire import MessageT, Unreadable, decode, encodable, encode
 
 MAX_ARRAY: Final = 1_000
 """The commands or replies in one record."""
@@ -119,8 +119,8 @@ def _join(array: list[bytes]) -> bytes:
 
 
 def encode_transition(event: Transition) -> bytes:
-    """Encode an event as the value of a record."""
-    return encode(event)
+    """Encode an event as the value of a record, also one that an observer or a harness handed out."""
+    return encode(encodable(event))
 
 
 def decode_transition(raw: bytes | None) -> Transition | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Self
 
+from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.identity import JobId, Partition, ScheduleId, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import loads
@@ -120,3 +121,6 @@ class ScheduleSkip(Message):
     at: Instant
     partition: Partition
     sequence: Sequence
+
+
+act_as_dataclasses(ScheduleView)

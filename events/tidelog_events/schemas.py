@@ -19,7 +19,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_type_hints
 
-from msgspec import UNSET, Struct, UnsetType, structs
+from msgspec import NODEFAULT, UNSET, Struct, UnsetType, structs
 
 from tidelog_events.codec import REPLIES
 from tidelog_events.commands import COMMANDS_BY_TYPE
@@ -172,14 +172,15 @@ def _definition(cls: type, *, is_closed: bool) -> Schema:
         properties[config.tag_field] = {"const": config.tag, "type": "string"}
         required.append(config.tag_field)
     for field in structs.fields(cls):
-        has_value = not field.required and field.default not in (None, UNSET, NULL)
+        is_optional = field.default is not NODEFAULT  # the value of a `default_factory` is always written
+        has_value = is_optional and field.default not in (None, UNSET, NULL)
         default = {"default": loads(encode(field.default))} if has_value else {}
         if is_closed:
             declared = declared_fields(cls)[field.name]
             properties[field.name] = _nullable(declared) | default
             is_required = field.required
         else:
-            is_left_out = not field.required and (config.omit_defaults or field.default is UNSET)
+            is_left_out = is_optional and (config.omit_defaults or field.default is UNSET)
             is_required = field.required or not (is_left_out or field.name in LATER_FIELDS)
             properties[field.name] = _type(field.type, without_null=is_left_out)
             if not is_required:

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
+
+from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.identity import (
     ClientId,
     CommandId,
@@ -153,7 +156,7 @@ class LeaseExpired(JobTransition):
     due_time: Instant | None
     terminal_at: Instant | None
     terminal_cause: str | None
-    failure_detail: None
+    failure_detail: None = msgspec.field(default_factory=type(None))  # a plain default would not be written
     expired: int = 0
 
 
@@ -439,3 +442,4 @@ class ScheduleRecomputed(ScheduleEvent):
 
 
 TRANSITION_CLASSES = typed_classes(globals(), Transition)
+act_as_dataclasses(Transition, SignalSpec, BatchCounts, Progress)

@@ -8,10 +8,10 @@ from typing import Any, ClassVar, Final, TypeAlias, TypeVar, cast, dataclass_tra
 
 import msgspec
 from msgspec import NODEFAULT
-from msgspec.structs import fields
+from msgspec.structs import fields, replace
 
 from tidelog_events.instants import Instant, Micros, format_instant, from_seconds, parse_instant, to_seconds
-from tidelog_events.jsontext import HugeInt, JsonBytes, NotJson, dumps, loads
+from tidelog_events.jsontext import NULL, HugeInt, JsonBytes, NotJson, dumps, loads
 
 WireObject: TypeAlias = dict[str, Any]
 """A JSON object in memory."""
@@ -181,7 +181,43 @@ def decode(cls: type[StructT], text: bytes) -> StructT:
 
 def to_wire(message: msgspec.Struct) -> WireObject:
     """Convert a message to the JSON object that `encode` writes, as a dict."""
-    return cast("WireObject", loads(encode(message)))
+    return cast("WireObject", loads(encode(encodable(message))))
+
+
+@cache
+def _json_and_tag_fields(cls: type[msgspec.Struct]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    hints = get_type_hints(cls)
+    json_fields, tag_fields = (
+        tuple(name for name in cls.__struct_fields__ if hints[name] is kind) for kind in (JsonBytes, Tags)
+    )
+    return json_fields, tag_fields
+
+
+def plain(message: StructT) -> StructT:
+    """A copy for the application, with `bytes` and `tuple` in place of `JsonBytes` and `Tags`.
+
+    Libraries such as orjson and json accept only these. Pass the copy to `encodable` before `encode`.
+    """
+    json_fields, tag_fields = _json_and_tag_fields(type(message))
+    result = replace(message)
+    for name in json_fields:
+        setattr(result, name, bytes(getattr(message, name)))
+    for name in tag_fields:
+        setattr(result, name, tuple(getattr(message, name)))
+    return result
+
+
+def encodable(message: StructT) -> StructT:
+    """The inverse of `plain`. Returns other messages unchanged."""
+    json_fields, tag_fields = _json_and_tag_fields(type(message))
+    restored: dict[str, object] = {}
+    for name in json_fields:
+        if type(text := getattr(message, name)) is bytes:
+            restored[name] = NULL if text == NULL else JsonBytes(text)
+    for name in tag_fields:
+        if type(tags := getattr(message, name)) is tuple:
+            restored[name] = Tags(tags) if tags else NO_TAGS
+    return replace(message, **restored) if restored else message
 
 
 @cache

@@ -99,6 +99,9 @@ async def run_waiting_jobs(dsn, jobs, waiting):
             assert await client.signal("approval", queue="orders") == 1
         triggered = await client.trigger_schedule("orders/leap-day")
         ended = {job_id: await client.wait(job_id, 60) for job_id in (*waiting, triggered)}
+        paid, schedule = await client.get("billing/paid"), await client.schedule("orders/leap-day")
+    assert (type(paid.payload), type(paid.output), paid.tags) == (bytes, bytes, ("vip", ("customer", "42")))
+    assert {type(each.tags) for each in (paid, schedule, *ended.values())} == {tuple}
     assert {job_id: job.state for job_id, job in ended.items()} == dict.fromkeys(ended, "Succeeded")
     return {job_id: job.output_value for job_id, job in ended.items()}
 

@@ -13,6 +13,7 @@ from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, Sc
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
+from tidelog_events.wire import StructT, plain
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections import jobs
 from tidelog_projections.jobs import JobFilter, JobPage
@@ -122,6 +123,10 @@ class Jobs(Protocol):
     ) -> JobPage: ...
 
 
+def _plain(found: StructT | None) -> StructT | None:
+    return None if found is None else plain(found)
+
+
 class JobReader:
     """Reads from Postgres. The first call opens the connection.
 
@@ -143,7 +148,7 @@ class JobReader:
             NoProjection: the client was opened without Postgres.
         """
         projection = await self._caught_up(partition, timeout)
-        return await projection.job(job_id)
+        return _plain(await projection.job(job_id))
 
     async def wait(self, job_id: JobId, partition: Partition, *, timeout: float) -> JobRecord:
         """A job once it has ended.
@@ -157,8 +162,8 @@ class JobReader:
         projection = await self._caught_up(partition, timeout)
         record = await projection.wait_terminal(job_id, timeout=max(0.0, deadline - time.monotonic()))
         if record is None:
-            raise WaitTimeout(job_id, timeout, await projection.job(job_id))
-        return record
+            raise WaitTimeout(job_id, timeout, _plain(await projection.job(job_id)))
+        return plain(record)
 
     async def members(
         self, batch_id: JobId, partition: Partition, *, after: Sequence, sequence: Sequence, timeout: float
@@ -174,14 +179,14 @@ class JobReader:
         """
         projection = await self._caught_up(partition, timeout, sequence)
         batch = await projection.job(batch_id)
-        return [] if batch is None else await projection.members(batch, after=after)
+        return [] if batch is None else list(map(plain, await projection.members(batch, after=after)))
 
     async def schedule(
         self, schedule_id: ScheduleId, partition: Partition, *, timeout: float
     ) -> ScheduleView | None:
         """A schedule. None if it does not exist. Raises the same errors as `get`."""
         projection = await self._caught_up(partition, timeout)
-        return await projection.schedule(schedule_id)
+        return _plain(await projection.schedule(schedule_id))
 
     async def schedules(
         self, queue: QueueName | None, partition: Partition | None, *, timeout: float
@@ -191,8 +196,10 @@ class JobReader:
         Raises the same errors as `get`.
         """
         if partition is None:
-            return await (await self._all_caught_up(timeout)).schedules(queue)
-        return await (await self._caught_up(partition, timeout)).schedules(queue)
+            projection = await self._all_caught_up(timeout)
+        else:
+            projection = await self._caught_up(partition, timeout)
+        return list(map(plain, await projection.schedules(queue)))
 
     async def workflow(self, workflow_id: str, *, timeout: float) -> WorkflowRecord | None:
         """A workflow. None if it has no jobs. Raises the same errors as `get`."""
@@ -223,7 +230,8 @@ class JobReader:
             projection = await self._all_caught_up(timeout)
         else:
             projection = await self._caught_up(partition, timeout)
-        return await projection.read(jobs.page, filters, limit=limit, after=after)
+        page = await projection.read(jobs.page, filters, limit=limit, after=after)
+        return jobs.JobPage(list(map(plain, page.jobs)), page.after)
 
     async def close(self) -> None:
         """Close the connection. Later reads raise `ClientClosed`."""

@@ -10,10 +10,11 @@ from tidelog.core.messages import encode_message, target_of
 from tidelog.core.state import PartitionState
 from tidelog.log.port import NewRecord, Record, truncate
 from tidelog.log.topics import Topics
-from tidelog_events.codec import arrays_of, encode_reply, encode_transition
+from tidelog_events.codec import arrays_of, encode_reply
 from tidelog_events.identity import ClientId, JobId, Partition, ScheduleId, partition_of
 from tidelog_events.replies import Hello
 from tidelog_events.transitions import Enqueued, Transition
+from tidelog_events.wire import encode
 
 if TYPE_CHECKING:
     from tidelog.engine.metrics import Tally
@@ -112,9 +113,7 @@ class Batch:
         self._count_change(state, event.record_key)
         if isinstance(event, Enqueued) and event.member_of is not None:
             self._count_change(state, event.member_of)
-        self._append(
-            self._transitions_topic, self._partition, event.record_key.encode(), encode_transition(event)
-        )
+        self._append(self._transitions_topic, self._partition, event.record_key.encode(), encode(event))
 
     def _count_change(self, state: PartitionState, key: str) -> None:
         """Count the large fields of a job or schedule whose state entry will be written again."""

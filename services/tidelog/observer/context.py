@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import JobTransition, Transition
+from tidelog_events.wire import plain
 
 FindJob: TypeAlias = Callable[[], Coroutine[None, None, JobRecord | None]]
 """Finds the job of the event. It must run on the event loop of the observer's connection to the log."""
@@ -43,11 +44,11 @@ class ObserverContext:
         find_job: FindJob = _no_job,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self.transition = transition
+        self.transition = plain(transition)
         self.observer_id = observer_id
         self.try_number = try_number
         self.is_redrive = is_redrive
-        self._find_job = find_job
+        self._find_record = find_job
         self._loop = loop
 
     @property
@@ -78,8 +79,8 @@ class ObserverContext:
     async def job(self) -> JobRecord | None:
         """The job, with its payload and tags, even if it is purged by now.
 
-        The record is as the transition left it, or newer if the observer is behind. None if the event is not
-        about a job, or the log no longer has the job's first event.
+        The record is as the transition left it. If the log no longer has the job's first event, it may be
+        newer, or None. It is also None if the event is not about a job.
 
         Raises:
             LogUnavailable: the log does not respond.
@@ -93,6 +94,10 @@ class ObserverContext:
         if self._loop is None:
             return asyncio.run(self._find_job())
         return asyncio.run_coroutine_threadsafe(self._find_job(), self._loop).result(_FIND_SECONDS)
+
+    async def _find_job(self) -> JobRecord | None:
+        record = await self._find_record()
+        return None if record is None else plain(record)
 
 
 def _text(event: Transition, field: str) -> str | None:

@@ -18,6 +18,7 @@ from tidelog.log.kafka.options import KafkaSecurity
 from tidelog.log.kafka.tokens import tokens_for
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.errors import TidelogError
+from tidelog_events.wire import plain
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -47,10 +48,11 @@ class TransitionCodec(Codec):
 
     def _loads(self, s: bytes) -> Transition | None:
         try:
-            return decode_transition(s)
+            event = decode_transition(s)
         except (Undecodable, UnknownVersion) as error:
             logger.warning("Skipped a record of the transitions: %s", error)
             return None
+        return None if event is None else plain(event)
 
     def _dumps(self, s: object) -> bytes:
         raise TypeError(f"only engines write transitions, so the {type(s).__name__} was not written")

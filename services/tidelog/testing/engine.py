@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 
 import orjson
-from msgspec.structs import replace
 
 from tidelog.core.decision import OutgoingReply, Output
 from tidelog.core.installation import Installation
@@ -32,7 +31,7 @@ from tidelog_events.transitions import (
     ScheduleTicked,
     Transition,
 )
-from tidelog_events.wire import derive
+from tidelog_events.wire import derive, plain
 from tidelog_events.workflow_record import WorkflowJob
 
 _REMEMBER = Micros(90 * 24 * 3_600 * SECOND)
@@ -155,16 +154,16 @@ class Ledger:
     def job(self, job_id: JobId) -> JobRecord | None:
         """A job. None if it does not exist or was purged."""
         record = self._records.get(job_id)
-        return None if record is None else replace(record)
+        return None if record is None else plain(record)
 
     def last_known(self, job_id: JobId) -> JobRecord | None:
         """A job, or its last record if it was purged."""
         record = self._records.get(job_id) or self._purged.get(job_id)
-        return None if record is None else replace(record)
+        return None if record is None else plain(record)
 
     def jobs(self) -> Iterator[JobRecord]:
         """The jobs that are not purged, in the order in which they were enqueued."""
-        return (replace(record) for record in self._records.values())
+        return (plain(record) for record in self._records.values())
 
     def enqueued(self) -> Iterator[Enqueued]:
         """All `enqueued` events, also of purged jobs."""
@@ -172,7 +171,7 @@ class Ledger:
 
     def steps(self, job_id: JobId) -> list[JobTransition]:
         """The transitions of a job, and of earlier jobs with the same id."""
-        return [fact for fact in self._facts.get(job_id, ()) if isinstance(fact, JobTransition)]
+        return [plain(fact) for fact in self._facts.get(job_id, ()) if isinstance(fact, JobTransition)]
 
     def job_after(self, event: Transition) -> JobRecord | None:
         """The job of an event, as the event left it. None if the event is not about a job."""
@@ -193,12 +192,13 @@ class Ledger:
         if record is None:
             return None
         last = None if record.last_job_id is None else self._records.get(record.last_job_id)
-        return derive(
+        view = derive(
             ScheduleView,
             record,
             last_job_state=None if last is None else last.state,
             last_skipped=self._last_skips.get(schedule_id),
         )
+        return plain(view)
 
     def schedules(self, queue: QueueName | None = None) -> list[ScheduleView]:
         """The schedules of one queue or of all, ordered by id."""

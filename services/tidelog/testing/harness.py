@@ -28,6 +28,7 @@ from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import JobState
 from tidelog_events.transitions import JobTransition, Transition
+from tidelog_events.wire import plain
 
 START: Final = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -291,7 +292,7 @@ class Harness(Assertions):
 
     def transitions(self) -> list[Transition]:
         """All events in the log, in order."""
-        return list(self._ledger.events)
+        return [plain(event) for event in self._ledger.events]
 
     def script(self) -> list[bytes]:
         """All commands so far, as input for `tidelog replay --partitions N`. Add it to bug reports."""
