@@ -29,7 +29,14 @@ def install(commit: str) -> Path:
         pins = ROOT / pins.name
     uv = [sys.executable, "-m", "uv", "--quiet"]
     subprocess.run([*uv, "venv", "--python", sys.executable, venv], check=True)
-    packages = [f"{source}[{extras}]", "pytest", "pytest-asyncio", "httpx"]
+    packages = [
+        f"{source}[{extras}]",
+        "hypothesis",
+        "jsonschema",
+        "pytest",
+        "pytest-asyncio",
+        "pytest-timeout",
+    ]
     subprocess.run([*uv, "pip", "install", "--python", venv, "--constraint", pins, *packages], check=True)
     ready.touch()
     return folder
