@@ -86,7 +86,6 @@ nav:
       - how-to/observers.md
       - how-to/statistics.md
       - how-to/metrics-and-traces.md
-      - how-to/faust.md
       - how-to/moving-to-kafka.md
       - how-to/testing.md
       - how-to/other-languages.md

@@ -12,7 +12,7 @@ from tests.docs.page import Page
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
-ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "faust.md", "other-languages.md"}]
+ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages.md"}]
 """Pages that need a Kafka broker."""
 
 WITH_CODE = [page for page in PAGES if page not in {*ON_KAFKA, *GENERATED} and blocks_of(page)]

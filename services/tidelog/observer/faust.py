@@ -1,4 +1,4 @@
-"""The log as a typed topic for Faust (`docs/how-to/faust.md`).
+"""The log as a typed topic for Faust (`docs/kafka.md`).
 
 Faust commits the offsets of messages that are still being processed, so an agent may miss a transition when
 its process crashes. Use an observer (`App.observer`) if none may be missed.
