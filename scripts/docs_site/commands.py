@@ -25,6 +25,9 @@ output, signals and the checks of `doctor`. This page is generated.
 def commands_page() -> str:
     """Return usage, arguments and options of each command."""
     group = typer.main.get_command(app)
+    commands = getattr(group, "commands", {})
+    for name in [name for name, command in commands.items() if command.hidden]:
+        del commands[name]
     text = get_docs_for_click(obj=group, ctx=typer.Context(group), name="tidelog")
     for pattern in (_HELP_OPTION, _SHORT_LIST, _EMPTY_OPTIONS):
         text = pattern.sub("", text)

@@ -12,6 +12,7 @@ from tidelog.client.errors import InvalidCommand, shown
 from tidelog.client.newjob import PriorityName, TagLike
 from tidelog.client.schedule import Schedule
 from tidelog.client.sync import SyncClient
+from tidelog.compat import warn_renamed
 from tidelog.handler.hooks import ThreadHook, check_hooks
 from tidelog.handler.jobs import JobDecorator, JobRequest, Retry, declare, policy_of
 from tidelog.handler.signature import DefinitionError
@@ -280,6 +281,11 @@ class App:
         """
         previous, self._client_override = self._client_override, client
         return previous
+
+    def stand_in(self, client: Client | None) -> Client | None:
+        """The name of `override_client` in 0.1.0."""
+        warn_renamed("App.stand_in", "App.override_client")
+        return self.override_client(client)
 
 
 def _without_lifespan(_: App) -> AbstractAsyncContextManager[None]:

@@ -103,7 +103,7 @@ async def test_each_delivery_finds_its_job_as_the_event_left_it(house: House, st
     assert records[max(records) - 1].tags == ("first", "second", "third")
 
 
-async def test_an_observer_that_is_behind_finds_the_job_as_each_event_left_it(house: House, stage: Stage) -> None:
+async def test_an_observer_that_is_behind_finds_each_job_as_it_was(house: House, stage: Stage) -> None:
     await enqueue(house, "a")
     await run_all(house, "done")
     found = Found()

@@ -12,7 +12,20 @@ from typing import Annotated
 
 import typer
 
-from tidelog.cli import admin, job, jobs, monitor, move, observers, outbox, queues, roles, schedules, workflow
+from tidelog.cli import (
+    admin,
+    compat,
+    job,
+    jobs,
+    monitor,
+    move,
+    observers,
+    outbox,
+    queues,
+    roles,
+    schedules,
+    workflow,
+)
 from tidelog.cli.console import print_line
 from tidelog.cli.entry import command
 from tidelog.cli.exits import ExitCode, UsageError
@@ -142,6 +155,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
 for _panel, _commands in _PANELS.items():
     for _name, _function in _commands.items():
         app.command(_name, rich_help_panel=_panel)(command(_function))
+app.command("stats", hidden=True)(command(compat.stats))
 app.add_typer(monitor.app, name="monitor", rich_help_panel="Processes")
 app.add_typer(observers.app, name="observers", rich_help_panel="Observers")
 app.add_typer(outbox.app, name="outbox", rich_help_panel="Installation")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from tidelog.compat import NoOutput
 from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.errors import TidelogError
@@ -316,11 +317,11 @@ class ReplyTimeout(TidelogError):
         command_id: str,
         partition: Partition,
         timeout: float,
-        advice: str,
+        advice: str = "",
     ) -> None:
         super().__init__(
             f"No reply to {what} within {timeout:g} s; it may still take effect. Check that an engine runs "
-            f"(`tidelog up` or `tidelog engine`) and serves partition {partition}. {advice}"
+            f"(`tidelog up` or `tidelog engine`) and serves partition {partition}. {advice}".rstrip()
         )
         self.job_id = job_id
         self.command_id = command_id
@@ -426,7 +427,7 @@ class ClientBlocked(TidelogError):
         self.is_started = is_started
 
 
-class WaitTimeout(TidelogError):
+class WaitTimeout(NoOutput):
     """A job did not end in time. The job itself continues.
 
     Attributes:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, Unpack
 
 from typing_extensions import TypeVar
 
+from tidelog.compat import context_attribute
 from tidelog.handler.failure import MAX_SCANNED_CHARS
 from tidelog.redaction import DEFAULT_REDACTOR, Redact, redacted
 from tidelog_events.bounds import (
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from tidelog.client.sync import SyncClient
     from tidelog.handler.jobs import JobRequest
     from tidelog_events.record import JobRecord
+else:  # with this function, type checkers would accept any name
+    __getattr__ = context_attribute
 
 ReadProgress: TypeAlias = Callable[[], Progress]
 """Returns the newest progress of an attempt."""

@@ -14,7 +14,7 @@ from tidelog.core.installation import Installation
 from tidelog.core.state import Retention
 from tidelog_events.codec import decode_reply, encode_reply
 from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId
-from tidelog_events.instants import SECOND, Instant, Micros, format_instant
+from tidelog_events.instants import Instant, Micros, format_instant
 from tidelog_events.parsing import parse_command, read_object
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply
@@ -34,9 +34,6 @@ from tidelog_events.transitions import (
 from tidelog_events.wire import derive, plain
 from tidelog_events.workflow_record import WorkflowJob
 
-_REMEMBER = Micros(90 * 24 * 3_600 * SECOND)
-"""The default of `TIDELOG_REMEMBER`."""
-
 Inbox = Callable[[AnyReply], None]
 
 
@@ -48,8 +45,8 @@ class VirtualEngine:
         decisions: how many commands were decided.
     """
 
-    def __init__(self, partitions: int, start: Instant) -> None:
-        self._installation = Installation(partitions, now=start, retention=Retention(remember=_REMEMBER))
+    def __init__(self, partitions: int, start: Instant, remember: Micros) -> None:
+        self._installation = Installation(partitions, now=start, retention=Retention(remember=remember))
         self._inboxes: dict[ClientId, Inbox] = {}
         self._script: list[tuple[Instant, bytes]] = []
         self.ledger = Ledger()

@@ -18,6 +18,7 @@ from tidelog.scheduling.sync import actor_of
 from tidelog.testing.assertions import Assertions
 from tidelog.testing.failures import HarnessError, Raised
 from tidelog.testing.observers import ObserverFailure
+from tidelog.testing.settings import remember_of
 from tidelog.testing.simulation import Simulation
 from tidelog.worker.settings import WorkerSettings
 from tidelog_events.codec import encode_command
@@ -75,7 +76,7 @@ class Harness(Assertions):
           `harness.now`.
 
     Args:
-        app: the application. Its settings are not read.
+        app: the application. Of its settings, only `TIDELOG_REMEMBER` is read.
         start: the initial time, with a time zone. 2026-01-01T00:00:00Z by default.
         partitions: as `TIDELOG_PARTITIONS`.
         worker: queues, concurrency and leases of the worker. By default it serves the queues of the declared
@@ -90,6 +91,7 @@ class Harness(Assertions):
 
     Raises:
         ValueError: a number is out of range, or `start` has no time zone.
+        SettingsError: `TIDELOG_REMEMBER` is wrong.
     """
 
     def __init__(
@@ -115,6 +117,7 @@ class Harness(Assertions):
             app.observers,
             start=from_datetime(start),
             partitions=partitions,
+            remember=remember_of(app),
             settings=worker or WorkerSettings(),
             lifespan=lambda: app.lifespan(app) if state is None else nullcontext(state),
             raise_failures=raise_failures,

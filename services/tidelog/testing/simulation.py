@@ -24,7 +24,7 @@ from tidelog.testing.worker import VirtualWorker
 from tidelog.worker.lifespan import Lifespan
 from tidelog.worker.registry import JobRegistry
 from tidelog.worker.settings import WorkerSettings
-from tidelog_events.instants import Instant, from_seconds, later
+from tidelog_events.instants import Instant, Micros, from_seconds, later
 from tidelog_events.states import JobState
 
 _LISTED = 10
@@ -50,6 +50,7 @@ class Simulation:
         *,
         start: Instant,
         partitions: int,
+        remember: Micros,
         settings: WorkerSettings,
         lifespan: Callable[[], AbstractAsyncContextManager[object]],
         raise_failures: bool,
@@ -61,7 +62,7 @@ class Simulation:
         self._open_lifespan = lifespan
         self._raise_failures = raise_failures
         self._patience = patience
-        self.engine = VirtualEngine(partitions, start)
+        self.engine = VirtualEngine(partitions, start, remember)
         self.client = Client(
             VirtualChannel(self.engine),
             VirtualJobs(self.engine, self.pass_time_until),
