@@ -133,6 +133,8 @@ def end_parked_waits(state: PartitionState, now: Instant) -> Decision:
 
 def _begin(state: PartitionState, now: Instant) -> Decision:
     state.now = max(state.now, now)
+    if now >= state.next_sweep:
+        state.forget_idle_queues()
     return Decision(state, state.now)
 
 

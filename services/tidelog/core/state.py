@@ -380,6 +380,7 @@ class Queue:
         granted: its leased jobs by worker and claim, except for claims without a `command_id`.
         signals: its jobs that wait for a signal, by its key.
         unique: its jobs that have not ended, by unique key and in the order of their enqueues.
+        is_used: whether a rule has asked for it since the last `forget_idle_queues`.
     """
 
     settings: QueueSettings
@@ -392,6 +393,7 @@ class Queue:
     granted: dict[tuple[WorkerId, CommandId], dict[JobId, None]] = field(default_factory=dict)
     signals: dict[str, dict[JobId, None]] = field(default_factory=dict)
     unique: dict[str, dict[JobId, None]] = field(default_factory=dict)
+    is_used: bool = True
 
     @property
     def name(self) -> QueueName:
@@ -445,6 +447,8 @@ PURGED_JOBS: Final = "#"
 """The prefixes of their keys in the changelog."""
 _PURGE_DELAY: Final = 1_000
 """Archived jobs are purged together, so up to one thousandth of the retention time late."""
+_SWEEP_INTERVAL: Final = 300 * SECOND
+"""How often idle queues are forgotten. The metrics of a queue that is only briefly empty must not vanish."""
 _MIN_STALE: Final = 64
 """A heap with fewer stale entries is not rebuilt."""
 
@@ -470,7 +474,8 @@ class PartitionState:
         pending: enqueues that wait for other partitions, by the id of the job.
         remote_dependents: jobs in other partitions that depend on jobs in this one. Each has its own key,
             since a parent may have thousands.
-        queues: the queues by name.
+        queues: the queues by name, except for idle ones.
+        next_sweep: when to call `forget_idle_queues`.
         delayed: the jobs whose entries lack events so far.
         lease_timers: when leases expire.
         signal_timers: when jobs stop waiting for their signal.
@@ -524,6 +529,7 @@ class PartitionState:
     )
 
     queues: dict[QueueName, Queue] = field(default_factory=dict)
+    next_sweep: Instant = Instant(0)
     delayed: DelayedEntries = field(default_factory=DelayedEntries)
     lease_timers: Timers[tuple[Sequence, JobId]] = field(default_factory=Timers)
     signal_timers: Timers[tuple[Sequence, JobId]] = field(default_factory=Timers)
@@ -569,7 +575,28 @@ class PartitionState:
         if queue is None:
             settings = self.settings.get(name) or QueueSettings(name=name)
             queue = self.queues[name] = Queue(settings)
+        queue.is_used = True
         return queue
+
+    def forget_idle_queues(self) -> None:
+        """Drop the queues that hold nothing and were not used since the last call.
+
+        No decision depends on it, because `queue` creates an equal one. Call it only between decisions.
+        """
+        self.next_sweep = Instant(self.now + _SWEEP_INTERVAL)
+        self.queues = {name: queue for name, queue in self.queues.items() if not self._is_idle(queue)}
+        for queue in self.queues.values():
+            queue.is_used = False
+        self.failed = Counter({key: count for key, count in self.failed.items() if count})
+
+    def _is_idle(self, queue: Queue) -> bool:
+        if queue.is_used or queue.leased or queue.parked or queue.signals or queue.unique:
+            return False
+        return (
+            queue.settings.is_default
+            and self.first_due_time(queue) is None
+            and not self._has_jobs_over_limit(queue)
+        )
 
     def owns(self, job_id: JobId) -> bool:
         """Whether a job belongs to this partition."""
