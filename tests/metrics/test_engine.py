@@ -79,11 +79,25 @@ async def test_demand_respects_limits_and_pauses(house: House) -> None:
         assert value("queue_limit_jobs", queue="mail") == 1
         assert value("queue_paused", queue="mail") is None
         await house.ask(limit("mail", None, command_id="4"))
+        rate = {"type": "set_rate_limit", "queue": "mail", "limit": 1, "window_seconds": 3600}
+        await house.ask({"type": "set_key_limit", "queue": "mail", "limit": None, "command_id": "keys"})
+        await house.ask({**rate, "burst": 2, "command_id": "rate"})
+        await eventually(lambda: value("queue_demand_jobs", queue="mail") == 3)  # two of three could start
         await house.ask(pause("mail", command_id="5"))
         await eventually(lambda: value("queue_paused", queue="mail") == 1)
         assert value("queue_demand_jobs", queue="mail") == 1
         assert value("queue_due_jobs", queue="mail") == 3
     assert value("queue_due_jobs", queue="mail") is None  # another engine reports it from now on
+
+
+async def test_jobs_that_wait_for_the_rate_limit_are_no_demand(house: House) -> None:
+    async with measured(house):
+        await house.send(*(enqueue(f"mail/{number}") for number in range(20)))
+        rate = {"type": "set_rate_limit", "queue": "mail", "limit": 1, "window_seconds": 60}
+        await house.ask({**rate, "command_id": "rate"})
+        await house.ask(claim("mail", "w", command_id="claim"))
+        await eventually(lambda: value("queue_due_jobs", queue="mail") == 19)
+        assert value("queue_demand_jobs", queue="mail") == 1
 
 
 async def test_waiting_times_are_right_within_a_bucket_up_to_hours(house: House) -> None:

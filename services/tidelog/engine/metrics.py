@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tidelog.core.decision import OutgoingReply
+from tidelog.core.demand import demand
 from tidelog.metrics import definitions
 from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES, Durations
 from tidelog_events.instants import SECOND, Instant
@@ -182,7 +183,7 @@ def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
         queue.name: _Load(
             due=len(due[queue.name]),
             oldest=max((now - job.due_time for job in due[queue.name]), default=0),
-            demand=_demand(queue, due[queue.name]),
+            demand=_demand(queue, due[queue.name], now),
             paused=int(queue.settings.paused),
             limit=queue.settings.limit,
         )
@@ -193,19 +194,17 @@ def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
     return loads
 
 
-def _demand(queue: Queue, due: list[Job]) -> int:
+def _demand(queue: Queue, due: list[Job], now: Instant) -> int:
     """How many jobs of a queue run, or could run now."""
-    if queue.settings.paused:
-        return queue.leased
-    waiting, limit = len(due), queue.settings.key_limit
-    if limit is not None:
+    settings = queue.settings
+    startable, key_limit, rate = len(due), settings.key_limit, settings.rate
+    if key_limit is not None:
         by_key = Counter(job.concurrency_key or "" for job in due)  # a key is never empty
-        waiting = by_key.pop("", 0) + sum(
-            min(count, max(limit - queue.leased_by_key[key], 0)) for key, count in by_key.items()
+        startable = by_key.pop("", 0) + sum(
+            min(count, max(key_limit - queue.leased_by_key[key], 0)) for key, count in by_key.items()
         )
-    if queue.settings.limit is not None:
-        waiting = min(waiting, max(queue.settings.limit - queue.leased, 0))
-    return queue.leased + waiting
+    tokens = None if rate is None else rate.tokens(max(now, rate.at))  # the engine may have moved on
+    return demand(queue.leased, startable, paused=settings.paused, limit=settings.limit, tokens=tokens)
 
 
 @dataclass(slots=True)
