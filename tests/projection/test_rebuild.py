@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from uuid import uuid4
 
 import pytest
@@ -39,6 +40,24 @@ async def test_a_running_projector_continues_after_a_rebuild(projection: Project
     assert await tables.everything() == rows
     assert (progress.done, progress.jobs) == (1, len(story.state.jobs))
     assert seen[-1] == len(story.events)
+
+
+async def test_a_rebuild_does_not_hold_all_jobs_in_memory(
+    projection: Projection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidelog_projections.rebuild._ROWS_AT_ONCE", 10)
+    story, size = Story(), 50_000
+    log = await log_of(story)  # without events, as after their retention
+    for number in range(400):
+        story.enqueue(f"default/{number}", payload="x" * size)
+    log.store.append(story.changelog(TOPICS))
+    tracemalloc.start()
+    try:
+        assert (await rebuild(log, TOPICS, projection)).jobs == 400
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 200 * size
 
 
 async def test_an_unfinished_rebuild_changes_nothing(projection: Projection, tables: Tables) -> None:

@@ -8,10 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tidelog.clock import Clock, wall_clock
-from tidelog.core.changelog import restore
-from tidelog.core.state import PURGED_JOBS, PartitionState, Retention
 from tidelog.log.port import Isolation, TopicPartition
-from tidelog.log.scan import newest_values, scan
+from tidelog.log.scan import scan
 from tidelog.projector.records import entry_of, store
 from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import to_seconds
@@ -26,6 +24,7 @@ if TYPE_CHECKING:
 
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
+    from tidelog.projector.snapshot import Snapshot
     from tidelog_projections.projection import Projection
 
 
@@ -95,15 +94,21 @@ async def rebuild(
         LogUnavailable, ProjectionUnavailable: the log or Postgres does not respond. The old tables stay.
         UnknownVersion, UnreadableState: the log has data that only a later release can read.
         SequenceGap: the log has lost events.
+        SpoolFailed: the temporary folder has no room for the jobs of a partition.
     """
+    from tidelog.projector.snapshot import read_snapshot  # projectors also run on a Python without SQLite
+
     written = RebuildProgress(await log.partitions(topics.transitions))
     async with Rebuild.begin(
         projection.postgres, projection.history_policy, archive=projection.keeps_archive, now=clock()
     ) as new:
         for partition in map(Partition, range(written.partitions)):
-            await _rebuild_partition(
-                log, topics, new, partition, written, progress, archives=projection.keeps_archive
-            )
+            async with read_snapshot(
+                log, TopicPartition(topics.state, partition), written.partitions
+            ) as snapshot:
+                await _rebuild_partition(
+                    log, topics, new, snapshot, written, progress, archives=projection.keeps_archive
+                )
             written.done += 1
             progress(written)
         written.jobs = await new.count_jobs()  # the state lacks the newest ones
@@ -116,37 +121,40 @@ async def _rebuild_partition(
     log: Log,
     topics: Topics,
     new: Rebuild,
-    partition: Partition,
+    snapshot: Snapshot,
     written: RebuildProgress,
     progress: Callable[[RebuildProgress], None],
     *,
     archives: bool,
 ) -> None:
+    partition = snapshot.state.partition
     source = TopicPartition(topics.transitions, partition)
-    state = await _read_state(log, TopicPartition(topics.state, partition), written.partitions)
     # Found after the state was read, and including open transactions: no row may be ahead of the position.
     end = await log.end_offset(source, Isolation.UNCOMMITTED)
-    reused = await find_reused_ids(log, source, end, state.jobs) if archives else frozenset()
+    reused = await find_reused_ids(log, source, end, snapshot.jobs) if archives else frozenset()
     is_restored = False
     async with aclosing(scan(log, source, end)) as batches:
         async for records, next_offset in batches:
             entries = [entry_of(record) for record in records]
             if not is_restored:
-                await _restore(new, state, reused, _position_before(entries, partition, records[0].offset))
-                written.jobs += len(state.jobs)
+                await _restore(new, snapshot, reused, _position_before(entries, partition, records[0].offset))
+                written.jobs += len(snapshot.jobs)
                 is_restored = True
             await store(new.apply, partition, records, entries, next_offset)
             written.transitions += len(entries)
             progress(written)
     if not is_restored:
-        await _restore(new, state, reused, ProjectionPosition(partition, state.last_sequence, end))
-        written.jobs += len(state.jobs)
+        await _restore(
+            new, snapshot, reused, ProjectionPosition(partition, snapshot.state.last_sequence, end)
+        )
+        written.jobs += len(snapshot.jobs)
 
 
 async def _restore(
-    new: Rebuild, state: PartitionState, reused: Container[JobId], position: ProjectionPosition
+    new: Rebuild, snapshot: Snapshot, reused: Container[JobId], position: ProjectionPosition
 ) -> None:
     """Write the state, without the jobs that `find_reused_ids` found."""
+    state = snapshot.state
     queues = [
         QueueRow(
             queue=settings.name,
@@ -162,7 +170,7 @@ async def _restore(
         )
         for settings in state.settings.values()
     ]
-    jobs = (RestoredJob(job, tuple(job.parents)) for job in state.jobs.values() if job.job_id not in reused)
+    jobs = (RestoredJob(job, tuple(job.parents)) for job in snapshot.jobs.all() if job.job_id not in reused)
     await new.restore(queues, state.schedules.values(), jobs, position)
 
 
@@ -173,9 +181,3 @@ def _position_before(entries: list[LogEntry], partition: Partition, offset: int)
         if sequence is not None:
             return ProjectionPosition(partition, Sequence(sequence - 1), offset)
     return ProjectionPosition(partition, next_offset=offset)
-
-
-async def _read_state(log: Log, source: TopicPartition, partitions: int) -> PartitionState:
-    newest = await newest_values(log, source, await log.end_offset(source))
-    entries = ((key, value) for key, value in newest.items() if not key.startswith(PURGED_JOBS))
-    return restore(entries, Partition(source.partition), partitions, Retention()).state
