@@ -280,11 +280,17 @@ class Reason(NamedTuple):
     error: str
 
 
-async def newest_reasons(connection: Connection) -> dict[str, Reason]:
-    """By job type, the newest reason that still has jobs. A job that is requeued or succeeds has none."""
+async def frequent_reasons(connection: Connection, since: Instant) -> dict[str, Reason]:
+    """By job type, the reason with the most jobs. A job that is requeued or succeeds has none.
+
+    Reasons that have occurred since that time come first, so that an old outage is not blamed.
+    """
     rows = await connection.fetch(
         "SELECT DISTINCT ON (wire_name) wire_name, failure_group, error FROM tidelog.failure_groups"
-        " WHERE retrying + dead_lettered + quarantined > 0 ORDER BY wire_name, last_at DESC"
+        " WHERE retrying + dead_lettered + quarantined > 0 GROUP BY wire_name, failure_group, error"
+        " ORDER BY wire_name, max(last_at) >= $1 DESC, sum(retrying + dead_lettered + quarantined) DESC,"
+        " max(last_at) DESC",
+        since,
     )
     return {wire_name: Reason(*others) for wire_name, *others in rows}
 

@@ -15,7 +15,7 @@ from tidelog_projections.batches import IdleBatch, idle_batches
 from tidelog_projections.connection import Postgres
 from tidelog_projections.diagnostics import HangingHandler, hanging_handlers
 from tidelog_projections.embedded import EmbeddedPostgres, embedded_folder, require_server
-from tidelog_projections.failures import Reason, newest_reasons
+from tidelog_projections.failures import Reason, frequent_reasons
 from tidelog_projections.migration import SCHEMA_VERSION, find_version
 from tidelog_projections.position import ProjectionPosition
 from tidelog_projections.queues import QueueLoad, loads
@@ -146,7 +146,7 @@ async def _inspect(connection: Connection, address: str) -> Inspection:
             by=["queue", "wire_name"],
             histograms=True,
         )
-        failing = await newest_reasons(connection)
+        failing = await frequent_reasons(connection, Instant(server_time - RECENT_SECONDS * SECOND))
     return replace(
         inspection,
         positions=await queries.positions(connection),

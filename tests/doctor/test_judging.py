@@ -300,7 +300,7 @@ def test_a_job_type_that_fails_much_more_than_usual_is_a_warning() -> None:
     [finding] = judge_failing([usual(failed=212)], [usual(failed=138)], reasons)
     assert finding.message == (
         "job type send-invoice: 212 attempts failed in the last 10 min, usually 1."
-        " The newest error is TimeoutError: no reply"
+        " The most frequent error is TimeoutError: no reply"
     )
     assert judge_failing([usual(failed=212)], [usual(failed=6_000)], reasons) == []
     assert judge_failing([usual(failed=9)], [], reasons) == []

@@ -67,7 +67,9 @@ async def test_jobs_that_failed_for_the_same_reason_are_a_group(projection: Proj
     [retrying] = await projection.read(failures.groups, FailureState.RETRYING)
     assert (retrying.failure_group, retrying.sample_job_id) == (dead.failure_group, "mail/1")
     assert retrying.last_at == START + 2 * SECOND
-    assert await projection.read(failures.newest_reasons) == {"work": (dead.failure_group, dead.error)}
+    assert await projection.read(failures.frequent_reasons, START) == {
+        "work": (dead.failure_group, dead.error)
+    }
     [unroutable] = await projection.read(failures.groups, FailureState.QUARANTINED)
     assert (unroutable.error, unroutable.quarantined) == ("No handler for ….", 1)
     members = await projection.read(jobs.page, JobFilter(failure_group=dead.failure_group))
@@ -82,7 +84,21 @@ async def test_jobs_that_failed_for_the_same_reason_are_a_group(projection: Proj
     for job_id in ("mail/1", "mail/2"):
         story.do("cancel" if job_id == "mail/1" else "requeue", job_id=job_id)
     await projection.apply(batch_of(story.events))
-    assert await projection.read(failures.newest_reasons) == {}
+    assert await projection.read(failures.frequent_reasons, START) == {}
+
+
+async def test_the_most_frequent_recent_reason_is_named(projection: Projection) -> None:
+    story = Story()
+    errors = [*["Old outage"] * 4, *["SMTP timeout"] * 3, *["Stray"] * 2]
+    for number, error in enumerate(errors):
+        queue = "other" if error == "Stray" else f"mail{number}"
+        story.enqueue(f"{queue}/{number}")
+        story.claim(queue)
+        story.report(f"{queue}/{number}", "Failure", error=error, next_due=None)
+        story.pass_time(1)
+    await projection.apply(batch_of(story.events))
+    reasons = await projection.read(failures.frequent_reasons, Instant(START + 4 * SECOND))
+    assert reasons["work"].error == "SMTP timeout"
 
 
 async def test_a_short_list_of_failures_starts_with_the_newest_job(projection: Projection) -> None:

@@ -104,7 +104,7 @@ def judge_failing(
                 QUEUES,
                 Health.WARNING,
                 f"job type {wire_name}: {plural(failed, 'attempt')} failed in the last "
-                f"{seconds(RECENT_SECONDS)}, usually {normal:.0f}. The newest error is "
+                f"{seconds(RECENT_SECONDS)}, usually {normal:.0f}. The most frequent error is "
                 f"{reason.error.rstrip('.')}",
                 f"See the jobs: {suggest('jobs', failure=reason.failure_group)}.",
                 failure_group=reason.failure_group,
