@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tidelog import App, JobContext, NewJob, Retry
+from tidelog import App, BatchIncomplete, JobContext, NewJob, Retry, UnknownParent
 from tidelog.testing import Harness
 
 app = App()
@@ -94,3 +94,13 @@ async def test_spans_have_exceptions_without_their_secrets(spans):
     assert span.status.description == "ConnectionError: https://crm.example/?api_key=***"
     assert span.events[0].attributes["exception.type"] == "ConnectionError"
     assert "OSError: password=***" in span.events[0].attributes["exception.stacktrace"]
+
+
+async def test_the_span_of_a_rejected_enqueue_has_the_error(spans: InMemorySpanExporter) -> None:
+    async with Harness(app) as h:
+        with pytest.raises(UnknownParent):
+            await h.client.enqueue(report.job(), parents=["shop/none"])
+        with pytest.raises(BatchIncomplete):
+            await h.client.enqueue_many([NewJob(report.job(), parents=["shop/none"])])
+    found = [(span.attributes.get("error.type"), span.status.is_ok) for span in spans.get_finished_spans()]
+    assert found == [("UnknownParent", False), ("BatchIncomplete", False)]

@@ -247,9 +247,9 @@ class Client:
         new = new_job(job, payload, options)
         with send_span([new]):
             results = await counted([new], self._enqueue([new], timeout))
-        [result] = _accept_duplicates([results[new.job_id]], on_duplicate)
-        if isinstance(result, TidelogError):
-            raise result
+            [result] = _accept_duplicates([results[new.job_id]], on_duplicate)
+            if isinstance(result, TidelogError):
+                raise result
         return result
 
     async def send(
@@ -273,9 +273,9 @@ class Client:
         new = new_job(job, payload, options)
         with send_span([new]):
             results = await counted([new], self._send([new], timeout))
-        result = results[new.job_id]
-        if isinstance(result, TidelogError):
-            raise result
+            result = results[new.job_id]
+            if isinstance(result, TidelogError):
+                raise result
         return result
 
     async def send_many(
@@ -1044,10 +1044,10 @@ class Client:
             results = await enqueue_in_order(
                 jobs, lambda batch: counted(batch, enqueue(batch)), atomic=atomic
             )
-        results = _accept_duplicates(results, on_duplicate)
-        accepted = [result for result in results if not isinstance(result, TidelogError)]
-        if len(accepted) < len(results):
-            raise BatchIncomplete(results)
+            results = _accept_duplicates(results, on_duplicate)
+            accepted = [result for result in results if not isinstance(result, TidelogError)]
+            if len(accepted) < len(results):
+                raise BatchIncomplete(results)
         return accepted
 
     async def _enqueue(

@@ -7,7 +7,7 @@ shows a request, the jobs that it has enqueued, and the jobs that these have sta
 from __future__ import annotations
 
 import sys
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
@@ -17,7 +17,7 @@ from tidelog.handler.tracebacks import redact_error
 from tidelog.redaction import Redact
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
     from opentelemetry.trace import Tracer, TracerProvider
 
@@ -50,14 +50,24 @@ def send_span(jobs: Sequence[NewJob]) -> AbstractContextManager[object]:
     tracer = _tracer()
     if tracer is None or not jobs:
         return nullcontext()
-    from opentelemetry.trace import SpanKind
-
     name, attributes = _describe("send", {job.queue for job in jobs})
     if len(jobs) > 1:
         attributes["messaging.batch.message_count"] = len(jobs)
     else:
         attributes["messaging.message.id"] = jobs[0].job_id
-    return tracer.start_as_current_span(name, kind=SpanKind.PRODUCER, attributes=attributes)
+    return _producer_span(tracer, name, attributes)
+
+
+@contextmanager
+def _producer_span(tracer: Tracer, name: str, attributes: dict[str, str | int]) -> Iterator[None]:
+    from opentelemetry.trace import SpanKind
+
+    with tracer.start_as_current_span(name, kind=SpanKind.PRODUCER, attributes=attributes) as span:
+        try:
+            yield
+        except Exception as error:
+            span.set_attribute("error.type", type(error).__qualname__)
+            raise
 
 
 def current_context() -> str | None:
