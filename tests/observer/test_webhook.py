@@ -231,3 +231,40 @@ def test_the_signature_is_the_one_that_receivers_in_other_languages_compute() ->
 def test_invalid_arguments_are_rejected(url: str, options: dict[str, Any], words: str) -> None:
     with pytest.raises(BadObserver, match=words):
         webhook(url, **{"secret": SECRET, "allow_http_localhost": True, **options})
+
+
+async def test_the_next_try_waits_for_retry_after(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+    await stage.partitions[0].enqueued(1)
+    async with (
+        receiving(b"429 Later\r\nRetry-After: 120\r\nContent-Length: 0\r\n\r\n") as receiver,
+        stage.observing(receiver.handler(), "crm"),
+    ):
+        await eventually(lambda: "retrying in" in caplog.text)
+    assert ("retrying in 120 s" in caplog.text, len(receiver.requests)) == (True, 1)
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"),
+    [
+        ("99999", 600),
+        ("Fri, 01 Jan 2100 00:00:00 GMT", 600),
+        ("Thu, 01 Jan 2015 00:00:00 GMT", 0),
+        ("soon", 0),
+    ],
+)
+async def test_retry_after_is_bounded(header: str, seconds: int) -> None:
+    async with receiving(
+        f"503 Later\r\nRetry-After: {header}\r\nContent-Length: 0\r\n\r\n".encode()
+    ) as receiver:
+        with pytest.raises(WebhookRefused) as refused:
+            await receiver.handler()(delivery())
+    assert refused.value.retry_after == seconds
+
+
+async def test_requests_go_through_a_proxy_that_is_given() -> None:
+    async with receiving(OK) as receiver, receiving(OK) as proxy:
+        await receiver.handler(proxy=proxy.url.partition("/hush")[0])(delivery())
+    assert (len(proxy.requests), receiver.requests) == (1, [])
+    with pytest.raises(BadObserver, match="proxy of the webhook") as refused:
+        receiver.handler(proxy="ftp://ann:hush@127.0.0.1")
+    assert "hush" not in str(refused.value)

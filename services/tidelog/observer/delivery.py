@@ -16,7 +16,7 @@ from tidelog.log.topics import Topics
 from tidelog.observer.context import FindJob, ObserverContext
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.observer.definition import ObserverDefinition
-from tidelog.observer.handlers import Handlers
+from tidelog.observer.handlers import Handlers, Refusal
 from tidelog.redaction import redacted
 from tidelog.shell import suggest
 from tidelog_events.instants import SECOND
@@ -111,6 +111,8 @@ class Deliveries:
                 return await self._give_up(record, event.sequence, failure, tries, stop, redrives)
             on_failure(f"try {tries} of event {key} failed: {failure.error}")
             delay = definition.retry.delay_after(tries) / SECOND
+            if isinstance(failure, Refusal):
+                delay = max(delay, failure.retry_after)
             _logger.warning(
                 "Observer %s failed at event %s, try %d; retrying in %g s. Error: %s",
                 definition.observer_id,

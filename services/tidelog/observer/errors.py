@@ -19,3 +19,15 @@ class OffsetNotInLog(TidelogError):
 
 class ObserverRunning(TidelogError):
     """The offsets of an observer cannot be changed or deleted while it runs."""
+
+
+class DeliveryRefused(TidelogError):
+    """A delivery failed, and the receiver may have said when to try again.
+
+    Attributes:
+        retry_after: the next try waits at least so many seconds.
+    """
+
+    def __init__(self, message: str, *, retry_after: float = 0.0) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after

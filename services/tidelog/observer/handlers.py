@@ -12,6 +12,7 @@ import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from tidelog.formatting import escape
@@ -19,6 +20,7 @@ from tidelog.handler.failure import FailureText, failure_text
 from tidelog.handler.threads import DaemonThreads
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.definition import ObserverDefinition
+from tidelog.observer.errors import DeliveryRefused
 from tidelog.redaction import Redact
 
 _logger: Final = logging.getLogger("tidelog.observer")
@@ -29,6 +31,13 @@ _CHECK_SECONDS: Final = 1.0
 
 Outcome: TypeAlias = Future[FailureText | None]
 """The result of a call: the failure, or None if the handler returned."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal(FailureText):
+    """A failure after which the next try waits at least `retry_after` seconds."""
+
+    retry_after: float
 
 
 class Handlers:
@@ -182,6 +191,9 @@ async def _cancel_remaining_tasks() -> None:
 async def _await(definition: ObserverDefinition, context: ObserverContext) -> FailureText | None:
     try:
         await definition.call(context)
+    except DeliveryRefused as error:
+        text = failure_text(error, definition.redact)
+        return Refusal(text.error, text.detail, error.retry_after)
     except BaseException as error:  # noqa: BLE001  any exception of a handler is a failed try
         return failure_text(error, definition.redact)
     return None

@@ -11,7 +11,9 @@ import re
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from datetime import timedelta
+from email.utils import parsedate_to_datetime
 from hashlib import sha256
 from typing import Final
 from urllib.parse import urlsplit
@@ -19,7 +21,7 @@ from urllib.parse import urlsplit
 import httpx
 
 from tidelog.observer.context import ObserverContext
-from tidelog.observer.errors import BadObserver
+from tidelog.observer.errors import BadObserver, DeliveryRefused
 from tidelog_events.errors import TidelogError
 from tidelog_events.spellings import in_seconds
 from tidelog_events.wire import encode, to_wire
@@ -33,6 +35,8 @@ MAX_BODY_BYTES: Final = 262_144
 MAX_RESPONSE_BYTES: Final = 65_536
 """At most this much of a response is read."""
 DEFAULT_TOLERANCE_SECONDS: Final = 300.0
+MAX_RETRY_AFTER_SECONDS: Final = 600.0
+"""The longest `Retry-After` that is honoured. All later events of the partition wait, too."""
 _MIN_SECRET_BYTES: Final = 16
 _SHOWN_CHARS: Final = 300
 _LOCAL: Final = frozenset({"localhost", "127.0.0.1", "::1"})
@@ -48,7 +52,7 @@ _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 _BLANK_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f-\xa0\s]")
 
 
-class WebhookRefused(TidelogError):
+class WebhookRefused(DeliveryRefused):
     """The receiver did not respond with a 2xx status. The delivery is retried."""
 
 
@@ -65,6 +69,7 @@ def webhook(
     allow_http_localhost: bool = False,
     ca_file: str | None = None,
     with_job: bool = False,
+    proxy: str | None = None,
 ) -> Callable[[ObserverContext], Awaitable[None]]:
     """A handler that posts each transition as JSON.
 
@@ -74,7 +79,8 @@ def webhook(
     `<id>.<timestamp>.<body>`.
 
     After any response but 2xx the try has failed, and the observer's retry policy applies. That includes 4xx,
-    so that a misconfigured receiver loses nothing, and redirects, which are not followed.
+    so that a misconfigured receiver loses nothing, and redirects, which are not followed. A `Retry-After` of
+    up to 10 minutes lengthens the next delay.
 
     Example:
         `app.observer("crm", states=["Succeeded"])(webhook("https://crm.example/hook", secret=secret))`
@@ -87,6 +93,8 @@ def webhook(
         allow_http_localhost: allow `http://` to this host, for development.
         ca_file: a PEM file with the certificate authorities to trust instead of the public ones.
         with_job: send the job too, with its payload and tags (see `ObserverContext.job`).
+        proxy: the address of an HTTP proxy, such as `os.environ.get("HTTPS_PROXY")`. Without it, requests go
+            directly to the receiver, whatever the environment says.
 
     Raises:
         BadObserver: an argument is invalid.
@@ -98,6 +106,7 @@ def webhook(
         raise BadObserver(f"The secret of the webhook has {len(key)} bytes; use {_MIN_SECRET_BYTES} or more.")
     if not timeout > 0:
         raise BadObserver(f"The timeout of the webhook is {timeout} s; it must be more than 0 s.")
+    through = _checked_proxy(proxy) if proxy else None
     extra_headers = _checked_headers(headers or {})
     tls = httpx.create_ssl_context() if ca_file is None else _tls_context(ca_file)
 
@@ -116,7 +125,7 @@ def webhook(
         }
         # A client is bound to its event loop, and a handler that blocks the loop gets it replaced.
         async with httpx.AsyncClient(
-            verify=tls, timeout=timeout, follow_redirects=False, trust_env=False
+            verify=tls, timeout=timeout, follow_redirects=False, trust_env=False, proxy=through
         ) as client:
             await _post(client, url, sent, body, timeout)
 
@@ -186,12 +195,35 @@ async def _post(
             if response.is_success:
                 return
             raise WebhookRefused(
-                f"{_origin(url)} responded with {response.status_code}: {await _excerpt(response)}"
+                f"{_origin(url)} responded with {response.status_code}: {await _excerpt(response)}",
+                retry_after=_retry_after(response.headers.get("Retry-After", "")),
             )
     except TimeoutError:
         raise WebhookRefused(f"{_origin(url)} did not respond within {timeout:g} s.") from None
     except httpx.HTTPError as error:
         raise WebhookRefused(f"{_origin(url)} cannot be reached: {type(error).__name__}: {error}") from None
+
+
+def _retry_after(header: str) -> float:
+    """The seconds in a `Retry-After`, which is a number or a date. 0 if it is neither."""
+    try:
+        seconds = (
+            int(header)
+            if _SECONDS.fullmatch(header)
+            else parsedate_to_datetime(header).timestamp() - time.time()
+        )
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(max(seconds, 0.0), MAX_RETRY_AFTER_SECONDS)
+
+
+def _checked_proxy(address: str) -> httpx.Proxy:
+    """Errors do not repeat the address, which may have a password."""
+    with suppress(ValueError, httpx.InvalidURL):
+        proxy = httpx.Proxy(address if "://" in address else f"http://{address}")
+        if proxy.url.scheme in ("http", "https") and proxy.url.host:
+            return proxy
+    raise BadObserver("The proxy of the webhook must be an address such as http://proxy.example:3128.")
 
 
 async def _excerpt(response: httpx.Response) -> str:
