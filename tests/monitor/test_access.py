@@ -260,7 +260,15 @@ def jwks(signing_key: rsa.RSAPrivateKey, tmp_path: Path) -> Iterator[str]:
     """The address of a proxy's public keys."""
     key = {**RSAAlgorithm.to_jwk(signing_key.public_key(), as_dict=True), "kid": "1", "alg": "RS256"}
     (tmp_path / "certs").write_text(json.dumps({"keys": [key]}), encoding="utf-8")
-    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+
+    class Handler(SimpleHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if self.headers["User-Agent"].startswith("Python-urllib"):  # as Cloudflare does
+                self.send_error(403)
+            else:
+                super().do_GET()
+
+    handler = partial(Handler, directory=tmp_path)
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         serving = Thread(target=server.serve_forever)
         serving.start()

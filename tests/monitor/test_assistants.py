@@ -49,8 +49,10 @@ async def test_a_misspelt_filter_is_refused(tmp_path: Path) -> None:
     async with Client(mcp_server(app, Access("ann", Grants.parse("all")))) as client:
         refused = await call(client, "purge_jobs", queue="mail", states=["DeadLettered"])
         tools = {tool.name: tool.annotations for tool in (await client.list_tools()).tools}
-    assert tools["purge_jobs"] is not None
-    assert tools["purge_jobs"].destructive_hint
+    assert {name for name, hints in tools.items() if hints.destructive_hint} == {
+        *("cancel", "cancel_jobs", "cancel_workflow", "purge", "purge_jobs", "remove_schedule"),
+        *("change_queue", "enqueue", "put_schedule", "reschedule"),  # they may replace something
+    }
     assert refused.startswith("error: There is no parameter 'states'. `purge_jobs` takes after, bulk_id, ")
 
 

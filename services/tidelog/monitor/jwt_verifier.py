@@ -26,7 +26,7 @@ _ALGORITHMS: Final = [
 ]
 """Only those with a public key. With a shared key, everybody who checks assertions could also sign them."""
 _KEYS_SECONDS: Final = 3_600.0
-"""How long keys are used without asking for them again. A key with a new id is asked for at once."""
+"""How long keys are used without asking for them again. A new id asks for them, at most every 30 s."""
 _FETCH_SECONDS: Final = 5.0
 _CLOCKS_SECONDS: Final = 30.0
 
@@ -38,7 +38,10 @@ class JwtVerifier:
         self._issuer = settings.monitor_jwt_issuer
         self._audience = settings.monitor_jwt_audience
         self._keys = jwt.PyJWKClient(
-            settings.monitor_jwt_keys or "", lifespan=_KEYS_SECONDS, timeout=_FETCH_SECONDS
+            settings.monitor_jwt_keys or "",
+            lifespan=_KEYS_SECONDS,
+            timeout=_FETCH_SECONDS,
+            headers={"User-Agent": "tidelog-monitor"},  # Cloudflare refuses that of urllib
         )
 
     async def read(self, text: str) -> tuple[str, list[str]]:

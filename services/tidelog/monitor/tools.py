@@ -43,8 +43,18 @@ _INSTRUCTIONS: Final = (
 )
 _NOT_TOOLS: Final = frozenset({"events", "payload", "output"})
 """A stream, and values that the tool `job` returns too."""
-_DESTRUCTIVE: Final = ("cancel", "purge", "remove")
-"""How the names of tools begin that need the user's consent."""
+_HARMLESS: Final = (
+    "close_batch",
+    "pause_job",
+    "redrive",
+    "repair",
+    "requeue",
+    "resume_job",
+    "revive",
+    "signal",
+    "trigger",
+)
+"""How the names of tools begin that neither delete nor overwrite. Other changes need the user's consent."""
 _IDS: Final = {"{queue}/{key}": "job_id", "{queue}/{name}": "schedule_id"}
 """Tools take a whole id, as it is in results, instead of its two parts."""
 
@@ -157,7 +167,7 @@ def _operation(
             input_schema=_with_definitions(schema, definitions),
             annotations=ToolAnnotations(
                 read_only_hint=method == "get",
-                destructive_hint=name.startswith(_DESTRUCTIVE),
+                destructive_hint=method != "get" and not name.startswith(_HARMLESS),
                 open_world_hint=False,
             ),
         ),
