@@ -15,11 +15,9 @@
 name: tidelog
 
 x-tidelog: &tidelog
-  # Built here, by the first `up`; it is in no registry.
+  # `init` builds it; it is in no registry. Services that build the same tag in parallel make Compose fail.
   image: tidelog:local
-  build:
-    context: .
-    dockerfile: deploy/Dockerfile
+  pull_policy: never
   environment:
     TIDELOG_POSTGRES: postgresql://shop:shop@postgres:5432/shop
   restart: unless-stopped
@@ -51,6 +49,9 @@ services:
   # Creates the topics and the schemas, and ends.
   init:
     <<: *tidelog
+    build: &build
+      context: .
+      dockerfile: deploy/Dockerfile
     command: ["init"]
     restart: on-failure
     depends_on:
@@ -107,6 +108,7 @@ services:
   # For commands by hand: docker compose run --rm tidelog jobs
   tidelog:
     <<: *tidelog
+    build: *build # for a `run` before the first `up`
     command: ["queues"]
     volumes: *access
     profiles: ["tools"]

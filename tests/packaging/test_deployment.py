@@ -88,6 +88,14 @@ def test_roles_wait_for_the_topics_and_have_time_to_stop(services: Services, our
             assert service["restart"] == "unless-stopped"
 
 
+def test_up_builds_the_image_once(ours: Services) -> None:
+    started = {name: service for name, service in ours.items() if "profiles" not in service}
+    assert [name for name, service in started.items() if "build" in service] == ["init"]
+    assert {(service["image"], service["pull_policy"]) for service in ours.values()} == {
+        ("tidelog:local", "never")
+    }
+
+
 def test_commands_and_health_checks_exist(ours: Services) -> None:
     # If the log responds, the role may still hang. These checks find the work that it leaves undone.
     expected = {"engine": "lag", "projector": "projection", "worker": "worker"}
