@@ -45,6 +45,12 @@ WRONG = {
     "'x', unique_key => repeat('ü', 256)": "concurrency_key, unique_key and the key of a signal",
     "'x', concurrency_key => 'a' || chr(10)": "concurrency_key, unique_key and the key of a signal",
     "'x', max_expiries => -1": "max_expiries is -1; it must be 0 to 1000",
+    "'x', tags => ('[' || repeat(' ', 2000000) || ']')::json": "its arguments have 20000",
+    "'x', tags => to_json(array_fill('a'::text, '{300000}'))": "its arguments have 12000",
+    "'x', parents => array_fill('a/b'::text, '{200000}')": "its command has 1200",
+    "'x', signal => ('{' || repeat(' ', 2000000) || '}')::json": "its arguments have 20000",
+    """'x', ('{' || repeat('"a":1,', 170000) || '"a":1}')::json""": "its command has 1020",
+    "'x', ('[' || repeat(' ', 4000000) || ']')::json": "payload has 4000002 bytes",
 }
 """Arguments, and what the error says."""
 
