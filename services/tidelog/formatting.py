@@ -65,6 +65,14 @@ def seconds(number: float) -> str:
     return " ".join(parts[:2])
 
 
+def byte_size(number: float) -> str:
+    """`512 B`, `1.5 MB`, `53.0 GB`."""
+    for unit, size in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if number >= size:
+            return f"{number / size:,.1f} {unit}"
+    return f"{number:.0f} B"
+
+
 def when(instant: Instant | None) -> str:
     """` at <time>`, or an empty string."""
     return "" if instant is None else f" at {at(instant)}"

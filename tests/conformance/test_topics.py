@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
+from dataclasses import replace
+from hashlib import shake_128
+
 import pytest
 from tests.conformance.cluster import Cluster, append, record
 
@@ -66,3 +70,23 @@ async def test_records_for_compacted_topics_need_a_key(cluster: Cluster, log: Lo
     with pytest.raises(InvalidRecord, match=topic):
         await append(log, record(topic, "v", key=None))
     assert await log.end_offset(TopicPartition(topic, 0)) == 0
+
+
+async def test_the_retention_of_a_topic_can_be_changed(cluster, log):
+    topic, other = await cluster.new_topic(2), await cluster.new_topic(1)
+    before = await log.describe_topics([topic, other])
+    for seconds in (90 * 86_400, None):
+        await log.set_retention(topic, seconds)
+        changed = replace(before[topic], retention_seconds=seconds)
+        assert await log.describe_topics([topic, other]) == before | {topic: changed}
+    with pytest.raises(UnknownTopic):
+        await log.set_retention(f"{topic}-missing", None)
+
+
+async def test_partitions_have_about_the_size_of_their_records(cluster, log):
+    topic = await cluster.new_topic(2)
+    values = [b64encode(shake_128(b"%d" % number).digest(750)).decode() for number in range(100)]
+    await append(log, *(record(topic, value, partition=1) for value in values))
+    empty, filled = await log.partition_bytes(topic)
+    assert empty == 0
+    assert 70_000 < filled < 130_000  # it may be compressed, and each record has a header

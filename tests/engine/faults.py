@@ -131,6 +131,12 @@ class FaultyLog(Log):
     async def describe_topics(self, names: Sequence[str]) -> dict[str, TopicDescription]:
         return await self._log.describe_topics(names)
 
+    async def set_retention(self, topic, seconds):
+        await self._log.set_retention(topic, seconds)
+
+    async def partition_bytes(self, topic):
+        return await self._log.partition_bytes(topic)
+
     async def groups(self, prefix: str) -> list[GroupDescription]:
         return await self._log.groups(prefix)
 

@@ -164,6 +164,12 @@ class MemoryLog(_Connected, Log):
     async def describe_topics(self, names: Sequence[str]) -> dict[str, TopicDescription]:
         return self._open_store().describe_topics(names)
 
+    async def set_retention(self, topic, seconds):
+        self._open_store().set_retention(topic, seconds)
+
+    async def partition_bytes(self, topic):
+        return self._open_store().partition_bytes(topic)
+
     async def groups(self, prefix: str) -> list[GroupDescription]:
         return self._open_store().groups(prefix)
 

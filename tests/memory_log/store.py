@@ -7,7 +7,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import NamedTuple, TypeAlias
 
@@ -182,6 +182,18 @@ class MemoryStore:
             )
             for spec in specs
         }
+
+    def set_retention(self, topic, seconds):
+        with self._lock:
+            for partition in self._partitions(topic):
+                partition.spec = replace(partition.spec, retention_seconds=seconds)
+
+    def partition_bytes(self, topic):
+        with self._lock:
+            return [
+                sum(len(entry.record.value or b"") for entry in partition.entries)
+                for partition in self._partitions(topic)
+            ]
 
     def groups(self, prefix: str) -> list[GroupDescription]:
         with self._lock:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -92,6 +93,11 @@ async def _create_topics(source: MovingLog, target: Log, settings: Settings) -> 
     existing = await target.describe_topics([spec.name for spec in specs])
     for difference in await check_topics(target, settings, specs, existing):
         print_message(f"tidelog: {difference}. For the consequences, run `tidelog doctor --only topics`.")
+    kept = await source.describe_topics(topics.history)
+    specs = [
+        replace(spec, retention_seconds=kept[spec.name].retention_seconds) if spec.name in kept else spec
+        for spec in specs
+    ]
     await target.create_topics([spec for spec in specs if spec.name != topics.replies])
 
 

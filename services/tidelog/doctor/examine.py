@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
 from tidelog.clock import Clock, gather, wall_clock
-from tidelog.doctor import engines, outbox, queues, readers, topics
+from tidelog.doctor import engines, growth, outbox, queues, readers, topics
 from tidelog.doctor.findings import CheckContext, Finding, Health, no_outboxes
 from tidelog.formatting import plural
 from tidelog.liveness import silent_seconds
@@ -55,6 +55,7 @@ async def check_workers(_: CheckContext) -> list[Finding]:
 
 _CHECKS: Final[Mapping[str, Callable[[CheckContext], Awaitable[list[Finding]]]]] = {
     topics.TOPICS: topics.check_topics,
+    growth.GROWTH: growth.check_growth,
     engines.OWNERS: engines.check_owners,
     readers.LAG: readers.check_lag,
     readers.PROJECTION: readers.check_projection,

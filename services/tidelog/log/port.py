@@ -432,6 +432,23 @@ class Log(ABC):
         """Describe the topics that exist, by name."""
 
     @abstractmethod
+    async def set_retention(self, topic: str, seconds: float | None) -> None:
+        """Change the retention of a topic, and nothing else. None keeps records forever.
+
+        Raises:
+            UnknownTopic: there is no such topic.
+            LogError: the log refuses the change.
+        """
+
+    @abstractmethod
+    async def partition_bytes(self, topic: str) -> list[int] | None:
+        """About how much disk space one copy of each partition takes. None if the log does not tell.
+
+        Raises:
+            UnknownTopic: there is no such topic.
+        """
+
+    @abstractmethod
     async def groups(self, prefix: str) -> list[GroupDescription]:
         """The consumer groups whose names start with `prefix`, sorted by name.
 

@@ -56,6 +56,11 @@ class Topics:
         return f"{self.prefix}.observer-dead-letters"
 
     @property
+    def history(self) -> tuple[str, str]:
+        """The topics whose retention the operator chooses. Without a choice they keep everything."""
+        return self.transitions, self.observer_dead_letters
+
+    @property
     def engine_group(self) -> str:
         """The consumer group of the engines."""
         return f"{self.prefix}-engine"

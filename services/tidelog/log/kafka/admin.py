@@ -11,6 +11,7 @@ from aiokafka.client import CoordinationType
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
 from aiokafka.errors import (
     GroupIdNotFound,
+    IncompatibleBrokerVersion,
     InvalidConfigurationError,
     InvalidReplicationFactorError,
     InvalidRequestError,
@@ -20,6 +21,7 @@ from aiokafka.errors import (
     NonEmptyGroup,
     PolicyViolationError,
     TopicAlreadyExistsError,
+    TopicAuthorizationFailedError,
     UnknownTopicOrPartitionError,
     for_code,
 )
@@ -46,6 +48,7 @@ from tidelog.log.adapter import (
 from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.kafka.connection import REQUEST_SECONDS, Connection, logger
 from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaReplication
+from tidelog.log.kafka.requests import DescribeLogDirsRequest, IncrementalAlterConfigsRequest
 from tidelog.log.kafka.topic_configs import (
     CLEANUP,
     DESCRIBED,
@@ -53,6 +56,7 @@ from tidelog.log.kafka.topic_configs import (
     RETENTION,
     PartitionMetadata,
     describe_topic,
+    retention_configs,
     topic_configs,
 )
 from tidelog.log.port import (
@@ -76,6 +80,8 @@ _UNKNOWN_TOPIC: Final = frozenset({UnknownTopicOrPartitionError.errno, InvalidTo
 _REFUSED: Final = frozenset(
     {InvalidConfigurationError.errno, InvalidRequestError.errno, PolicyViolationError.errno}
 )
+_UNSUPPORTED: Final = (IncompatibleBrokerVersion, NotImplementedError)
+"""What aiokafka raises if a broker lacks a request, or our version of it."""
 _CONSUMER_GROUP: Final = "consumer"
 _STABLE: Final = frozenset({"Stable", "Empty"})
 """Groups of Kafka 4's own protocol are listed, but show as Dead: aiokafka can only read their offsets."""
@@ -168,6 +174,57 @@ class KafkaAdmin:
         topics = await self._read_metadata(names)
         configs = await self._read_configs(list(topics))
         return {name: describe_topic(name, topics[name]["partitions"], configs[name]) for name in topics}
+
+    async def set_retention(self, topic: str, seconds: float | None) -> None:
+        """As `Log.set_retention`."""
+        await self.partitions(topic)
+        configs = retention_configs(seconds)
+
+        async def alter(changes: Mapping[str, str]) -> _Result:
+            try:
+                response = await self._send(IncrementalAlterConfigsRequest(topic, changes))
+            except _UNSUPPORTED:
+                raise LogError(
+                    f"{self._connection.address} cannot change single settings of a topic. Set retention.ms"
+                    f" of {topic!r} with the tools of its provider."
+                ) from None
+            ((code, message, *_),) = response.resources
+            if for_code(code).retriable:
+                _raise_for(code, message)
+            return _Result(code, message)
+
+        async def request() -> None:
+            code, message = await alter(configs)
+            if code in _REFUSED:  # managed services may not let the size of segments be chosen
+                code, message = await alter({RETENTION: configs[RETENTION]})
+            if code != _NO_ERROR:
+                hint = " That needs AlterConfigs." if code == TopicAuthorizationFailedError.errno else ""
+                raise LogError(
+                    f"{self._connection.address} did not change the retention of {topic!r}:"
+                    f" {(message or for_code(code).__name__).rstrip('.')}.{hint}"
+                )
+            if (await self._read_configs([topic]))[topic][RETENTION] != configs[RETENTION]:
+                raise LeaderNotAvailableError("a broker does not have the new retention yet")
+
+        await self._retry(f"changing the retention of {topic!r}", request)
+
+    async def partition_bytes(self, topic: str) -> list[int] | None:
+        """As `Log.partition_bytes`: the largest replica of each partition."""
+        numbers = range(await self.partitions(topic))
+
+        async def request() -> list[int] | None:
+            sizes: dict[int, int] = {}
+            for broker in (await self._send(MetadataRequest([]))).brokers:
+                try:
+                    response = await self._send(DescribeLogDirsRequest(topic, numbers), broker[0])
+                except _UNSUPPORTED:
+                    return None
+                for _code, _path, topics in response.folders:
+                    for number, size, *_ in dict(topics).get(topic, ()):
+                        sizes[number] = max(size, sizes.get(number, 0))
+            return [sizes.get(number, 0) for number in numbers] if sizes else None
+
+        return await self._retry(f"reading the size of {topic!r}", request)
 
     async def groups(self, prefix: str) -> list[GroupDescription]:
         """As `Log.groups`."""

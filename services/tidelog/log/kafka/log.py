@@ -87,6 +87,14 @@ class KafkaLog(Log):
         self._check_open()
         return await self._admin.describe_topics(names)
 
+    async def set_retention(self, topic: str, seconds: float | None) -> None:
+        self._check_open()
+        await self._admin.set_retention(topic, seconds)
+
+    async def partition_bytes(self, topic: str) -> list[int] | None:
+        self._check_open()
+        return await self._admin.partition_bytes(topic)
+
     async def groups(self, prefix: str) -> list[GroupDescription]:
         self._check_open()
         return await self._admin.groups(prefix)

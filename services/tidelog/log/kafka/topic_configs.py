@@ -11,6 +11,7 @@ MAX_MESSAGE_BYTES: Final = 1_048_588
 """The largest batch that Tidelog's topics accept: Kafka's default, enough for `MAX_RECORD_BYTES`."""
 _COMPACT_SEGMENT_BYTES: Final = 64 * 1024 * 1024
 _SHORTEST_SEGMENT_MS: Final = 60_000
+_LONGEST_SEGMENT_MS: Final = 7 * 86_400_000
 
 CLEANUP: Final = "cleanup.policy"
 RETENTION: Final = "retention.ms"
@@ -46,12 +47,16 @@ def topic_configs(spec: TopicSpec, min_insync: int) -> dict[str, str]:
         # The active segment is never compacted, and a takeover reads all of it. The default is 1 GiB.
         configs["segment.bytes"] = str(_COMPACT_SEGMENT_BYTES)
         return configs
-    retention_ms = -1 if spec.retention_seconds is None else int(spec.retention_seconds * 1_000)
-    configs[RETENTION] = str(retention_ms)
-    configs[_RETENTION_BYTES] = "-1"
+    return configs | {_RETENTION_BYTES: "-1"} | retention_configs(spec.retention_seconds)
+
+
+def retention_configs(seconds: float | None) -> dict[str, str]:
+    """The settings with which a topic keeps its records for so long. None: forever."""
+    retention_ms = -1 if seconds is None else int(seconds * 1_000)
+    configs = {RETENTION: str(retention_ms)}
     if retention_ms > 0:
         # Retention deletes whole segments, once their newest record is old enough.
-        configs["segment.ms"] = str(max(retention_ms // 4, _SHORTEST_SEGMENT_MS))
+        configs["segment.ms"] = str(min(max(retention_ms // 4, _SHORTEST_SEGMENT_MS), _LONGEST_SEGMENT_MS))
     return configs
 
 

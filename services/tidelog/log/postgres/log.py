@@ -146,6 +146,12 @@ class PostgresLog(Log):
             for name, cleanup, retention_ms, partitions in await self._session.fetch(_DESCRIBE_TOPICS, names)
         }
 
+    async def set_retention(self, topic: str, seconds: float | None) -> None:
+        await self._topics.set_retention(topic, seconds)
+
+    async def partition_bytes(self, topic: str) -> list[int] | None:
+        return await self._topics.partition_bytes(topic)
+
     async def groups(self, prefix: str) -> list[GroupDescription]:
         members: dict[str, dict[str, set[TopicPartition]]] = {}
         committed: dict[str, dict[TopicPartition, int]] = {}

@@ -22,6 +22,25 @@ WHERE t.name = ANY($1) GROUP BY t.id
 """
 
 
+_SET_RETENTION: Final = "UPDATE tidelog_log.topics SET retention_ms = $2 WHERE id = $1"
+
+# Topics share tables, so this weighs a sample: three records in a row, at 32 places.
+# A row takes 100 bytes more, with its entry in the index.
+_PARTITION_BYTES: Final = """
+SELECT coalesce((ids.last - ids.first + 1) * (
+    SELECT avg(100 + coalesce(pg_column_size(r.key), 0) + coalesce(pg_column_size(r.value), 0))
+    FROM generate_series(0, 31) AS place, LATERAL (
+        SELECT key, value FROM tidelog_log.records
+        WHERE partition_id = p.id AND id >= ids.first + (ids.last - ids.first) * place / 32
+        ORDER BY id LIMIT 3
+    ) r
+), 0)::bigint
+FROM unnest($1::integer[]) WITH ORDINALITY AS p(id, number), LATERAL (SELECT
+    (SELECT id FROM tidelog_log.records WHERE partition_id = p.id ORDER BY id LIMIT 1) AS first,
+    (SELECT id FROM tidelog_log.records WHERE partition_id = p.id ORDER BY id DESC LIMIT 1) AS last
+    OFFSET 0
+) ids ORDER BY p.number
+"""
 _MOVED: Final = "SELECT moved_to FROM tidelog_log.topics WHERE name = ANY($1) AND moved_to IS NOT NULL"
 
 
@@ -99,6 +118,18 @@ class Topics:
                 return [spec.name for spec in missing]
 
         return await self._session.run(work, timeout=STATEMENT_SECONDS)
+
+    async def set_retention(self, name: str, seconds: float | None) -> None:
+        """As `Log.set_retention`."""
+        topic = await self.find(name)
+        await self._session.fetch(
+            _SET_RETENTION, topic.id, None if seconds is None else round(seconds * 1_000)
+        )
+
+    async def partition_bytes(self, name: str) -> list[int]:
+        """As `Log.partition_bytes`."""
+        topic = await self.find(name)
+        return [size for (size,) in await self._session.fetch(_PARTITION_BYTES, topic.partition_ids)]
 
     async def check_not_moved(self, *names: str) -> None:
         """Raise `LogMoved` if any named or cached topic has moved to another log."""
