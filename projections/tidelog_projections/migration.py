@@ -9,9 +9,11 @@ or rename anything, and a new column must be nullable or have a default. Any oth
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from importlib.resources import files
 from typing import TYPE_CHECKING, Final
 
+from tidelog_projections import old_stats
 from tidelog_projections.connection import SCHEMA
 from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
 
@@ -97,10 +99,12 @@ async def migrate(
         "CREATE TABLE IF NOT EXISTS schema_version"
         " (version integer PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())"
     )
-    for number, script in migrations.items():
-        if number > version:
-            await connection.execute(script, timeout=_MIGRATION_SECONDS)
-            await connection.execute("INSERT INTO schema_version (version) VALUES ($1)", number)
+    has_old_stats = schema == SCHEMA and version in old_stats.VERSIONS
+    async with old_stats.keeping_queue_stats(connection) if has_old_stats else nullcontext():
+        for number, script in migrations.items():
+            if number > version:
+                await connection.execute(script, timeout=_MIGRATION_SECONDS)
+                await connection.execute("INSERT INTO schema_version (version) VALUES ($1)", number)
 
 
 async def _require_create(connection: Connection) -> None:

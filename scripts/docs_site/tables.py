@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Final
 
 _SCHEMA: Final = Path(__file__).parents[2] / "projections" / "tidelog_projections" / "schema"
-_INTERNAL: Final = {"worker_shares"}
+_INTERNAL: Final = {"worker_shares", "earlier_queue_stats"}
 """Tables that are read through a view."""
 
 _RELATION: Final = re.compile(
     r"(?P<comment>(?:^--[^\n]*\n)*)^CREATE (?:OR REPLACE )?"
-    r"(?P<kind>TABLE|VIEW) (?P<name>\w+) (?P<body>.*?);\n",
+    r"(?P<kind>TABLE|VIEW) (?:IF NOT EXISTS )?(?P<name>\w+) (?P<body>.*?);\n",
     re.MULTILINE | re.DOTALL,
 )
 _WIDENED: Final = re.compile(r"^ALTER TABLE (\w+) ALTER COLUMN (\w+) TYPE (\w+);$", re.MULTILINE)
@@ -29,8 +29,6 @@ _COLUMN: Final = re.compile(
     r"(?P<more>(?:[^-]|-(?!- ))*)(?:-- (?P<note>.*))?$"
 )
 _OF_VIEW: Final = re.compile(r"^    (?:(?P<plain>[a-z]\w*)|.* AS (?P<named>\w+)),?(?: -- .*)?$")
-_COMPUTED: Final = "double precision"
-"""The type of columns that a view computes."""
 _INTRODUCTION: Final = """\
 # Tables
 
@@ -103,10 +101,16 @@ def _relation(match: re.Match[str], known: Mapping[str, Relation]) -> Relation:
 def _view(name: str, comment: str, body: str, known: Mapping[str, Relation]) -> Relation:
     selected = (_OF_VIEW.match(line) for line in body.partition("\nFROM ")[0].splitlines())
     names = [column["plain"] or column["named"] for column in selected if column is not None]
-    source = known[body.rpartition("FROM ")[2].split()[0]]
+    source = known[body.partition("UNION ALL")[0].rpartition("FROM ")[2].split()[0]]
     taken = {column.name: column for column in source.columns}
-    columns = tuple(taken.get(name) or Column(name, _COMPUTED, is_required=False, note="") for name in names)
+    columns = tuple(taken.get(name) or _computed(name, body) for name in names)
     return Relation(name, comment, columns, (names[0],) if "GROUP BY" in body else source.key)
+
+
+def _computed(name: str, body: str) -> Column:
+    note = re.search(rf" AS {name},? -- (.*)", body)
+    kind = "timestamptz" if name.endswith("_at") else "double precision"
+    return Column(name, kind, is_required=False, note=note[1] if note else "")
 
 
 def _widened(relation: Relation, name: str, wider: str) -> Relation:

@@ -66,6 +66,7 @@ _FUNCTION: Final = re.compile(r"[\w.]+:[\w.]+")
 _KAFKA_SCHEME: Final = "kafka://"
 _POSTGRES_SCHEMES: Final = ("embedded:",)
 _LOG_SCHEMES: Final = (*_POSTGRES_SCHEMES, _KAFKA_SCHEME)
+_SQLITE_SCHEME: Final = "sqlite:"
 _MAX_REPLICAS: Final = 32_767
 _SECRET: Final = frozenset({"postgres", "log", "outbox", "kafka_sasl_password", "kafka_sasl_token_provider"})
 """Settings that may contain a password. Their values never appear in messages."""
@@ -102,6 +103,11 @@ def _read_address(schemes: tuple[str, ...], value: str) -> str:
         scheme, colon, path = value.partition(":")
         return f"{scheme}:{Path(path).absolute()}" if scheme + colon == "embedded:" else value
     raise ValueError(f"must start with {' or '.join(('postgresql://', *schemes))}, followed by an address")
+
+
+def _read_log(value: str) -> str:
+    is_sqlite = value.startswith(_SQLITE_SCHEME) and value != _SQLITE_SCHEME
+    return value if is_sqlite else _read_address(_LOG_SCHEMES, value)
 
 
 def _read_outboxes(value: object) -> object:
@@ -254,7 +260,7 @@ class Settings(BaseSettings):
     ] = "embedded:.tidelog/postgres"
     log: Annotated[
         str,
-        AfterValidator(lambda value: _read_address(_LOG_SCHEMES, value)),
+        AfterValidator(_read_log),
         Field(default_factory=lambda earlier: earlier.get("postgres", ""), repr=False),
     ]
     outbox: Outboxes = ()
@@ -294,6 +300,13 @@ class Settings(BaseSettings):
     monitor_jwt_issuer: Text | None = None
     monitor_jwt_audience: Text | None = None
     trace_url: Annotated[str, AfterValidator(_check_trace_url)] = ""
+
+    _sqlite_log: Path | None = None
+
+    @property
+    def sqlite_log(self) -> Path | None:
+        """The file in `log = "sqlite:PATH"`, the log of release 0.1.0. `log` is then `postgres`."""
+        return self._sqlite_log
 
     @property
     def kafka(self) -> KafkaOptions | None:
@@ -351,8 +364,11 @@ class Settings(BaseSettings):
         return settings
 
     def model_post_init(self, _context: object, /) -> None:
-        """Log warnings about unknown names, and about settings that have no effect."""
+        """Replace a log in SQLite. Warn of unknown names, and of settings that have no effect."""
         keys = _read_settings_file().keys()
+        if self.log.startswith(_SQLITE_SCHEME):
+            self._sqlite_log = Path(self.log.removeprefix(_SQLITE_SCHEME)).absolute()
+            self.__dict__["log"] = self.postgres  # the model is frozen
         _warn_of_unknown(os.environ, keys)
         _warn_of_env_file(self.model_fields_set - keys)
         _warn_of_unused_kafka(self)

@@ -38,8 +38,8 @@ async def test_tables_page_matches_postgres(postgres_dsn: str) -> None:
             "SELECT table_name, column_name FROM information_schema.key_column_usage"
             " WHERE table_schema = 'tidelog' ORDER BY ordinal_position"
         )
-    described = relations()
-    assert set(described) == {row["table_name"] for row in columns} - {"schema_version", "worker_shares"}
+    described, internal = relations(), {"schema_version", "worker_shares", "earlier_queue_stats"}
+    assert set(described) == {row["table_name"] for row in columns} - internal
     for name, relation in described.items():
         assert relation.comment
         actual = [row for row in columns if row["table_name"] == name]

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from tidelog.log.topics import TopicDifference
     from tidelog.projector.rebuild import RebuildProgress
     from tidelog.settings import Settings
+    from tidelog_projections.projection import Projection
 
 # --- init
 
@@ -75,6 +76,7 @@ async def initialise(settings: Settings) -> Initialised:
     async with open_log(settings, create=True) as log:
         protect_own_folder(embedded_folder(settings.postgres) or Path(settings.store))
         specs = settings.topics.specs(settings.partitions)
+        await _import_sqlite_log(log, settings, [spec.name for spec in specs])
         existing = await log.describe_topics([spec.name for spec in specs])
         weaker = await check_topics(log, settings, specs, existing)
         async with open_projection(settings, create=True) as projection:
@@ -83,6 +85,18 @@ async def initialise(settings: Settings) -> Initialised:
             created = await log.create_topics(specs)
             found = [spec.name for spec in specs if spec.name not in created]
             return Initialised(log.address, projection.address, created, found, weaker)
+
+
+async def _import_sqlite_log(log: Log, settings: Settings, topics: list[str]) -> None:
+    """Import the log of release 0.1.0: the file that the settings name, or the one that was its default."""
+    from tidelog.log.postgres.log import PostgresLog
+    from tidelog.log.postgres.sqlite_import import import_file
+
+    file = settings.sqlite_log or Path.cwd() / ".tidelog/log.db"
+    if isinstance(log, PostgresLog):
+        count = await import_file(log.session, file, topics, is_named=settings.sqlite_log is not None)
+        if count is not None:
+            print_message(f"Imported {count} records from {file} into the log. The file is no longer used.")
 
 
 async def create_outbox(settings: Settings, *, is_log_new: bool = False) -> None:
@@ -237,7 +251,12 @@ async def workers(as_json: JsonOption = False) -> None:
     )
 
 
-async def rebuild(as_json: JsonOption = False) -> None:
+async def rebuild(
+    force: Annotated[
+        bool, typer.Option("--force", help="Replace tables that have jobs, even if the log never had one.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
     """Rebuild the Postgres tables from the log.
 
     The old tables can be read until the new ones replace them.
@@ -257,6 +276,8 @@ async def rebuild(as_json: JsonOption = False) -> None:
         disable=not sys.stderr.isatty(),
     )
     async with open_log(settings) as log, open_projection(settings, create=True) as projection:
+        if not force:
+            await _refuse_empty_log(log, settings, projection)
         with bar:
             task = bar.add_task("", total=None, jobs=0, transitions=0)
 
@@ -274,6 +295,19 @@ async def rebuild(as_json: JsonOption = False) -> None:
         print_json({"partitions": done.partitions, "jobs": done.jobs, "transitions": done.transitions})
     else:
         print_line(f"Rebuilt {done.jobs} jobs from {done.transitions} events in {done.partitions} partitions")
+
+
+async def _refuse_empty_log(log: Log, settings: Settings, projection: Projection) -> None:
+    from tidelog.projector.records import has_had_jobs
+    from tidelog_projections.errors import ProjectionRefused
+
+    has_jobs = await projection.postgres.run(lambda c: c.fetchval("SELECT EXISTS (SELECT FROM tidelog.jobs)"))
+    if has_jobs and not await has_had_jobs(log, settings.topics.transitions):
+        raise ProjectionRefused(
+            f"The tables have jobs, but the log {log.address} never had one, so a rebuild would erase them"
+            " all. Check TIDELOG_LOG and TIDELOG_PREFIX. After an upgrade from 0.1.0, run `tidelog init`,"
+            " which imports the log. To erase them, run `tidelog rebuild --force`"
+        )
 
 
 def replay(

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from typing import TYPE_CHECKING, TypeAlias
 
 from tidelog.inspection import mark_of
+from tidelog.log.port import TopicPartition
+from tidelog.log.scan import scan
 from tidelog_events.codec import Undecodable, decode_transition
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.jsontext import NotJson, loads
+from tidelog_events.transitions import JobTransition
 from tidelog_projections.errors import Unstorable
 from tidelog_projections.position import EventBatch, LogEntry, LoggedEvent, ProjectionPosition, SkippedRecord
 
 if TYPE_CHECKING:
-    from tidelog.log.port import Record
+    from tidelog.log.port import Log, Record
 
 Apply: TypeAlias = Callable[[EventBatch], Awaitable[ProjectionPosition]]
 """Writes a batch to Postgres, or nothing of it. Returns the position after it."""
@@ -77,3 +81,17 @@ async def store(
         position = await apply(EventBatch(partition, entries, next_offset, last))
     rejected = [entry for entry in entries if isinstance(entry, SkippedRecord) and entry.reason is not None]
     return position, rejected
+
+
+async def has_had_jobs(log: Log, transitions: str) -> bool:
+    """Whether the log has an event of a job, or may have had one that retention has deleted."""
+    for partition in range(await log.partitions(transitions)):
+        source = TopicPartition(transitions, partition)
+        if await log.start_offset(source):
+            return True
+        async with aclosing(scan(log, source, await log.end_offset(source))) as batches:
+            async for records, _ in batches:
+                events = (entry.event for entry in map(entry_of, records) if isinstance(entry, LoggedEvent))
+                if any(isinstance(event, JobTransition) for event in events):
+                    return True
+    return False

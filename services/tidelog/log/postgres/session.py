@@ -182,6 +182,11 @@ class Session:
             raise LogError(f"Postgres at {self.address} cannot hold the log: {error}") from error
 
     @property
+    def is_embedded(self) -> bool:
+        """Whether the server is the embedded one."""
+        return self._server is not None
+
+    @property
     def poll_seconds(self) -> float:
         """How long a reader may rely on notifications."""
         return _POLL_SECONDS_WITHOUT_NOTIFICATIONS if self._listener is None else _POLL_SECONDS
