@@ -2,7 +2,7 @@
 # PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture soak takeover fuzz
+.PHONY: help venv lock check lowest test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture soak takeover fuzz
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -30,6 +30,9 @@ check: $(READY) ## Lint, formatting, types and the import contracts
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+
+lowest: $(READY) ## Install the lowest versions that pyproject.toml allows, and try them
+	@scripts/check-lowest $(VENV) .cache/lowest
 
 test: $(READY) ## Run every test in two processes; starts the services that it needs
 	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal
