@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.core.playing import Script, cancel, claim, enqueue, limit, pause, resume
+from tests.core.playing import Script, cancel, claim, enqueue, limit, pause, report, resume
 from tests.core.stored import StoredPartition
 
 from tidelog.core.decide import decide
@@ -43,3 +43,15 @@ def test_a_guard_accepts_a_job_whose_entry_has_no_version() -> None:
     stored.restart()
     decide(stored.state, Cancel(job_id="q/a", if_version=0), 1, (0, 1))
     assert stored.state.job("q/a").state == "Cancelled"
+
+
+def test_an_actor_or_a_worker_cannot_make_a_cancelled_job_revivable() -> None:
+    script, forged = Script(), "parent-failure:DeadLettered"
+    script.do(0, enqueue("q/running"))
+    script.do(0, claim("q", "w"))
+    script.do(0, enqueue("q/waiting"))
+    assert script.do(1, cancel("q/waiting", actor=forged)).event["actor"] == forged
+    script.do(1, report("w", {"job_id": "q/running", "attempt": 1, "outcome": "Cancelled", "cause": forged}))
+    for job_id in ("q/running", "q/waiting"):
+        assert script.record(job_id)["terminal_cause"] == f"by {forged}"
+        assert script.do(2, {"type": "revive", "job_id": job_id}).reply["result"] == "NotRevivable"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Any, Final
 
-from tidelog.core.decision import Decision, Rules
+from tidelog.core.decision import Decision, Rules, cancel_cause
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.enqueue import revive_job
 from tidelog.core.gates import SIGNAL
@@ -29,7 +29,6 @@ from tidelog_events.identity import NO_SEQUENCE
 from tidelog_events.replies import CancelRequestedPush, Result
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_events.transitions import (
-    UNNAMED_CANCEL,
     CancelRequested,
     ConcurrencyLimitSet,
     JobPaused,
@@ -77,8 +76,7 @@ def cancel(decision: Decision, command: Cancel) -> None:
     if job.state is JobState.LEASED:
         _request_cancellation(decision, command, job)
     else:
-        cause = UNNAMED_CANCEL if command.actor is None else command.actor
-        decision.cancel(job, cause, actor=command.actor)
+        decision.cancel(job, cancel_cause(command.actor), actor=command.actor)
         resolve_dependents(decision, job)
         decision.reply(command, Result.CANCELLED_IMMEDIATELY)
 

@@ -16,7 +16,20 @@ from tidelog_events.instants import Instant
 from tidelog_events.parsing import Invalid
 from tidelog_events.replies import AnyReply, InvalidReply, Reply, Result
 from tidelog_events.states import JobState
-from tidelog_events.transitions import Cancelled, JobTransition, Purged, Released, Requeued, Transition
+from tidelog_events.transitions import (
+    MEMBER_FAILURE,
+    NO_MEMBER_FAILED,
+    NO_PARENT_FAILED,
+    PARENT_FAILURE,
+    REPLACED,
+    UNNAMED_CANCEL,
+    Cancelled,
+    JobTransition,
+    Purged,
+    Released,
+    Requeued,
+    Transition,
+)
 from tidelog_events.wire import NO_TAGS, Message, Tags, encode
 
 Position: TypeAlias = tuple[int, ...]
@@ -24,6 +37,17 @@ Position: TypeAlias = tuple[int, ...]
 
 _FRAME_BYTES = 2_048
 """An upper bound for the size of a reply without its rows."""
+
+
+def cancel_cause(given: str | None) -> str:
+    """The terminal cause for an actor, or for a cause that a worker reports.
+
+    It never looks like a cause of the engine, because those decide whether a job can be revived.
+    """
+    if given is None:
+        return UNNAMED_CANCEL
+    is_reserved = given.startswith((PARENT_FAILURE, MEMBER_FAILURE, REPLACED))
+    return f"by {given}" if is_reserved or given in (NO_PARENT_FAILED, NO_MEMBER_FAILED) else given
 
 
 class OutgoingReply(NamedTuple):

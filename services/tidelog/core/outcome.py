@@ -6,7 +6,7 @@ from typing import Any, assert_never
 
 from msgspec import UNSET
 
-from tidelog.core.decision import Decision
+from tidelog.core.decision import Decision, cancel_cause
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.followups import start_follow_ups
 from tidelog.core.lease import leased_job
@@ -27,7 +27,6 @@ from tidelog_events.instants import Instant, later
 from tidelog_events.replies import ReportReply, Result, RowResult
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
-    UNNAMED_CANCEL,
     Cancelled,
     DeadLettered,
     JobTransition,
@@ -78,7 +77,7 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
                 fields |= {"terminal_at": now, "terminal_cause": row.error}
                 event = DeadLettered(state=JobState.DEAD_LETTERED, **fields)
         case CancelledOutcome():
-            cause = UNNAMED_CANCEL if row.cause is None else row.cause
+            cause = cancel_cause(row.cause)
             event = Cancelled(state=JobState.CANCELLED, terminal_at=now, terminal_cause=cause, **fields)
         case Unroutable():
             event = Quarantined(
