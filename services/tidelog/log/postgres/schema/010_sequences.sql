@@ -34,31 +34,44 @@ EXCEPTION WHEN SQLSTATE 'TL010' THEN
     RETURN;
 END $$;
 
+-- Whether the sequence of a partition is behind its rows.
+CREATE OR REPLACE FUNCTION is_behind(partition_id integer) RETURNS boolean
+LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    ids CONSTANT regclass := 'record_ids_' || partition_id;
+    used bigint;
+BEGIN
+    SELECT s.next_id - 1 INTO used FROM spans s WHERE s.partition_id = $1 ORDER BY s.start_offset DESC LIMIT 1;
+    -- Records without an offset. Serializable transactions that read them would conflict with each other's appends.
+    IF current_setting('transaction_isolation') <> 'serializable' OR pg_sequence_last_value(ids) IS NULL THEN
+        used := coalesce((
+            SELECT r.id FROM records r
+            WHERE r.partition_id = $1 AND r.id > coalesce(used, 0) ORDER BY r.id DESC LIMIT 1
+        ), used);
+    END IF;
+    RETURN coalesce(used, 0) > coalesce(pg_sequence_last_value(ids), 0);
+END $$;
+
 -- Repair the sequences if one of these partitions needs it. Returns whether it did.
-CREATE OR REPLACE FUNCTION check_ids(partition_ids integer[]) RETURNS boolean
-LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+--
+-- Reading the rows takes almost half as long as an append. So a connection does it only before its first id of a
+-- partition, and if the sequence has gone back since its last one.
+CREATE OR REPLACE FUNCTION check_ids(partition_ids integer[]) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     p integer;
     previous integer;
-    used bigint;
     ids regclass;
 BEGIN
     FOREACH p IN ARRAY partition_ids LOOP
         CONTINUE WHEN p = previous;
         previous := p;
         ids := 'tidelog_log.record_ids_' || p::text;
-        SELECT s.next_id - 1 INTO used FROM tidelog_log.spans s
-        WHERE s.partition_id = p ORDER BY s.start_offset DESC LIMIT 1;
-        -- Records without an offset. Serializable transactions that read them would conflict with each other's appends.
-        IF pg_catalog.current_setting('transaction_isolation') <> 'serializable'
-            OR pg_catalog.pg_sequence_last_value(ids) IS NULL
-        THEN
-            used := coalesce((
-                SELECT r.id FROM tidelog_log.records r
-                WHERE r.partition_id = p AND r.id > coalesce(used, 0) ORDER BY r.id DESC LIMIT 1
-            ), used);
-        END IF;
-        IF used > coalesce(pg_catalog.pg_sequence_last_value(ids), 0) THEN
+        BEGIN
+            CONTINUE WHEN pg_catalog.currval(ids) <= pg_catalog.pg_sequence_last_value(ids);
+        EXCEPTION WHEN object_not_in_prerequisite_state THEN  -- it has no last id
+        END;
+        IF tidelog_log.is_behind(p) THEN
             PERFORM tidelog_log.repair_sequences();
             RETURN true;
         END IF;
