@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener
-from aiokafka.errors import OffsetMetadataTooLargeError
+from aiokafka.errors import KafkaError, OffsetMetadataTooLargeError
 
 from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
@@ -40,6 +40,7 @@ class _LoopThread:
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.new_event_loop()  # here, since this fails without free file descriptors
+        self._loop.set_exception_handler(_ignore_abandoned_requests)
         self._ended: Future[None] = Future()
         self._end = asyncio.Event()
         threading.Thread(target=self._main, name=name, daemon=True).start()
@@ -66,6 +67,12 @@ class _LoopThread:
         left = asyncio.all_tasks() - {asyncio.current_task()}
         if left:
             await asyncio.wait(left, timeout=CLOSE_SECONDS)
+
+
+def _ignore_abandoned_requests(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
+    """A commit that has timed out continues in a task of aiokafka. Its caller already has an error."""
+    if not isinstance(context.get("exception"), KafkaError):
+        loop.default_exception_handler(context)
 
 
 class KafkaMember(SignalledMember):
