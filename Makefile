@@ -2,7 +2,7 @@
 # PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture soak takeover fuzz
+.PHONY: help venv lock check lowest test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -66,6 +66,9 @@ queries: $(READY) ## Measure the dashboard's queries at 1,000,000 jobs; ARGS="--
 
 torture: $(READY) ## Kill and stop everything for ten minutes on Kafka, then audit; ARGS="--seed N --seconds S"
 	@$(BIN)/python -m tests.torture $(ARGS)
+
+outages: $(READY) ## Silence, kill and switch Kafka brokers and Postgres under load; ARGS="--log kafka --only silence"
+	@$(BIN)/python -m tests.torture.outages $(ARGS)
 
 soak: $(READY) ## Run for an hour at half of the capacity, with faults: nothing may grow; ARGS="--seconds S --rate N"
 	@$(BIN)/python -m tests.torture.soak $(ARGS)

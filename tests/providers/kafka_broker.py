@@ -19,7 +19,7 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from base64 import urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -104,34 +104,36 @@ class JavaBroker(Broker):
 
     Args:
         folder: for its files, which are not deleted. `kafka.log` is the broker's own log.
+        of_cluster: the settings of a broker that is one of several, with its listeners and `cluster.id`.
 
     Attributes:
         secured: another listener, with TLS and a password. None without openssl.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, of_cluster: Mapping[str, str] | None = None) -> None:
         self._java, self._jars = java(), jars()
-        port, controller_port, secured_port = _free_ports(3)
-        self.address = f"127.0.0.1:{port}"
         self._folder = folder
         self._log_file = folder / "kafka.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._parent = ThreadPoolExecutor(1, thread_name_prefix="kafka")
         self._properties = folder / "server.properties"
-        properties = _PROPERTIES | {
-            "listeners": f"PLAINTEXT://{self.address},CONTROLLER://127.0.0.1:{controller_port}",
-            "advertised.listeners": f"PLAINTEXT://{self.address}",
+        port, controller_port, secured_port = free_ports(3)
+        alone = _PROPERTIES | listeners(port, controller_port)
+        alone |= {
             "controller.quorum.voters": f"1@127.0.0.1:{controller_port}",
-            "log.dirs": str(folder / "data"),
+            "cluster.id": new_cluster_id(),
         }
-        self.secured = make_listener(f"127.0.0.1:{secured_port}", folder)
+        properties = {**(of_cluster or alone), "log.dirs": str(folder / "data")}
+        cluster_id = properties.pop("cluster.id")
+        self.address = properties["advertised.listeners"].removeprefix("PLAINTEXT://")
+        self.secured = None if of_cluster else make_listener(f"127.0.0.1:{secured_port}", folder)
         if self.secured is not None:
             properties |= self.secured.properties()
             for name in ("listeners", "advertised.listeners"):
                 properties[name] += f",SECURED://{self.secured.address}"
             properties["listener.security.protocol.map"] += ",SECURED:SASL_SSL"
         self._properties.write_text("".join(f"{name}={value}\n" for name, value in properties.items()))
-        self._format()
+        self._format(cluster_id)
 
     def pause(self) -> None:
         process = self._signal(signal.SIGSTOP)
@@ -143,6 +145,11 @@ class JavaBroker(Broker):
     def kill(self) -> None:
         self._signal(signal.SIGKILL)
         self._wait(_STOP_SECONDS)
+
+    def shut_down(self) -> None:
+        """End it as for maintenance: it first hands its partitions to other brokers."""
+        self._signal(signal.SIGTERM)
+        self._wait(READY_SECONDS)
 
     def start(self) -> None:
         process = self._process = self._parent.submit(self._spawn).result()
@@ -171,9 +178,8 @@ class JavaBroker(Broker):
                 start_new_session=True,  # Ctrl-C interrupts the tests, which then stop the broker
             )
 
-    def _format(self) -> None:
+    def _format(self, cluster: str) -> None:
         """Format the data folder, which a broker needs."""
-        cluster = urlsafe_b64encode(uuid.uuid4().bytes).rstrip(b"=").decode()
         formatting = subprocess.run(
             [
                 *self._command("kafka.tools.StorageTool"),
@@ -211,7 +217,7 @@ class DockerBroker(Broker):
         # Not at the top: without Docker the tests do not need the package.
         from testcontainers.core.container import DockerContainer
 
-        (port,) = _free_ports(1)
+        (port,) = free_ports(1)
         self.address = f"127.0.0.1:{port}"
         container: DockerContainer = DockerContainer(_IMAGE).with_bind_ports(9092, port)
         properties = _PROPERTIES | {
@@ -251,7 +257,19 @@ def own_broker(folder: Path) -> Broker:
     return DockerBroker() if has_docker() else JavaBroker(folder)
 
 
-def _free_ports(count: int) -> list[int]:
+def new_cluster_id() -> str:
+    return urlsafe_b64encode(uuid.uuid4().bytes).rstrip(b"=").decode()
+
+
+def listeners(port: int, controller_port: int) -> dict[str, str]:
+    """The settings of a broker that listens on loopback."""
+    return {
+        "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}",
+        "advertised.listeners": f"PLAINTEXT://127.0.0.1:{port}",
+    }
+
+
+def free_ports(count: int) -> list[int]:
     """Free ports, all different."""
     with contextlib.ExitStack() as stack:
         probes = [stack.enter_context(socket.socket()) for _ in range(count)]

@@ -96,6 +96,11 @@ class Audit:
         """Whether all acknowledged jobs are in the log and have ended, and the observer has their events."""
         return not (self.unended or self._acknowledged or any(self._undelivered.values()))
 
+    def is_observed(self, job_id: JobId) -> bool:
+        """Whether the job has ended, and the observer has that event."""
+        last = self._last_events.get(job_id)
+        return bool(last and last.state.is_terminal and last.sequence <= self._last_delivered[last.partition])
+
     @property
     def unsettled(self) -> str:
         """What is missing until the run is settled."""

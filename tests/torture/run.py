@@ -138,6 +138,8 @@ class Deployment:
 
 
 Monitor: TypeAlias = Callable[[Deployment], Coroutine[Any, Any, None]]
+Disturbance: TypeAlias = Callable[[Deployment], Coroutine[Any, Any, Mapping[str, int]]]
+"""Injects faults, and returns how many there were of each kind. The load lasts until then."""
 
 
 async def run(
@@ -162,10 +164,40 @@ async def run(
     Raises:
         NotSettled: within `settle_seconds`.
     """
-    database = await create_database(postgres.dsn)
+
+    async def inject_faults(deployment: Deployment) -> Mapping[str, int]:
+        targets: dict[str, list[Target]] = {"postgres": [postgres]}
+        for role in deployment.roles:
+            targets.setdefault(role.name.partition("-")[0], []).append(role)
+        if broker is not None:
+            targets["broker"] = [Kafka(broker)]
+        kinds = [kind for kind in options.faults if kind.role in targets]
+        ends_at = time.monotonic() + options.seconds
+        injected = await inject(plan(options.seed, kinds, options.seconds, options.gap), targets)
+        await asyncio.sleep(ends_at - time.monotonic())
+        return injected
+
+    bootstrap = None if broker is None else broker.address
+    return await run_audited(
+        options, folder, postgres.dsn, bootstrap, inject_faults, say=say, monitor=monitor
+    )
+
+
+async def run_audited(
+    options: Options,
+    folder: Path,
+    server: str,
+    bootstrap: str | None,
+    disturb: Disturbance,
+    *,
+    say: Callable[[str], None] = print,
+    monitor: Monitor | None = None,
+) -> Outcome:
+    """As `run`, with the addresses of Postgres and Kafka, and with any faults."""
+    database = await create_database(server)
     settings = Settings(
         postgres=database,
-        log=database if broker is None else f"kafka://{broker.address}",
+        log=database if bootstrap is None else f"kafka://{bootstrap}",
         prefix=f"torture-{uuid4().hex[:8]}",
         partitions=_PARTITIONS,
         retention_succeeded=options.retention,
@@ -176,11 +208,6 @@ async def run(
     await initialise(settings)
     roles = _make_roles(options, settings, folder)
     every_role = [role for of_kind in roles.values() for role in of_kind]
-    targets: dict[str, Sequence[Target]] = {**roles, "postgres": [postgres]}
-    if broker is not None:
-        targets["broker"] = [Kafka(broker)]
-    kinds = [kind for kind in options.faults if kind.role in targets]
-    faults = plan(options.seed, kinds, options.seconds, options.gap)
     journals = Journal(folder / "handlers.jsonl"), Journal(folder / "observers.jsonl")
     audit = Audit(_PARTITIONS, settings.retention.succeeded, *journals)
     log_ends = asyncio.Event()
@@ -191,14 +218,12 @@ async def run(
             async with running(roles["engine"]), App(settings).client() as client:
                 await _run_first_job(client, audit)
                 rate = options.rate or await _measure_half_of_capacity(deployment, options)
-                say(f"{rate:,.0f} jobs/s for {options.seconds:g} s")
+                say(f"{rate:,.0f} jobs/s")
                 for schedule in SCHEDULES:
                     await client.put_schedule(schedule, timeout=_FIRST_SECONDS)
                 monitoring = None if monitor is None else group.create_task(monitor(deployment))
                 async with _load(deployment, options, rate, options.mix):
-                    ends_at = time.monotonic() + options.seconds
-                    injected = await inject(faults, targets)
-                    await asyncio.sleep(ends_at - time.monotonic())
+                    injected = await disturb(deployment)
                 if monitoring is not None:
                     monitoring.cancel()
                 for schedule in SCHEDULES:
