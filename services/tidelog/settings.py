@@ -7,9 +7,11 @@ import os
 import re
 import tomllib
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import timedelta
 from difflib import get_close_matches
 from ipaddress import ip_network
+from math import inf
 from pathlib import Path
 from typing import Annotated, Final, Self
 
@@ -67,6 +69,8 @@ _KAFKA_SCHEME: Final = "kafka://"
 _POSTGRES_SCHEMES: Final = ("embedded:",)
 _LOG_SCHEMES: Final = (*_POSTGRES_SCHEMES, _KAFKA_SCHEME)
 _SQLITE_SCHEME: Final = "sqlite:"
+_MIN_LOG_RETENTION: Final = 3_600
+"""Engines, projectors and observers need the events that were written while they were down."""
 _MAX_REPLICAS: Final = 32_767
 _SECRET: Final = frozenset({"postgres", "log", "outbox", "kafka_sasl_password", "kafka_sasl_token_provider"})
 """Settings that may contain a password. Their values never appear in messages."""
@@ -81,6 +85,16 @@ def _read_duration(value: object) -> float:
     if not 0 < seconds <= MAX_SECONDS:
         raise ValueError(f"must be more than 0 and at most {MAX_SECONDS} seconds")
     return seconds
+
+
+def read_log_retention(value: object) -> float:
+    """Seconds, or `inf` for `forever`. Raises `ValueError`."""
+    if value == inf or (isinstance(value, str) and value.strip().lower() == "forever"):
+        return inf
+    with suppress(ValueError):
+        if (seconds := _read_duration(value)) >= _MIN_LOG_RETENTION:
+            return seconds
+    raise ValueError("must be forever, or a duration of at least 1h, such as 90d")
 
 
 def _read_switch(value: object) -> object:
@@ -213,6 +227,9 @@ class Settings(BaseSettings):
         partitions: the partition count of new topics. It cannot be changed later.
         retention_succeeded, retention_cancelled, retention_dead_lettered, retention_quarantined: how long an
             ended job is kept, in seconds, or with a unit: `90m`, `1h30m`, `14d`, `1w`.
+            ended job is kept, in seconds, or with a unit: `90m`, `24h`, `14d`.
+        log_retention: how long the log keeps events, with the payloads of purged jobs: `90d`, or `forever`.
+            `tidelog init` and `tidelog up` apply it. Default: as it is, which is forever for a new log.
         remember: how long the id of a deleted job stays taken, so that the same key does not run it again.
         store: the folder in which engines keep ended jobs, on a local disk. You may delete it while no engine
             runs. The next start then takes longer.
@@ -270,6 +287,7 @@ class Settings(BaseSettings):
     retention_cancelled: Duration = _DAY
     retention_dead_lettered: Duration = 14 * _DAY
     retention_quarantined: Duration = 14 * _DAY
+    log_retention: Annotated[float, BeforeValidator(read_log_retention)] | None = None
     remember: Duration = 90 * _DAY
     store: Annotated[str, AfterValidator(lambda value: str(Path(value).absolute()))] = ".tidelog/store"
     history: History = History.DETAIL

@@ -13,6 +13,7 @@ import typer
 from tidelog.cli.console import console, print_json, print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
+from tidelog.cli.retention import set_retention
 from tidelog.cli.session import catch_up, open_log, open_projection, read_settings
 from tidelog.shell import suggest
 
@@ -46,7 +47,8 @@ class Initialised:
 async def init(as_json: JsonOption = False) -> None:
     """Create the topics and the Postgres schema. Safe to repeat.
 
-    Upgrades an older schema. Fails if existing topics have incompatible settings.
+    Upgrades an older schema, and applies TIDELOG_LOG_RETENTION. Fails if existing topics have incompatible
+    settings.
     """
     result = await initialise(read_settings())
     if as_json:
@@ -83,6 +85,8 @@ async def initialise(settings: Settings) -> Initialised:
             if settings.log != settings.postgres:
                 await create_outbox(settings, is_log_new=settings.topics.replies not in existing)
             created = await log.create_topics(specs)
+            if settings.log_retention is not None:
+                await set_retention(log, settings, settings.log_retention)
             found = [spec.name for spec in specs if spec.name not in created]
             return Initialised(log.address, projection.address, created, found, weaker)
 
@@ -169,8 +173,8 @@ async def doctor(
         str | None,
         typer.Option(
             metavar="A,B",
-            help="Run only these checks: log, postgres, topics, owners, lag, projection, queues, observers, "
-            "outbox, clock, rejects, or worker for the workers of this host.",
+            help="Run only these checks: log, postgres, topics, growth, owners, lag, projection, queues, "
+            "observers, outbox, clock, rejects, or worker for the workers of this host.",
         ),
     ] = None,
     as_json: JsonOption = False,

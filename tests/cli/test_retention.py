@@ -1,0 +1,68 @@
+"""The retention of the log: its command, its setting, and what `doctor` says about it."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+from tidelog.log.address import open_log
+from tidelog.log.port import NewRecord, TopicPartition
+
+DAY = 86_400
+HISTORY = ("tidelog.transitions", "tidelog.observer-dead-letters")
+
+
+def retention(installation, *arguments):
+    [seconds] = {installation.json("retention", *arguments)["retention_seconds"][name] for name in HISTORY}
+    return seconds
+
+
+def test_only_the_command_and_the_setting_change_it(installation):
+    assert retention(installation) is None
+    assert retention(installation, "90d") == 90 * DAY
+    assert installation.run("init").exit_code == 0
+    assert re.search(r"tidelog\.transitions +90 d", installation.run("retention").stdout)
+    for wrong, message in (("3650", "needs a unit"), ("5m", "at least 1h"), ("soon", "must be forever")):
+        result = installation.run("retention", wrong)
+        assert (result.exit_code, message in result.stderr) == (2, True)
+    assert "TIDELOG_LOG_RETENTION" in installation.having(log_retention="90").run("init").stderr
+    assert retention(installation) == 90 * DAY
+
+    configured = installation.having(log_retention="30d")
+    assert configured.run("init").exit_code == 0
+    assert retention(installation) == 30 * DAY
+    assert "will apply it again" in configured.run("retention", "60d").stderr
+    assert installation.having(log_retention="forever").run("init").exit_code == 0
+    assert retention(installation) is None
+
+
+def test_old_events_are_deleted_but_unprocessed_ones_only_by_force(installation, postgres_dsn):
+    async def write():
+        async with await open_log(postgres_dsn) as log:
+            producer = await log.producer()
+            for age in (3, 0):
+                await producer.append([NewRecord(HISTORY[0], 0, b"k", b"x" * 899)] * 100, timeout=30)
+                await log.session.fetch(
+                    "UPDATE tidelog_log.records SET appended_at = appended_at - $1", age * DAY * 1_000
+                )
+
+    async def first_offset():
+        async with await open_log(postgres_dsn) as log:
+            await log.clean()
+            return await log.start_offset(TopicPartition(HISTORY[0], 0))
+
+    def growth():
+        [finding] = installation.json("doctor", "--only", "growth")["findings"]
+        return finding["message"]
+
+    asyncio.run(write())
+    assert re.search(
+        r"about 20\d.\d kB, 10\d.\d kB of them from the last 24 h.* 3.0 MB more each month", growth()
+    )
+    assert retention(installation, "4d") == 4 * DAY
+    assert re.search(r"keeps events for 4 d: at this rate 40\d.\d kB in all", growth())
+    refused = installation.run("retention", "2d")
+    assert (refused.exit_code, "the projector has not read" in refused.stderr) == (1, True)
+    assert asyncio.run(first_offset()) == 0
+    assert retention(installation, "2d", "--force") == 2 * DAY
+    assert asyncio.run(first_offset()) == 100
