@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 import threading
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -182,3 +183,11 @@ def test_the_first_call_keeps_its_timeout_while_the_log_is_silent() -> None:
         with pytest.raises(LogUnavailable, match=r"could not connect to the log within 0\.1 s"):
             client.enqueue(double.job(1), timeout=0.1)
     client.close()
+
+
+def test_eventlet_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", mock.Mock(is_monkey_patched=lambda _: True))
+    client = App().sync_client()
+    for _ in range(2):  # the second call does not wait for the thread of the first
+        with pytest.raises(RuntimeError, match="does not work under eventlet"):
+            client.pause_queue("default")

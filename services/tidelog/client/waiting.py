@@ -1,9 +1,9 @@
 """How code without an event loop waits for the event loop of another thread.
 
 - Every wait is bounded, also if that thread is blocked or gone.
-- Under gevent and eventlet, a wait lets other greenlets run. The event loop has a native thread there: in a
+- Under gevent, a wait lets other greenlets run. The event loop has a native thread there: in a
   greenlet, asyncio would report it as running in all others, and Django would refuse their queries.
-- The two threads share no lock, because a green lock is not safe between native threads.
+- The two threads share no lock here, because it would be a green one in a patched process.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -25,7 +24,6 @@ GRACE_SECONDS: Final = 1.0
 """How much longer than its timeout a call waits, so that the client can raise its own, more exact error."""
 _PROBE_SECONDS: Final = 0.25
 """How often a waiting call checks that the event loop responds."""
-_POLL_SECONDS: Final = 0.002
 
 T = TypeVar("T")
 
@@ -141,12 +139,21 @@ def wait_in_thread(
 
 
 def start_native_thread(run: Callable[[], object], name: str) -> None:
-    """Start a daemon thread of the operating system, also where `threading` would start a greenlet."""
+    """Start a daemon thread of the operating system, also where `threading` would start a greenlet.
+
+    Raises:
+        RuntimeError: eventlet has patched the process. Its locks, such as those of logging, hang if two
+            native threads use them.
+    """
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        raise RuntimeError(
+            "The synchronous client does not work under eventlet, because it needs a native thread. Use "
+            "gevent or threads, or enqueue with tidelog.outbox.enqueue, which needs no thread."
+        )
     if (gevent := _gevent()) is not None:
         gevent.get_hub()  # two threads that both create their first hub deadlock in gevent's imports
         gevent.monkey.get_original("_thread", "start_new_thread")(run, ())
-    elif (patcher := _eventlet_patcher()) is not None:
-        patcher.original("_thread").start_new_thread(run, ())
     else:
         threading.Thread(target=run, name=name, daemon=True).start()
 
@@ -177,30 +184,15 @@ def _new_signal() -> tuple[Callable[[], object], Callable[[float], object]]:
     if (gevent := _gevent()) is not None:
         event = import_module("gevent.event").Event()
         return partial(gevent.get_hub().loop.run_callback_threadsafe, event.set), event.wait
-    if _eventlet_patcher() is not None:  # it has no way to wake a greenlet from another thread
-        woken: list[None] = []
-        return partial(woken.append, None), partial(_poll, woken)
     lock = threading.Lock()
     lock.acquire()
     return lock.release, partial(lock.acquire, True)
-
-
-def _poll(woken: list[None], seconds: float) -> None:
-    end = time.monotonic() + seconds
-    while not woken and time.monotonic() < end:
-        sys.modules["eventlet"].sleep(_POLL_SECONDS)
 
 
 def _gevent() -> Any:
     """The package `gevent`, if it has patched this process."""
     monkey = sys.modules.get("gevent.monkey")
     return sys.modules["gevent"] if monkey is not None and monkey.is_anything_patched() else None
-
-
-def _eventlet_patcher() -> Any:
-    """The module `eventlet.patcher`, if it has patched this process."""
-    patcher = sys.modules.get("eventlet.patcher")
-    return patcher if patcher is not None and patcher.is_monkey_patched("thread") else None
 
 
 def _discard(awaitable: Awaitable[object]) -> None:
