@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, Literal
 
-from tidelog_events.identity import JobId, QueueName, ScheduleId, Sequence, WorkerId
+from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.states import REQUEUEABLE_STATES, STATE_ORDINALS, TERMINAL_STATES, JobState
 from tidelog_events.wire import Message, Tag, Tags
@@ -119,6 +119,8 @@ class JobSummary(Message):
     schedule_id: ScheduleId | None
     workflow_id: str | None
     member_of: JobId | None
+    partition: Partition
+    sequence: Sequence
     version: Sequence
     tags: Tags
 
@@ -347,7 +349,7 @@ async def count(connection: Connection, filters: JobFilter) -> JobCount:
     if filters == JobFilter(
         states=filters.states, queue=filters.queue, wire_name=filters.wire_name, order=filters.order
     ):
-        counts = await _counts(connection, filters.queue, filters.wire_name)
+        counts = await count_by_state(connection, filters.queue, filters.wire_name)
         return JobCount(sum(counts.get(state, 0) for state in set(filters.states or JobState)))
     scan = await _plan(connection, filters)
     # Reading the tags of so many jobs would take too long.
@@ -360,8 +362,8 @@ async def count(connection: Connection, filters: JobFilter) -> JobCount:
     return JobCount(row["matching"], is_exact=row["scanned"] < limit)
 
 
-async def _counts(
-    connection: Connection, queue: QueueName | None, wire_name: str | None
+async def count_by_state(
+    connection: Connection, queue: QueueName | None = None, wire_name: str | None = None
 ) -> dict[JobState, int]:
     """How many jobs are in each state."""
     table, arguments, conditions = "queue_depths", Arguments(), ["true"]

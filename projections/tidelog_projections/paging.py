@@ -20,7 +20,8 @@ MAX_PAGE: Final = 500
 """The most entries on a page."""
 
 
-def _digest(filters: object) -> str:
+def digest_of(filters: object) -> str:
+    """Identifies a filter."""
     return blake2b(orjson.dumps(filters), digest_size=9).hexdigest()
 
 
@@ -32,7 +33,7 @@ def check_limit(limit: int) -> None:
 
 def write_cursor(key: tuple[int | str, ...], filters: object) -> str:
     """An opaque cursor for what comes after `key`. It is valid only with the same filter."""
-    return urlsafe_b64encode(orjson.dumps([*key, _digest(filters)])).rstrip(b"=").decode()
+    return urlsafe_b64encode(orjson.dumps([*key, digest_of(filters)])).rstrip(b"=").decode()
 
 
 def read_cursor(cursor: str, filters: object, types: tuple[type, ...]) -> list[int | str]:
@@ -50,7 +51,7 @@ def read_cursor(cursor: str, filters: object, types: tuple[type, ...]) -> list[i
         raise InvalidQuery(
             f"{cursor[:100]!r} is no cursor. Use the one that came with the last page, or start without one"
         )
-    if digest != _digest(filters):
+    if digest != digest_of(filters):
         raise InvalidQuery(
             f"the cursor {cursor!r} belongs to a listing with other filters or another order. "
             "Repeat those, or start from the first page without a cursor"

@@ -99,3 +99,43 @@ async def test_an_action_that_applies_to_none_of_the_states_is_an_error() -> Non
             client.jobs(states="Succeeded")
         with pytest.raises(ValueError, match="Done"):
             client.jobs(states=["Done"])
+
+
+async def test_an_action_after_a_dry_run_touches_only_the_jobs_that_it_counted():
+    async with Harness(app) as h, app.client() as client:
+        naps = client.jobs(queue="naps", states=["Scheduled"])
+        confirmed = [await client.enqueue(sleep.job(), delay=delay) for delay in range(1, 11)]
+        first = await naps.cancel(dry_run=True, limit=6)
+        tried = await naps.cancel(dry_run=True, after=first.after, snapshot=first.snapshot)
+        assert (first.matched, tried.matched) == (6, 4)
+        await h.advance(3)
+        await h.run_due()
+        newer = [await client.enqueue(sleep.job(), delay=delay) for delay in (1, 3, 5, 60, 60)]
+        results = [await naps.cancel(snapshot=tried.snapshot, limit=4)]
+        while (after := results[-1].after) is not None:
+            results.append(await naps.cancel(snapshot=tried.snapshot, limit=4, after=after))
+        sums = [sum(getattr(result, name) for result in results) for name in ("done", "changed", "newer")]
+        assert sums == [7, 3, 5]
+        states = [(await client.get(job_id)).state for job_id in (*confirmed, *newer)]
+        assert states == ["Succeeded"] * 3 + ["Cancelled"] * 7 + ["Scheduled"] * 5
+        for wrong in (
+            client.jobs(queue="mail", states=["Scheduled"]).cancel,
+            client.jobs(queue="naps").purge,
+        ):
+            with pytest.raises(InvalidCommand, match="another action or filter"):
+                await wrong(snapshot=tried.snapshot)
+        with pytest.raises(InvalidCommand, match="must be that of a dry run"):
+            await naps.cancel(snapshot="")
+
+
+async def test_a_snapshot_keeps_the_limit_and_the_times_of_its_dry_run():
+    async with Harness(app), app.client() as client:
+        ids = [await client.enqueue(sleep.job(), delay=delay) for delay in (10, 20, 30, 40, 3_600, 3_700)]
+        soon = client.jobs(queue="naps", until=datetime(2026, 1, 1, 0, 1, tzinfo=UTC))
+        tried = await soon.cancel(dry_run=True, limit=2)
+        await client.cancel(ids[3])
+        await client.reschedule(ids[4], delay=50)  # into the list, with the same version
+        result = await client.jobs(queue="naps").cancel(snapshot=tried.snapshot)
+        assert (result.done, result.changed, result.newer, result.after) == (1, 1, 1, None)
+        left = {job.job_id async for job in client.jobs(states=["Scheduled"])}
+        assert left == {*ids[:2], *ids[4:]}

@@ -864,7 +864,8 @@ class Client:
         """
         wanted = wanted or read_filters(**filters)
         partition = None if wanted.queue is None else self._partition(wanted.queue)
-        return JobList(wanted, partial(self._jobs.page, partition=partition), self._control_all)
+        read = partial(self._jobs.page, partition=partition)
+        return JobList(wanted, read, self._control_all, partial(self._jobs.positions, partition))
 
     async def schedule(
         self, schedule_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT

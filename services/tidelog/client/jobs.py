@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final, Literal, Protocol, TypedDict, Unpack
+
+import msgspec
 
 from tidelog.client.checking import check_queue
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_reply
 from tidelog.client.ids import new_id
 from tidelog.client.newjob import TagLike, encoded_tags
+from tidelog.client.snapshot import Snapshot
 from tidelog.formatting import plural
+from tidelog_events import identity
 from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.commands import Cancel, Purge, Requeue
 from tidelog_events.errors import TidelogError
@@ -26,6 +30,7 @@ from tidelog_projections.jobs import JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.paging import DEFAULT_PAGE, MAX_PAGE
 
 _MAX_TAG_TEXT: Final = 2 * MAX_TAG_CHARS + 1
+_CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")
 MAX_SKIPPED: Final = 100
 """How many jobs a `BulkResult` names."""
 
@@ -55,6 +60,7 @@ class BulkOptions(TypedDict, total=False):
     limit: int | None
     after: str | None
     dry_run: bool
+    snapshot: str | None
     bulk_id: str | None
     on_progress: Callable[[BulkResult], object] | None
     timeout: float | timedelta
@@ -65,13 +71,16 @@ class BulkResult:
     """What an action did to the jobs of a list.
 
     Attributes:
-        matched: how many jobs were found.
+        matched: how many jobs were found, without the `newer` ones.
         done: how many of them were cancelled (or asked to stop), requeued or purged.
-        changed: how many had changed since they were read. Nothing happened to them.
+        changed: how many had changed since they were read, or since the `snapshot`. Nothing happened to them.
         refused: how many an engine refused, for example to requeue, because their unique key is taken.
         skipped: the first 100 jobs that had changed or were refused, with the result.
         after: continue here to find the next jobs. None if there are no more.
         bulk_id: the ids of the commands begin with it, also in the table `audit`.
+        newer: how many jobs match now, but have arrived or changed since the `snapshot`. Nothing happened to
+            them.
+        snapshot: after a dry run, stands for the jobs that it has counted. Otherwise None.
     """
 
     matched: int = 0
@@ -81,6 +90,8 @@ class BulkResult:
     skipped: tuple[tuple[JobId, Result], ...] = ()
     after: str | None = None
     bulk_id: str = ""
+    newer: int = 0
+    snapshot: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +129,12 @@ class ReadPage(Protocol):
     ) -> JobPage: ...
 
 
+class ReadPositions(Protocol):
+    """Reads the sequence of the last event that Postgres has of each partition."""
+
+    async def __call__(self, *, timeout: float) -> Mapping[identity.Partition, identity.Sequence]: ...
+
+
 class ControlAll(Protocol):
     """Sends a command about each job, with no effect on those that have changed. Returns the replies."""
 
@@ -142,7 +159,10 @@ class JobList:
     ```
     """
 
-    def __init__(self, filters: JobFilter, read: ReadPage, control: ControlAll) -> None:
+    def __init__(
+        self, filters: JobFilter, read: ReadPage, control: ControlAll, positions: ReadPositions
+    ) -> None:
+        self._positions = positions
         self._filters = filters
         self._read = read
         self._control = control
@@ -196,12 +216,16 @@ class JobList:
             limit: the most jobs to look at. The latest come first, as in the list.
             after: the `after` of an earlier result, to continue there.
             dry_run: only count the jobs.
+            snapshot: that of a dry run with the same filters. Then only jobs that it has counted, and that
+                have not changed since, are touched. It includes the `limit` of the dry run. A dry run that
+                continues `after` another one adds its jobs to that one's snapshot.
             bulk_id: up to 60 characters, with which the ids of the commands begin. Random by default.
             on_progress: called with the result so far, after each 500 jobs.
             timeout: seconds without any reply after which the call ends.
 
         Raises:
-            InvalidCommand: none of the `states` of the list can be cancelled.
+            InvalidCommand: none of the `states` of the list can be cancelled, or `snapshot` belongs to
+                another action or other filters.
             ReplyTimeout: engines did not reply. Some jobs may be cancelled.
             InvalidQuery, ProjectionBehind: as for `page`.
         """
@@ -223,6 +247,7 @@ class JobList:
         limit: int | None = None,
         after: str | None = None,
         dry_run: bool = False,
+        snapshot: str | None = None,
         bulk_id: str | None = None,
         on_progress: Callable[[BulkResult], object] | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
@@ -230,25 +255,104 @@ class JobList:
         timeout = in_seconds(timeout)
         filters = narrow(self._filters, action)
         total = BulkResult(after=after, bulk_id=new_id() if bulk_id is None else bulk_id)
-        while limit is None or total.matched < limit:
-            size = MAX_PAGE if limit is None else min(limit - total.matched, MAX_PAGE)
-            page = await self._read(filters, limit=size, after=total.after, timeout=timeout)
+        known = None if snapshot is None else Snapshot.read(snapshot, action.command.TYPE, filters)
+        selection: _Selection
+        if dry_run:
+            if known is None:
+                positions = await self._positions(timeout=timeout)
+                known = Snapshot.take(action.command.TYPE, filters, positions, start=after)
+            selection = _Counting(known, after)
+        else:
+            selection = _Selection(after) if known is None else _Confirmed(known, after)
+        filters = filters if known is None else known.narrow(filters)
+        while limit is None or total.matched + total.newer < limit:
+            size = MAX_PAGE if limit is None else min(limit - total.matched - total.newer, MAX_PAGE)
+            page = await self._read(filters, limit=size, after=selection.cursor, timeout=timeout)
+            jobs = selection.select(page)
             replies: Sequence[Reply] = ()
             if not dry_run:
                 try:
                     replies = await self._control(
-                        action.command, page.jobs, actor, timeout, bulk_id=f"{total.bulk_id}-"
+                        action.command, jobs, actor, timeout, bulk_id=f"{total.bulk_id}-"
                     )
                 except TidelogError as error:
                     other = plural(total.done, "other job")
                     error.add_note(f"The {action.command.TYPE} of {other} is done.")
                     raise
-            total = _add(total, action, page, replies)
+            total = selection.complete(_add(total, action, jobs, replies))
             if on_progress is not None:
                 on_progress(total)
             if total.after is None:
                 break
         return total
+
+
+class _Selection:
+    """Chooses the jobs of each page for an action: here, all of them. `cursor` leads to the next page."""
+
+    def __init__(self, after: str | None) -> None:
+        self.cursor = after
+
+    def select(self, page: JobPage) -> list[JobSummary]:
+        """The jobs of the next page to act on."""
+        self.cursor = page.after
+        return page.jobs
+
+    def complete(self, total: BulkResult) -> BulkResult:
+        """The result after that page, with what only the selection knows."""
+        return replace(total, after=self.cursor)
+
+
+class _Counting(_Selection):
+    """For a dry run: adds the jobs to a snapshot."""
+
+    def __init__(self, snapshot: Snapshot, after: str | None) -> None:
+        super().__init__(snapshot.start if after is None else after)
+        self._snapshot = snapshot
+        self._count = 0 if after is None else snapshot.count or 0
+        self._end: tuple[int, str] | None = snapshot.end
+        self._newer = 0
+
+    def select(self, page: JobPage) -> list[JobSummary]:
+        jobs = list(filter(self._snapshot.is_unchanged, super().select(page)))
+        self._count += len(jobs)
+        self._newer += len(page.jobs) - len(jobs)
+        if page.jobs:
+            self._end = int(page.jobs[-1].at), page.jobs[-1].job_id
+        return jobs
+
+    def complete(self, total: BulkResult) -> BulkResult:
+        end = None if self.cursor is None else self._end
+        snapshot = msgspec.structs.replace(self._snapshot, count=self._count, end=end)
+        return replace(total, after=self.cursor, newer=self._newer, snapshot=str(snapshot))
+
+
+class _Confirmed(_Selection):
+    """Only the jobs of a snapshot.
+
+    Those that have left the list are missed only at its end. So `after` carries the number found so far.
+    """
+
+    def __init__(self, snapshot: Snapshot, after: str | None) -> None:
+        continued = _CONTINUED.fullmatch(after or "")
+        super().__init__(snapshot.start if continued is None else continued[2])
+        self._snapshot = snapshot
+        self._found = 0 if continued is None else int(continued[1])
+        self._newer = 0
+
+    def select(self, page: JobPage) -> list[JobSummary]:
+        reached = list(filter(self._snapshot.reaches, page.jobs))
+        self.cursor = page.after if len(reached) == len(page.jobs) else None
+        jobs = list(filter(self._snapshot.is_unchanged, reached))
+        self._found += len(jobs)
+        self._newer += len(reached) - len(jobs)
+        return jobs
+
+    def complete(self, total: BulkResult) -> BulkResult:
+        if self.cursor is not None:
+            return replace(total, after=f"{self._found}.{self.cursor}", newer=self._newer)
+        missing = max((self._snapshot.count or 0) - self._found, 0)
+        return replace(total, after=None, newer=self._newer, changed=total.changed + missing)
 
 
 def narrow(filters: JobFilter, action: BulkAction) -> JobFilter:
@@ -266,11 +370,13 @@ def narrow(filters: JobFilter, action: BulkAction) -> JobFilter:
     return replace(filters, states=states, order=JobOrder.LATEST)
 
 
-def _add(total: BulkResult, action: BulkAction, page: JobPage, replies: Sequence[Reply]) -> BulkResult:
+def _add(
+    total: BulkResult, action: BulkAction, jobs: Sequence[JobSummary], replies: Sequence[Reply]
+) -> BulkResult:
     """The result after another page."""
     skipped: list[tuple[JobId, Result]] = []
     changed = 0
-    for job, reply in zip(page.jobs, replies, strict=False):
+    for job, reply in zip(jobs, replies, strict=False):
         if reply.result in action.done:
             continue
         if reply.result not in {Result.CHANGED, action.refused}:
@@ -278,12 +384,11 @@ def _add(total: BulkResult, action: BulkAction, page: JobPage, replies: Sequence
         changed += reply.result is Result.CHANGED
         skipped.append((job.job_id, reply.result))
     return BulkResult(
-        matched=total.matched + len(page.jobs),
+        matched=total.matched + len(jobs),
         done=total.done + len(replies) - len(skipped),
         changed=total.changed + changed,
         refused=total.refused + len(skipped) - changed,
         skipped=(*total.skipped, *skipped)[:MAX_SKIPPED],
-        after=page.after,
         bulk_id=total.bulk_id,
     )
 

@@ -122,6 +122,10 @@ class Jobs(Protocol):
         timeout: float,
     ) -> JobPage: ...
 
+    async def positions(
+        self, partition: Partition | None, *, timeout: float
+    ) -> dict[Partition, Sequence]: ...
+
 
 def _plain(found: StructT | None) -> StructT | None:
     return None if found is None else plain(found)
@@ -232,6 +236,12 @@ class JobReader:
             projection = await self._caught_up(partition, timeout)
         page = await projection.read(jobs.page, filters, limit=limit, after=after)
         return jobs.JobPage(list(map(plain, page.jobs)), page.after)
+
+    async def positions(self, partition: Partition | None, *, timeout: float) -> dict[Partition, Sequence]:
+        """The last event that Postgres has of one partition, or of each. Raises the same errors as `get`."""
+        caught_up = self._all_caught_up(timeout) if partition is None else self._caught_up(partition, timeout)
+        found = await (await caught_up).positions()
+        return {each: position.sequence for each, position in found.items() if partition in {None, each}}
 
     async def close(self) -> None:
         """Close the connection. Later reads raise `ClientClosed`."""

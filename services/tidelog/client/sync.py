@@ -746,12 +746,16 @@ class SyncJobList(Protocol):
             limit: the most jobs to look at. The latest come first, as in the list.
             after: the `after` of an earlier result, to continue there.
             dry_run: only count the jobs.
+            snapshot: that of a dry run with the same filters. Then only jobs that it has counted, and that
+                have not changed since, are touched. It includes the `limit` of the dry run. A dry run that
+                continues `after` another one adds its jobs to that one's snapshot.
             bulk_id: up to 60 characters, with which the ids of the commands begin. Random by default.
             on_progress: called with the result so far, after each 500 jobs.
             timeout: seconds without any reply after which the call ends.
 
         Raises:
-            InvalidCommand: none of the `states` of the list can be cancelled.
+            InvalidCommand: none of the `states` of the list can be cancelled, or `snapshot` belongs to
+                another action or other filters.
             ReplyTimeout: engines did not reply. Some jobs may be cancelled.
             InvalidQuery, ProjectionBehind: as for `page`."""
 

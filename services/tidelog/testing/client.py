@@ -221,6 +221,15 @@ class VirtualJobs:
             cursor = write_cursor((found[limit - 1].at, found[limit - 1].job_id), filters)
         return JobPage(found[:limit], cursor)
 
+    async def positions(
+        self,
+        partition: Partition | None,  # noqa: ARG002
+        *,
+        timeout: float,  # noqa: ARG002
+    ) -> dict[Partition, Sequence]:
+        """The last event of each partition."""
+        return {event.partition: event.sequence for event in self._engine.ledger.events}
+
     def _has_ended(self, job_id: JobId) -> bool:
         record = self._engine.ledger.job(job_id)
         return record is not None and record.state.is_terminal

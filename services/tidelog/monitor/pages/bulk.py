@@ -1,7 +1,8 @@
 """Cancelling, requeueing and purging many jobs: all that match filters, or those that are ticked in a list.
 
 The browser sends a request for each 500 jobs, with the progress so far. So the monitor keeps no state, and
-the action stops when the user closes the page.
+the action stops when the user closes the page. The form has a snapshot of the jobs that the question has
+counted, so no others are touched.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from starlette.responses import Response
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.ids import new_id
 from tidelog.client.jobs import ACTIONS, BulkAction, narrow
+from tidelog.client.snapshot import Snapshot
 from tidelog.formatting import plural
 from tidelog.monitor.access import Scope
 from tidelog.monitor.gate import require
@@ -38,7 +40,7 @@ if TYPE_CHECKING:
 _MAX_JOBS: Final = 500
 """The most jobs for one request."""
 _MAX_EXAMPLES: Final = 5
-_TIME: Final = re.compile(r"\d{1,17}")
+_NUMBER: Final = re.compile(r"[0-9]{1,17}")
 _VERSION: Final = re.compile(r"-1|\d{1,18}")
 _VERBS: Final = {"cancel": "Cancel", "requeue": "Requeue", "purge": "Delete"}
 _PAST: Final = {"cancel": "cancelled", "requeue": "requeued", "purge": "deleted"}
@@ -50,32 +52,39 @@ class Progress:
 
     Attributes:
         total: how many jobs there were at the beginning.
-        done, changed, refused: how many there were so far, as in a `BulkResult`.
+        snapshot: which jobs these were.
+        done, changed, refused, newer: how many there were so far, as in a `BulkResult`.
         after: where to continue. Empty at the beginning.
         bulk_id: the ids of all commands begin with it.
     """
 
     total: int
+    snapshot: str
     done: int = 0
     changed: int = 0
     refused: int = 0
+    newer: int = 0
     after: str = ""
     bulk_id: str = ""
 
     @classmethod
     def read(cls, form: Mapping[str, str]) -> Progress:
         """The progress in a form. Raises `Problem`."""
-        try:
-            numbers = {name: int(form.get(name, 0)) for name in ("total", "done", "changed", "refused")}
-        except ValueError:
-            raise Problem(422, "This form is damaged. Open the page again.") from None
-        return cls(**numbers, after=form.get("after", ""), bulk_id=form.get("bulk_id", ""))
+        texts = {name: form.get(name, "") for name in ("total", "done", "changed", "refused", "newer")}
+        if not form.get("snapshot") or not all(_NUMBER.fullmatch(text or "0") for text in texts.values()):
+            raise Problem(422, "This form is damaged. Open the page again.")
+        return cls(
+            **{name: int(text or 0) for name, text in texts.items()},
+            snapshot=form["snapshot"],
+            after=form.get("after", ""),
+            bulk_id=form.get("bulk_id", ""),
+        )
 
 
 def _filters(page: Page, bulk: BulkAction) -> JobFilter:
     """The jobs that the query selects. `at` is the time when the user saw them."""
     at = page.request.query_params.get("at", "")
-    if not _TIME.fullmatch(at):
+    if not _NUMBER.fullmatch(at):
         raise Problem(422, "This address is incomplete. Choose the action above the list of jobs.")
     filters = selected(page.request.query_params, Instant(int(at)))
     if replace(filters, order=JobOrder.LATEST) == JobFilter():
@@ -100,13 +109,15 @@ def _declare(kind: str, bulk: BulkAction) -> None:
         require(page.request, Scope.VIEW, has_queue_filter=True)
         filters = _filters(page, bulk)
         projection = await page.connections.projection()
+        positions = {each: position.sequence for each, position in (await projection.positions()).items()}
         count = await projection.read(jobs.count, filters)
+        snapshot = Snapshot.take(kind, filters, positions, count=count.number if count.is_exact else None)
         return {
             "verb": _VERBS[kind],
             "count": count,
             "filters": await _in_words(page),
             "examples": (await projection.read(jobs.page, filters, limit=_MAX_EXAMPLES)).jobs,
-            "progress": Progress(count.number, bulk_id=new_id()),
+            "progress": Progress(count.number, str(snapshot), bulk_id=new_id()),
             "is_confirmed": False,
             "is_running": False,
             "error": None,
@@ -125,6 +136,7 @@ def _declare(kind: str, bulk: BulkAction) -> None:
                     actor=page.visit.access.actor,
                     limit=_MAX_JOBS,
                     after=progress.after or None,
+                    snapshot=progress.snapshot,
                     bulk_id=progress.bulk_id,
                 )
             except InvalidCommand:
@@ -138,6 +150,7 @@ def _declare(kind: str, bulk: BulkAction) -> None:
                     done=progress.done + result.done,
                     changed=progress.changed + result.changed,
                     refused=progress.refused + result.refused,
+                    newer=progress.newer + result.newer,
                     after=result.after or "",
                 )
         variables = {

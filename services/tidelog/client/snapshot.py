@@ -1,0 +1,100 @@
+"""`Snapshot`: which jobs a dry run has counted, so that the action after it touches no others.
+
+It has no ids, since there may be millions. It has the position of Postgres in each partition at the time of
+the count. A job whose version is not after that position was the same then, so it matched then if it matches
+now.
+"""
+
+from __future__ import annotations
+
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from dataclasses import replace
+from typing import TYPE_CHECKING, Annotated, Final, Self, TypeAlias
+
+import msgspec
+
+from tidelog.client.errors import InvalidCommand
+from tidelog_events.identity import NO_SEQUENCE
+from tidelog_events.instants import FIRST_INSTANT, LAST_INSTANT, Instant
+from tidelog_events.states import JobState
+from tidelog_projections.paging import digest_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from tidelog_events.identity import Partition, Sequence
+    from tidelog_projections.jobs import JobFilter, JobSummary
+
+_Time: TypeAlias = Annotated[int, msgspec.Meta(ge=int(FIRST_INSTANT), le=int(LAST_INSTANT))]
+_WAITING: Final = frozenset({JobState.SCHEDULED, JobState.AWAITING_PARENT})
+
+
+class Snapshot(msgspec.Struct, frozen=True, array_like=True):
+    """The jobs of a list at one moment. Users have it as an opaque text.
+
+    Attributes:
+        question: a digest of the action and its filters, without the times.
+        positions: the sequence of the last event, by partition.
+        since, until: the times of the filters. Relative ones are not the same in a later call.
+        count: how many jobs there were. None if there were too many to count.
+        start: the cursor at which the count began. None: at the start of the list.
+        end: time and id of the job at which a limit ended the count. None: at the end of the list.
+    """
+
+    question: str
+    positions: dict[int, int]
+    since: _Time | None
+    until: _Time | None
+    count: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    start: str | None = None
+    end: tuple[int, str] | None = None
+
+    @classmethod
+    def take(
+        cls,
+        action: str,
+        filters: JobFilter,
+        positions: Mapping[Partition, Sequence],
+        *,
+        count: int | None = None,
+        start: str | None = None,
+    ) -> Self:
+        """A snapshot for the type of a command. Read `positions` before the jobs are counted."""
+        by_number: dict[int, int] = {partition: positions[partition] for partition in sorted(positions)}
+        since, until = (None if time is None else int(time) for time in (filters.since, filters.until))
+        return cls(_question(action, filters), by_number, since, until, count, start)
+
+    @classmethod
+    def read(cls, text: str, action: str, filters: JobFilter) -> Self:
+        """The snapshot in a text. Raises `InvalidCommand` unless it belongs to this action and filter."""
+        try:
+            snapshot = msgspec.json.decode(urlsafe_b64decode(text + "=" * (-len(text) % 4)), type=cls)
+        except (ValueError, RecursionError):
+            raise InvalidCommand("snapshot", "snapshot must be that of a dry run, unchanged") from None
+        if snapshot.question != _question(action, filters):
+            raise InvalidCommand("snapshot", "snapshot belongs to a dry run with another action or filter")
+        return snapshot
+
+    def __str__(self) -> str:
+        return urlsafe_b64encode(msgspec.json.encode(self)).rstrip(b"=").decode()
+
+    def narrow(self, filters: JobFilter) -> JobFilter:
+        """The filter within the times of the dry run."""
+        since = max((Instant(time) for time in (filters.since, self.since) if time is not None), default=None)
+        until = min((Instant(time) for time in (filters.until, self.until) if time is not None), default=None)
+        return replace(filters, since=since, until=until)
+
+    def is_unchanged(self, job: JobSummary) -> bool:
+        """Whether a job that matches now has been the same since the snapshot."""
+        # A new due time leaves the version as it is, but can move a job into a filter by time.
+        may_have_moved = job.state in _WAITING and (self.since, self.until) != (None, None)
+        last_change = job.sequence if may_have_moved else job.version
+        return last_change <= self.positions.get(job.partition, NO_SEQUENCE)
+
+    def reaches(self, job: JobSummary) -> bool:
+        """Whether the count went as far as this job. The latest jobs come first."""
+        return self.end is None or (job.at, job.job_id) >= self.end
+
+
+def _question(action: str, filters: JobFilter) -> str:
+    return digest_of([action, replace(filters, since=None, until=None)])
