@@ -11,7 +11,17 @@ from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections import apply, failures, queries, queues, schedules, statistics, workers, workflows
+from tidelog_projections import (
+    apply,
+    failures,
+    idempotency,
+    queries,
+    queues,
+    schedules,
+    statistics,
+    workers,
+    workflows,
+)
 from tidelog_projections.connection import SCHEMA, STATEMENT_SECONDS, Postgres
 from tidelog_projections.diagnostics import JobDiagnostics, diagnose
 from tidelog_projections.embedded import EmbeddedPostgres, embedded_folder, require_server
@@ -197,13 +207,14 @@ class Projection:
         return await self._postgres.run(workers.workers)
 
     async def delete_old(self, now: Instant) -> None:
-        """Delete silent workers and empty groups of failures, and merge and delete old statistics."""
+        """Delete silent workers, empty groups of failures and old keys. Merge and delete old statistics."""
 
         async def delete(connection: Connection) -> None:
             async with connection.transaction():
                 await apply.begin(connection, SCHEMA)
                 await workers.delete_silent(connection, now)
                 await failures.delete_old(connection, now)
+                await idempotency.delete_old(connection, now)
                 await statistics.merge_old(connection, now)
 
         await self._postgres.run(delete)
@@ -221,7 +232,7 @@ class Projection:
         return await self._postgres.run(lambda connection: diagnose(connection, job_id))
 
     async def queues(self) -> list[QueueLoad]:
-        """All queues, by name."""
+        """All queues that have jobs or settings, by name."""
         return await self._postgres.run(queues.loads)
 
     async def schedules(self, queue: QueueName | None = None) -> list[ScheduleView]:

@@ -24,6 +24,7 @@ from tidelog.monitor.access import Access, AccessFile, MonitorError, Scope
 from tidelog.monitor.api import V1
 from tidelog.monitor.api.common import DEFINITIONS, DESCRIPTION
 from tidelog.monitor.api.feed import Feeds
+from tidelog.monitor.api.idempotency import IdempotencyKeys
 from tidelog.monitor.connections import Connections
 from tidelog.monitor.gate import API, Authorize, Gate, allows_anonymous, require
 from tidelog.monitor.live import Live
@@ -107,6 +108,7 @@ def monitor_app(
     app.openapi = cache(partial(_describe, app.openapi))  # type: ignore[method-assign]
     app.state.connections = connections
     app.state.feeds = feeds
+    app.state.idempotency_keys = IdempotencyKeys(connections)
     app.state.live = Live(connections)
     app.state.sessions = sessions
     app.state.streams = streams

@@ -14,8 +14,9 @@ from fastapi import Request
 from starlette.responses import Response
 
 from tidelog.client.checking import check_command
-from tidelog.client.errors import MAX_ATOMIC_JOBS, Duplicate, InvalidCommand
+from tidelog.client.errors import MAX_ATOMIC_JOBS, BatchTooLarge, CommandRefused, Duplicate, InvalidCommand
 from tidelog.client.ids import new_id
+from tidelog.log.port import RecordTooLarge
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.api.bodies import json_body, json_text, parse, split_array
 from tidelog.monitor.api.common import (
@@ -30,6 +31,7 @@ from tidelog.monitor.api.common import (
     returns,
     schema_of,
 )
+from tidelog.monitor.api.idempotency import REUSED, IdempotencyKeys
 from tidelog.monitor.limits import MAX_BODY_BYTES
 from tidelog.monitor.operations import OPERATIONS, execute, prepare, submit
 from tidelog.monitor.problems import Problem
@@ -39,7 +41,7 @@ from tidelog_events.commands import Command, Enqueue, TriggerSchedule
 from tidelog_events.fields import declared_fields
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.jsontext import Json
-from tidelog_events.replies import EnqueueReply, Reply
+from tidelog_events.replies import EnqueueReply, Reply, Result
 
 _OURS: Final = frozenset({"type", "command_id", "reply_to", "actor"})
 """Fields that the monitor sets."""
@@ -212,17 +214,25 @@ async def enqueue(
         jobs.append(prepare(access, Enqueue, _enqueue_fields(access, parse(item), key, index, digest)))
         await asyncio.sleep(0)  # other requests are served in between
     connections = connections_of(request)
-    if items is not None:
-        replies = await (await connections.client()).execute_enqueues(jobs) if jobs else []
-        return json_response({"replies": replies}, 200, {POSITION: _positions(replies)})
+    keys: IdempotencyKeys = request.app.state.idempotency_keys
+    key_digest = _digest(access.name, key or "")
+    ids = (str(job.job_id) for job in jobs)
+    is_first_use = key is not None and await keys.reserve(key_digest, _digest(*ids))
+    is_rejected = False  # not after a timeout, since the jobs may exist then
     try:
-        return reply_response(await submit(connections, jobs[0]), 201)
-    except Duplicate as error:
-        if key is None:
-            raise
-        raise Problem(
-            422, f"This Idempotency-Key was used for another request. {error}", result=error.result
-        ) from None
+        if items is None:
+            return reply_response(await submit(connections, jobs[0]), 201)
+        replies = await (await connections.client()).execute_enqueues(jobs) if jobs else []
+        is_rejected = all(reply.result is not Result.OK for reply in replies)
+        return json_response({"replies": replies}, 200, {POSITION: _positions(replies)})
+    except (CommandRefused, Problem, BatchTooLarge, RecordTooLarge) as error:
+        is_rejected = True
+        if key is not None and isinstance(error, Duplicate):
+            raise Problem(422, f"{REUSED} {error}", result=error.result) from None
+        raise
+    finally:
+        if is_first_use and is_rejected:
+            await keys.release(key_digest)
 
 
 def _enqueue_fields(access: Access, job: Json, key: str | None, index: int, digest: str) -> dict[str, Json]:
