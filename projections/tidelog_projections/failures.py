@@ -295,9 +295,12 @@ async def frequent_reasons(connection: Connection, since: Instant) -> dict[str, 
     return {wire_name: Reason(*others) for wire_name, *others in rows}
 
 
-async def reason(connection: Connection, failure_group: str) -> str | None:
-    """What the errors of a group have in common. None if there is no such group."""
+async def reason(connection: Connection, failure_group: str, queue: str | None = None) -> str | None:
+    """What the errors of a group have in common. None if there is no such group, in the queue or in any."""
     found: str | None = await connection.fetchval(
-        "SELECT error FROM tidelog.failure_groups WHERE failure_group = $1 LIMIT 1", storable(failure_group)
+        "SELECT error FROM tidelog.failure_groups"
+        " WHERE failure_group = $1 AND ($2::text IS NULL OR queue = $2) LIMIT 1",
+        storable(failure_group),
+        storable(queue),
     )
     return found

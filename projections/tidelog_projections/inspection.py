@@ -18,7 +18,7 @@ from tidelog_projections.embedded import EmbeddedPostgres, embedded_folder, requ
 from tidelog_projections.failures import Reason, frequent_reasons
 from tidelog_projections.migration import SCHEMA_VERSION, find_version
 from tidelog_projections.position import ProjectionPosition
-from tidelog_projections.queues import QueueLoad, loads
+from tidelog_projections.queues import QueueLoad, listed, loads_of
 from tidelog_projections.schedules import broken, skipping
 from tidelog_projections.statistics import Activity, activity
 
@@ -51,7 +51,7 @@ class Inspection:
         positions: of each partition.
         rejects: how many records are in `projection_rejects`.
         newest_reject: why the newest of them was rejected.
-        queues: all of them.
+        queues: all that have jobs or settings, or had jobs in the last ten minutes.
         recent: what happened in the last ten minutes, by queue and job type.
         usual: what happened in the day before the last hour, by queue and job type. Only read if jobs are
             late, or a type has failed `MIN_FAILURES` times.
@@ -127,13 +127,14 @@ async def _inspect(connection: Connection, address: str) -> Inspection:
     )
     if inspection.schema_version < SCHEMA_VERSION:
         return inspection
-    queues = tuple(await loads(connection, server_time))
     recent = await activity(
         connection,
         since=Instant(server_time - RECENT_SECONDS * SECOND),
         until=server_time,
         by=["queue", "wire_name"],
     )
+    names = {*await listed(connection), *(each.queue for each in recent if each.queue is not None)}
+    queues = tuple(await loads_of(connection, names, server_time))
     usual: list[Activity] = []
     failing: dict[str, Reason] = {}
     if any(load.is_late(server_time) for load in queues) or any(

@@ -1,9 +1,13 @@
-"""Queues: their settings, their jobs, whether workers keep up (`loads`), and how much work there is."""
+"""Queues: their settings, their jobs, whether workers keep up (`loads`), and how much work there is.
+
+There may be a queue for each customer. So no statement reads the jobs of more than `_BATCH` queues, and pages
+show only the `busiest` ones.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
@@ -11,13 +15,18 @@ from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_projections.fold import QueueRow
 from tidelog_projections.jobs import JobCount
 from tidelog_projections.rows import QUEUE_COLUMNS
-from tidelog_projections.statements import storable
+from tidelog_projections.statements import names, storable
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from tidelog_projections.connection import Connection
 
 MAX_COUNTED: Final = 5_000
 """The most due jobs of a queue to count one by one."""
+_BATCH: Final = 200
+_MAX_OLDEST: Final = 2_000
+"""How many of the jobs that have been due for longest tell which queues are busiest."""
 RECENT_MINUTES: Final = 5
 """`enqueued` and `ended` are the numbers of this time."""
 
@@ -51,71 +60,140 @@ class QueueLoad:
         return bool(is_served) and self.due.number > ended
 
 
+# ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
+
 _LATE: Final = 60 * SECOND
 _SCHEDULED: Final = f"j.queue = q.queue AND j.state_ordinal = {STATE_ORDINALS[JobState.SCHEDULED]}"
 # Usually few jobs are due, or few later. Then the number that are due is exact.
-_LOADS: Final = f"""
-SELECT {", ".join(f"q.{name}" for name, _ in QUEUE_COLUMNS)}, depths.states, depths.counts,
-    oldest.at AS oldest_due, due.count AS due, later.count AS later,
-    coalesce(recent.enqueued, 0) AS enqueued, coalesce(recent.ended, 0) AS ended
-FROM tidelog.queues q
-LEFT JOIN (
-    SELECT queue, array_agg(state) AS states, array_agg(count) AS counts,
-        bool_or(state = '{JobState.SCHEDULED.value}') AS has_scheduled
-    FROM tidelog.queue_depths GROUP BY queue
-) AS depths ON depths.queue = q.queue
-LEFT JOIN LATERAL (
-    SELECT j.at FROM tidelog.jobs j
-    WHERE depths.has_scheduled AND {_SCHEDULED} AND j.at <= $1 ORDER BY j.at LIMIT 1
-) AS oldest ON true
-LEFT JOIN LATERAL (
+_DUE_JOBS: Final = f"""
+SELECT q.queue, due.oldest, due.count AS due, later.count AS later FROM unnest($2::text[]) AS q (queue)
+CROSS JOIN LATERAL (
+    SELECT min(at) AS oldest, count(*) FROM (
+        SELECT j.at FROM tidelog.jobs j WHERE {_SCHEDULED} AND j.at <= $1 ORDER BY j.at LIMIT {MAX_COUNTED}
+    ) AS counted
+) AS due
+CROSS JOIN LATERAL (
     SELECT count(*) FROM (
         SELECT FROM tidelog.jobs j
-        WHERE oldest.at IS NOT NULL AND {_SCHEDULED} AND j.at <= $1 LIMIT {MAX_COUNTED}
+        WHERE due.count = {MAX_COUNTED} AND {_SCHEDULED} AND j.at > $1 ORDER BY j.at LIMIT {MAX_COUNTED}
     ) AS counted
-) AS due ON true
-LEFT JOIN LATERAL (
-    SELECT count(*) FROM (
-        SELECT FROM tidelog.jobs j
-        WHERE due.count = {MAX_COUNTED} AND {_SCHEDULED} AND j.at > $1 LIMIT {MAX_COUNTED}
-    ) AS counted
-) AS later ON true
-LEFT JOIN (
-    SELECT queue, sum(enqueued)::bigint AS enqueued,
-        sum(succeeded + dead_lettered + quarantined + cancelled)::bigint AS ended
-    FROM tidelog.queue_activity WHERE window_start > $2 GROUP BY queue
-) AS recent ON recent.queue = q.queue
-WHERE $3::text IS NULL OR q.queue = $3
-ORDER BY q.queue
-"""  # noqa: S608  our own names
+) AS later
+"""
+# The names are sorted. `IS TRUE` makes the test a lookup in a hash table, whatever their number, and no join.
+_IS_NAMED: Final = (
+    "queue BETWEEN ($1::text[])[1] AND $1[cardinality($1)] AND (queue IN (SELECT unnest($1))) IS TRUE"
+)
+_SETTINGS: Final = f"SELECT {names(QUEUE_COLUMNS)} FROM tidelog.queues WHERE {_IS_NAMED} ORDER BY queue"
+_DEPTHS: Final = f"SELECT queue, state, count FROM tidelog.queue_depths WHERE {_IS_NAMED}"
+_RECENT: Final = f"""
+SELECT queue, sum(enqueued)::bigint, sum(succeeded + dead_lettered + quarantined + cancelled)::bigint
+FROM tidelog.queue_activity WHERE window_start > $2 AND {_IS_NAMED} GROUP BY queue
+"""
+# A queue without jobs and settings keeps its row, so that an autoscaler that asks for it gets zeros.
+_HAS_SETTINGS: Final = "(q.paused OR num_nonnulls(q.concurrency_limit, q.key_limit, q.rate_limit) > 0)"
+_LISTED: Final = f"""
+SELECT queue FROM (
+    SELECT queue FROM tidelog.queue_depths UNION SELECT queue FROM tidelog.queues q WHERE {_HAS_SETTINGS}
+) AS listed WHERE queue > $1 ORDER BY queue LIMIT $2
+"""
+# One union and no join, so that no plan looks up each queue in an index.
+_BUSIEST: Final = f"""
+SELECT queue, count(*) OVER () AS total FROM (
+    SELECT queue, NULL::timestamptz AS due_at, state, count FROM tidelog.queue_depths
+    UNION ALL SELECT queue, NULL, NULL, NULL FROM tidelog.queues q WHERE {_HAS_SETTINGS}
+    UNION ALL (
+        SELECT queue, at, NULL, NULL FROM tidelog.jobs
+        WHERE state_ordinal = {STATE_ORDINALS[JobState.SCHEDULED]} AND at <= $1
+        ORDER BY at LIMIT {_MAX_OLDEST}
+    )
+) AS facts
+WHERE queue LIKE ANY($2::text[])
+GROUP BY queue
+ORDER BY min(due_at),
+    sum(count) FILTER (WHERE state IN ('{JobState.SCHEDULED.value}', '{JobState.LEASED.value}'))
+    DESC NULLS LAST, queue
+LIMIT $3
+"""
+
+
+async def listed(connection: Connection, *, after: str = "", limit: int | None = None) -> list[QueueName]:
+    """The queues that have jobs, are paused or have a limit, by name."""
+    return [row["queue"] for row in await connection.fetch(_LISTED, storable(after), limit)]
 
 
 async def loads(
     connection: Connection, now: Instant | None = None, queue: QueueName | None = None
 ) -> list[QueueLoad]:
-    """All queues, or one, by name. `now` is the time of the server by default."""
+    """All `listed` queues by name, or any one. `now` is the time of the server by default."""
+    return await loads_of(connection, await listed(connection) if queue is None else [queue], now)
+
+
+async def loads_of(
+    connection: Connection, queues: Iterable[QueueName], now: Instant | None = None
+) -> list[QueueLoad]:
+    """Those of some queues that exist, by name. `now` is the time of the server by default."""
     if now is None:
         now = await connection.fetchval("SELECT now()")
     since = Instant(now - RECENT_MINUTES * 60 * SECOND)
-    found: list[QueueLoad] = []
-    for row in await connection.fetch(_LOADS, now, since, storable(queue)):
-        counts = dict(zip(row["states"] or (), row["counts"] or (), strict=True))
-        depths = {state: counts.get(state.value, 0) for state in JobState}
-        due = JobCount(row["due"])
-        if due.number == MAX_COUNTED:
-            is_exact = row["later"] < MAX_COUNTED
-            due = JobCount(depths[JobState.SCHEDULED] - row["later"] if is_exact else MAX_COUNTED, is_exact)
+    wanted = sorted(set(map(storable, queues)))
+    settings = [QueueRow(**dict(row)) for row in await connection.fetch(_SETTINGS, wanted)]
+    depths = {each.queue: dict.fromkeys(JobState, 0) for each in settings}
+    for queue, state, count in await connection.fetch(_DEPTHS, list(depths)):
+        depths[queue][JobState(state)] = count
+    recent = {queue: counts for queue, *counts in await connection.fetch(_RECENT, wanted, since)}
+    due = await _due(connection, now, {queue: each[JobState.SCHEDULED] for queue, each in depths.items()})
+    found = []
+    for each in settings:
+        count, oldest = due.get(each.queue, (JobCount(0), None))
+        enqueued, ended = recent.get(each.queue, (0, 0))
         found.append(
             QueueLoad(
-                settings=QueueRow(**{name: row[name] for name, _ in QUEUE_COLUMNS}),
-                depths=depths,
-                due=due,
-                oldest_due=row["oldest_due"],
-                enqueued=row["enqueued"],
-                ended=row["ended"],
+                settings=each,
+                depths=depths[each.queue],
+                due=count,
+                oldest_due=oldest,
+                enqueued=enqueued,
+                ended=ended,
             )
         )
     return found
+
+
+async def _due(
+    connection: Connection, now: Instant, scheduled: Mapping[QueueName, int]
+) -> dict[QueueName, tuple[JobCount, Instant | None]]:
+    """How many jobs are due, and since when, of the queues that have any Scheduled ones."""
+    queues = [queue for queue, count in scheduled.items() if count]
+    found = {}
+    for start in range(0, len(queues), _BATCH):
+        rows = await connection.fetch(_DUE_JOBS, now, queues[start : start + _BATCH])
+        for queue, oldest, due, later in rows:
+            is_exact = later < MAX_COUNTED
+            number = max(scheduled[queue] - later, due) if due == MAX_COUNTED and is_exact else due
+            found[queue] = JobCount(number, is_exact), oldest
+    return found
+
+
+class Busiest(NamedTuple):
+    """Some queues, first the one whose oldest due job has waited longest, and how many there are in all."""
+
+    loads: list[QueueLoad]
+    total: int
+
+
+async def busiest(
+    connection: Connection, now: Instant, *, limit: int = 500, patterns: Iterable[str] = ("*",)
+) -> Busiest:
+    """The `listed` queues whose names match a pattern, in which `*` stands for any text.
+
+    If there are more than `limit`, those of the jobs that have been due for longest, and then those with the
+    most Scheduled and Leased jobs.
+    """
+    like = [pattern.replace("_", r"\_").replace("*", "%") for pattern in patterns]
+    rows = await connection.fetch(_BUSIEST, now, like, limit)
+    found = await loads_of(connection, [row["queue"] for row in rows], now)
+    found.sort(key=lambda load: (load.oldest_due is None, load.oldest_due))
+    return Busiest(found, rows[0]["total"] if rows else 0)
 
 
 async def exist(connection: Connection) -> bool:
@@ -142,7 +220,7 @@ SELECT coalesce(sum(
 ), 0)::bigint
 FROM (SELECT concurrency_key, count(*) FROM due WHERE NOT paused GROUP BY 1) AS due
 LEFT JOIN running USING (concurrency_key)
-"""  # noqa: S608  our own names
+"""
 
 
 async def startable(connection: Connection, queue: QueueName, now: Instant, key_limit: int | None) -> int:

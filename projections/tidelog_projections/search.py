@@ -46,7 +46,8 @@ _JOBS: Final = (
 )
 _JOBS_BY_KEY: Final = f"""
 SELECT j.* FROM (
-    SELECT queue || '/' || $1 AS first FROM tidelog.queues ORDER BY queue LIMIT {_MAX_QUEUES}
+    SELECT queue || '/' || $1 AS first FROM tidelog.queue_depths GROUP BY queue
+    ORDER BY queue LIMIT {_MAX_QUEUES}
 ) AS q CROSS JOIN LATERAL (
     SELECT job_id, wire_name, state FROM tidelog.jobs WHERE job_id >= q.first AND job_id < q.first || '~'
     ORDER BY job_id LIMIT {MAX_HITS}

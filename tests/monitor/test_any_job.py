@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 from fastapi import FastAPI
-from tests.projection.story import DAY, Story, batch_of
+from tests.projection.story import DAY, Story, batch_of, records_of
 
 from tidelog.cli.admin import initialise
 from tidelog.cli.session import open_log
@@ -425,3 +425,74 @@ async def test_newcomers_see_what_to_do_next(browser: httpx.AsyncClient, setting
     assert 'aria-current="step">Enqueue a job' in (await browser.get("/")).text
     for page in ("/workers", "/workers/w"):  # although it has not run any job
         assert re.search(r'0 of 16.*<a href="/queues/mail">', (await browser.get(page)).text, re.DOTALL)
+
+
+async def test_no_page_shows_the_error_of_a_queue_that_the_user_may_not_see(projection, browser, settings):
+    story = Story()
+    story.enqueue("billing/a", retry={"max_attempts": 1})
+    story.claim("billing")
+    story.report("billing/a", "Failure", error="CardError: stolen")
+    await projection.apply(batch_of(story.events))
+    [group] = (await browser.get("/api/v1/failures")).json()["failures"]
+    query = f"failure_group={group['failure_group']}&at=1"
+    assert "reason: CardError: stolen" in (await browser.get(f"/jobs?queue=billing&{query}")).text
+    token = AccessFile(settings.monitor_access).add_token("mail", "all:mail", None)
+    for path in ("/jobs", "/bulk/cancel", "/bulk/requeue", "/bulk/purge"):
+        page = await browser.get(f"{path}?queue=mail&{query}", headers={"Authorization": f"Bearer {token}"})
+        assert (page.status_code, "stolen" in page.text) == (200, False), path
+
+
+async def test_texts_that_reverse_or_break_a_line_have_pages_and_change_nothing_beside_them(
+    projection, browser, settings
+):
+    odd = "a\u202eb\u2067\nc\n"
+    story = Story()
+    story.do("put_schedule", schedule_id="odd/s", cron="0 * * * *", wire_name=odd, actor=odd)
+    story.enqueue("odd/1", wire_name=odd, workflow_id=odd, tags=[odd], payload=odd, retry={"max_attempts": 1})
+    story.enqueue("odd/2", wire_name=odd)
+    story.claim("odd")
+    story.report("odd/1", "Failure", error=odd, failure_detail=odd)
+    await projection.apply(batch_of(story.events))
+    await browser.get(new_link(settings))
+    [workflow] = re.findall(r'href="(/workflows/[^"]+)"', (await browser.get("/jobs/odd/1")).text)
+    lists = ("/", "/jobs", "/failures", "/upcoming", "/schedules", "/workflows", "/audit", "/search?q=b")
+    for address in (*lists, "/jobs/odd/1", "/schedules/odd/s", workflow):
+        page = await browser.get(address)
+        text = re.sub(r"<[^>]*>", "", page.text)
+        assert (page.status_code, r"a\u202eb\u2067" in text) == (200, True), address
+        assert not {"\u202e", "\u2067"} & set(text), address
+    [action] = re.findall(r'action="(/workflow-actions/repair[^"]*)"', page.text)
+    assert httpx.URL(action).params["workflow_id"] == odd
+    filtered = await browser.get("/jobs", params={"wire_name": odd})
+    assert f'name="wire_name" value="{odd}"' in filtered.text  # so that the form still finds the jobs
+
+
+async def test_a_long_workflow_is_drawn_only_where_it_is(projection, browser):
+    story = Story()
+    for step in range(2_000):
+        story.enqueue(f"chain/w:{step}", workflow_id="w", parents=[f"chain/w:{step - 1}"] if step else [])
+    for step in range(300):
+        story.claim("chain")
+        story.report(f"chain/w:{step}")
+    await projection.apply(batch_of(story.events))
+    page = (await browser.get("/workflows/w")).text
+    assert re.findall(r"<title>(\d+): ", page) == [str(step) for step in range(298, 398)]
+    assert page.count("<path") == 99
+    assert "These are the steps 299 to 498 of 2,000." in page
+    assert len(page) < 120_000
+
+
+async def test_an_empty_list_says_if_postgres_is_behind(browser, settings):
+    await initialise(settings)
+    story = Story()
+    story.enqueue("mail/a")
+    async with open_log(settings) as log:
+        producer = await log.producer()
+        await producer.append(records_of(story.events, settings.topics), timeout=10)
+        await producer.close()
+    async with asyncio.timeout(30):  # a page does not wait for a slow log
+        while "behind the log" not in (page := (await browser.get("/jobs?queue=mail")).text):
+            pass
+    assert "No jobs match" not in page
+    for path in ("jobs", "queues", "failures", "upcoming", "schedules", "workflows", "workers", "audit"):
+        assert "behind the log" in (await browser.get(f"/{path}")).text, path

@@ -88,8 +88,17 @@ def test_a_repeated_request_enqueues_once(api: httpx.Client) -> None:
     )
     assert first.json()["job_id"] == second.json()["job_id"]
     assert second.status_code == 201
-    other = api.post("/api/v1/jobs", json={**LATER, "payload": 2}, headers=headers)
-    assert (other.status_code, other.json()["result"]) == (422, "Duplicate")
+    for change in ({"payload": 2}, {"queue": "elsewhere"}, {"job_id": "default/chosen"}):
+        other = api.post("/api/v1/jobs", json={**LATER, "payload": 1, **change}, headers=headers)
+        assert (other.status_code, other.json()["result"]) == (422, "Duplicate"), change
+    assert (
+        api.post("/api/v1/jobs", json=[{**LATER, "queue": "elsewhere"}], headers=headers).status_code == 422
+    )
+
+    headers = {"Idempotency-Key": "corrected"}
+    rejected = api.post("/api/v1/jobs", json={**LATER, "parents": ["default/none"]}, headers=headers)
+    assert rejected.json()["result"] == "UnknownParent"
+    assert api.post("/api/v1/jobs", json={**LATER, "queue": "elsewhere"}, headers=headers).status_code == 201
 
 
 @pytest.mark.parametrize(
@@ -105,7 +114,7 @@ def test_a_repeated_request_enqueues_once(api: httpx.Client) -> None:
         ("GET", "/jobs/api/none", None, 404, "There is no job api/none"),
         ("GET", "/jobs/api/none/history", None, 404, "There is no job api/none"),
         ("POST", "/bulk/purge?queue=api", {"state": ["DeadLettered"]}, 422, "takes no body"),
-        ("GET", "/queues?limit=3", None, 422, "no query parameter 'limit'"),
+        ("GET", "/queues?size=3", None, 422, "no query parameter 'size'"),
         ("GET", "/schedules/api/none", None, 404, "There is no schedule api/none"),
         ("PUT", "/schedules/api/s", {"cron": "99 * * * *", "wire_name": "w"}, 422, "minute"),
         ("POST", "/schedules/api/none/trigger", None, 404, "api/none does not exist"),

@@ -166,7 +166,7 @@ def test_exact_times_are_one_key_or_tap_away(page: Page) -> None:
     time, switch = page.locator("tbody time").first, page.get_by_role("button", name="Exact times")
     expect(time).to_have_text(re.compile("ago$"))
     switch.press("Enter")
-    expect(time).to_have_text(re.compile(r"20\d\d.*:\d\d:\d\d"))
+    expect(time).to_have_text(re.compile(r"20\d\d.*:\d\d:\d\d.*UTC"))
     page.reload()
     expect(time).to_have_text(re.compile(r"20\d\d"))
     switch.click()

@@ -130,6 +130,33 @@ def test_all_jobs_of_a_list_are_cancelled_in_steps_that_can_be_stopped(
     assert "affect all jobs" in browser.get("/bulk/cancel?at=1").text
 
 
+def test_only_the_jobs_of_the_question_are_cancelled(site, browser):
+    def enqueue(api, keys):
+        jobs = [{"wire_name": "w", "job_id": f"asked/{key}"} for key in keys]
+        return {"Tidelog-Position": api.post("/api/v1/jobs", json=jobs).headers["tidelog-position"]}
+
+    with site.api("asked", "all") as api:
+        api.get("/api/v1/me", headers=enqueue(api, range(10)))
+        question = browser.get("/bulk/cancel?queue=asked&at=1")
+        assert "Cancel 10 jobs?" in question.text
+        for key in range(3):
+            api.post(f"/api/v1/jobs/asked/{key}/cancel")
+        api.get("/api/v1/me", headers=enqueue(api, range(10, 15)))
+        fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', question.text))
+        assert "form is damaged" in browser.post(question.url, data={**fields, "snapshot": ""}).text
+        result = " ".join(browser.post(question.url, data=fields).text.split())
+        assert "7 jobs cancelled. 3 had changed in the meantime" in result
+        assert "5 jobs in the list arrived or changed after the question, and were not touched" in result
+
+        tried = api.post("/api/v1/bulk/cancel?queue=asked&dry_run=true").json()
+        enqueue(api, [15])
+        done = api.post(
+            "/api/v1/bulk/cancel", params={"queue": "asked", "snapshot": tried["snapshot"]}
+        ).json()
+        assert (tried["matched"], done["done"], done["newer"]) == (5, 5, 1)
+    assert site.installation.job("asked/15")["state"] == "Scheduled"
+
+
 def test_ticked_jobs_are_left_alone_if_they_have_changed(site: Site, browser: httpx.Client) -> None:
     for key in ("a", "b"):
         site.installation.enqueue("greet", f"ticked/{key}", {"name": "x"}, "--delay", "3600")

@@ -41,7 +41,7 @@ def pages(site: Site) -> list[str]:
         assert api.get("/api/v1/jobs/markup/k", headers=position).status_code == 200
     names = {"queue": "markup", "key": "k", "name": "s", "workflow_id": MARKUP}
     return [
-        re.sub(r"{(\w+)(:path)?}", lambda match: names.get(match[1], "none"), route.path)
+        re.sub(r"{(\w+)(:\w+)?}", lambda match: names.get(match[1], "none"), route.path)
         for route in ROUTES
         if "GET" in (route.methods or ())
     ]
@@ -119,7 +119,7 @@ async def test_every_page_and_action_needs_its_scope(browse: Browse, access_file
         for route in ROUTES:
             [method] = (route.methods or set()) - {"HEAD"}
             needed: Scope | None = route.scope  # type: ignore[attr-defined]
-            address = re.sub(r"{\w+(:path)?}", "x", route.path)
+            address = re.sub(r"{\w+(:\w+)?}", "x", route.path)
             if needed is None:
                 continue
             assert (await client.request(method, address)).status_code in {401, 403}, address

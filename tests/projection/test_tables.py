@@ -15,6 +15,7 @@ from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import Json
 from tidelog_events.specs import BatchCounts, Progress
 from tidelog_events.states import JobState
+from tidelog_projections import queues
 from tidelog_projections.batches import IdleBatch, idle_batches
 from tidelog_projections.diagnostics import HANGING_QUERY
 from tidelog_projections.history import History
@@ -283,7 +284,8 @@ async def test_queues_have_settings_and_depths(projection: Projection) -> None:
     story.do("resume_queue", queue="billing")
     story.do("set_concurrency_limit", queue="billing", limit=None)
     await projection.apply(batch_of(story.events))
-    settings = (await projection.queues())[0].settings
+    assert [load.settings.queue for load in await projection.queues()] == ["default"]
+    settings = (await projection.read(queues.loads, None, "billing"))[0].settings
     assert (settings.paused, settings.paused_by, settings.paused_at) == (False, None, None)
     assert settings.concurrency_limit is None
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from tidelog.doctor.findings import CheckContext, Finding, Health
+from tidelog.doctor.findings import CheckContext, Finding, Health, worst
 from tidelog.formatting import ago, first_few, plural, seconds, span
 from tidelog.inspection import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
 from tidelog.shell import suggest
@@ -26,6 +26,8 @@ SCHEDULES: Final = "schedules"
 _CLAIM_SECONDS: Final = 1
 """A worker with a free slot claims a due job within this time."""
 _FAILED: Final = {JobState.DEAD_LETTERED: "dead-lettered", JobState.QUARANTINED: "quarantined"}
+_MAX_FINDINGS: Final = 10
+"""Of one kind. There may be a queue for each customer."""
 _MOST: Final = 0.9
 _SLOWER: Final = 3
 """A queue is slow if a job waits this many times longer than `_MOST` jobs usually do."""
@@ -46,7 +48,10 @@ async def check_queues(context: CheckContext) -> list[Finding]:
         *judge_queues(loads, workers, now, context.postgres.usual),
         *judge_failing(context.postgres.recent, context.postgres.usual, context.postgres.failing),
         *judge_rates(loads, context.postgres.recent),
-        *(judge_hanging(handler, now) for handler in context.postgres.hanging),
+        *_summarise(
+            [judge_hanging(handler, now) for handler in context.postgres.hanging],
+            "handlers did not stop after their timeout",
+        ),
         *judge_batches(context.postgres.idle_batches, now),
     ]
 
@@ -65,14 +70,24 @@ def judge_queues(
         now: the time on this host.
         usual: what happened on the day before.
     """
-    findings = []
+    usual_of: dict[QueueName | None, list[Activity]] = {}
+    for each in usual:
+        usual_of.setdefault(each.queue, []).append(each)
+    unserved: list[Finding] = []
+    slow: list[Finding] = []
+    if len(loads) > _MAX_FINDINGS:  # those whose jobs have waited longest must not be left out
+        loads = sorted(loads, key=lambda load: load.oldest_due or now)
     for load in loads:
         if load.oldest_due is None or not _is_overdue(load, now):
             continue
         if _lacks_worker(load, workers):
-            findings.append(_without_worker(load, load.oldest_due, now))
+            unserved.append(_without_worker(load, load.oldest_due, now))
         elif load.is_late(now):
-            findings += _slow(load, load.oldest_due, now, usual)
+            slow += _slow(load, load.oldest_due, now, usual_of.get(load.settings.queue, ()))
+    findings = [
+        *_summarise(unserved, "queues have due jobs but no worker"),
+        *_summarise(slow, "queues are slower than usual"),
+    ]
     paused = [load for load in loads if load.settings.paused and load.due.number]
     if paused:
         waiting = [f"{load.settings.queue} ({load.due})" for load in paused]
@@ -88,13 +103,24 @@ def judge_queues(
     return findings or [Finding(QUEUES, Health.OK, "no overdue jobs")]
 
 
+def _summarise(findings: list[Finding], what: str) -> list[Finding]:
+    """The first findings of a kind, and one for all others. `what` follows their number."""
+    if len(findings) <= _MAX_FINDINGS + 1:
+        return findings
+    others = findings[_MAX_FINDINGS:]
+    queues = list(dict.fromkeys(finding.queue for finding in others if finding.queue is not None))
+    message = f"{len(others):,} more {what}{f': {first_few(queues)}' if queues else ''}"
+    advice = "Solve those above, and look again. To list all queues: `tidelog queues`."
+    return [*findings[:_MAX_FINDINGS], Finding(QUEUES, worst(others), message, advice)]
+
+
 def judge_failing(
     recent: Collection[Activity], usual: Collection[Activity], failing: Mapping[str, Reason]
 ) -> list[Finding]:
     """Find job types with failed jobs that fail much more often than on the day before."""
     before = count_failures(usual)
     findings = []
-    for wire_name, failed in count_failures(recent).items():
+    for wire_name, failed in count_failures(recent).most_common():
         normal = before[wire_name] * RECENT_SECONDS / USUAL_SECONDS
         reason = failing.get(wire_name or "")
         if reason is None or failed < MIN_FAILURES or failed <= _BURST * normal:
@@ -110,7 +136,7 @@ def judge_failing(
                 failure_group=reason.failure_group,
             )
         )
-    return findings
+    return _summarise(findings, "job types fail more often than usual")
 
 
 def judge_rates(loads: Collection[QueueLoad], recent: Collection[Activity]) -> list[Finding]:
@@ -264,7 +290,7 @@ def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
 def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity]) -> list[Finding]:
     """Whether jobs wait much longer than on the day before, and the most likely cause."""
     settings = load.settings
-    waits = [each.wait for each in usual if each.queue == settings.queue and each.wait is not None]
+    waits = [each.wait for each in usual if each.wait is not None]
     normal = Histogram(map(sum, zip(*waits, strict=True))).percentile(_MOST) if waits else None
     if normal is not None and (now - oldest) / SECOND <= _SLOWER * normal:
         return []

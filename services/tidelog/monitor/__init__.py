@@ -33,6 +33,9 @@ shows its result into a `part` of the template. If the query took too long, the 
 {% call part("the jobs") %}{{ job_table(page, found.jobs) }}{% endcall %}
 ```
 
+**An empty list** may only mean that Postgres is behind. So put the text that says so into
+`{% call page.empty_state() %}`.
+
 **Live updates** need no code. The browser gets the block `content` again when Postgres has changed, at most
 once a second, and changes only what differs. So give each row an `id`. One rendering serves everybody with
 the same address and permissions: do not show there who is signed in.

@@ -101,6 +101,10 @@ class Grants:
         """Whether the scope is granted for a job type in a queue. None: for all types."""
         return any(_matches(wire_name, pattern) for pattern in self._job_types(scope, queue))
 
+    def queues(self, scope: Scope) -> list[str]:
+        """The patterns of the queues for which the scope is granted."""
+        return [pattern.rpartition("@")[2] for pattern in dict(self.scopes).get(scope, ())]
+
     def _job_types(self, scope: Scope, queue: str | None) -> list[str]:
         """The patterns of the job types for which the scope is granted in a queue."""
         parts = (pattern.rpartition("@") for pattern in dict(self.scopes).get(scope, ()))

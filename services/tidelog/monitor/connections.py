@@ -15,7 +15,14 @@ from tidelog.doctor.engines import PartitionStatus, partition_statuses
 from tidelog.doctor.examine import NAMES, Target, examine
 from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.doctor.queues import FAILURES
-from tidelog.inspection import NO_WORKERS, ActiveWorkers, Worker, all_active_workers
+from tidelog.inspection import (
+    FRESH_SECONDS,
+    NO_WORKERS,
+    ActiveWorkers,
+    Worker,
+    all_active_workers,
+    seconds_behind,
+)
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, LogError
 from tidelog.settings import Settings
@@ -32,6 +39,8 @@ _RETRY_SECONDS: Final = 1.0
 _STATEMENT_SECONDS: Final = 2.0
 """How long a query may take. All take less than a second with 1,000,000 jobs."""
 _FINDINGS_SECONDS: Final = 10.0
+_LAG_SECONDS: Final = 2.0
+"""How old the lag of Postgres may be, and how long a page waits for it."""
 _ACTIVE_SECONDS: Final = 10.0
 _USUAL_SECONDS: Final = 60.0
 _DAY: Final = 24 * 3_600 * SECOND
@@ -77,6 +86,11 @@ class _Cached(Generic[T]):
         """The value. Only the first call waits."""
         value = self.newest()
         return await asyncio.shield(self._refresh()) if value is None else value
+
+    async def fresh(self) -> T:
+        """The value. If it is too old, this waits for a new one."""
+        is_old = time.monotonic() - self._read_at > self._max_seconds
+        return await asyncio.shield(self._refresh()) if is_old or self._value is None else self._value
 
     def newest(self) -> T | None:
         """The value as it is known now. None before the first one."""
@@ -125,6 +139,7 @@ class Connections:
         self._findings = _Cached(lambda: examine(Target.of(settings), NAMES), _FINDINGS_SECONDS)
         self._usual = _Cached(self._read_usual, _USUAL_SECONDS)
         self._active = _Cached(self._read_active, _ACTIVE_SECONDS)
+        self._lag = _Cached(self._read_lag, _LAG_SECONDS)
 
     async def log(self) -> Log:
         """The log."""
@@ -144,6 +159,22 @@ class Connections:
         """Wait until Postgres has an event of the log. False if that takes too long."""
         projection = await self.projection()
         return await projection.wait_for(Partition(partition), Sequence(sequence), timeout=CATCH_UP_SECONDS)
+
+    async def seconds_behind(self) -> int:
+        """How far Postgres is behind the log. 0 if that is too little to matter, or not known soon."""
+        try:
+            async with asyncio.timeout(_LAG_SECONDS):
+                return await self._lag.fresh()
+        except TimeoutError:
+            return 0
+
+    async def _read_lag(self) -> int:
+        try:
+            positions, topic = await (await self.projection()).positions(), self.settings.topics.transitions
+            seconds = await seconds_behind(await self.log(), topic, positions, wall_clock())
+        except TidelogError:  # the pages show that themselves
+            return 0
+        return round(seconds) if seconds >= FRESH_SECONDS else 0
 
     async def findings(self) -> list[Finding]:
         """What `tidelog doctor` finds. The first call takes a few seconds."""
@@ -205,6 +236,7 @@ class Connections:
         await self._findings.close()
         await self._usual.close()
         await self._active.close()
+        await self._lag.close()
         await self._client.close()
         await self._projection.close()
         await self._log.close()

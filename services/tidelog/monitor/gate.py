@@ -11,6 +11,7 @@ from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING, Final, NoReturn, TypeAlias
 from urllib.parse import urlsplit
 
+from starlette.convertors import PathConvertor, register_url_convertor
 from starlette.datastructures import ImmutableMultiDict, MutableHeaders
 from starlette.requests import Request
 
@@ -59,6 +60,15 @@ _HEADERS: Final = {
     "Referrer-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
+
+
+class _TextConvertor(PathConvertor):
+    """Any text in a path. The convertor `path` ends at a line break."""
+
+    regex = "(?s:.*)"
+
+
+register_url_convertor("tidelog_text", _TextConvertor())  # all applications of a process share the names
 
 
 @dataclass(slots=True)

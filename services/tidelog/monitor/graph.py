@@ -35,6 +35,20 @@ class Graph:
     height: int
 
 
+def part_of(groups: Sequence[StepGroup], start: int, size: int) -> list[StepGroup]:
+    """Some consecutive groups, numbered from 0, without their links to the others."""
+    kept = range(start, min(start + size, len(groups)))
+    return [
+        StepGroup(
+            group.name,
+            group.jobs,
+            {parent - start for parent in group.parents if parent in kept},
+            {child - start: None for child in group.children if child in kept},
+        )
+        for group in groups[kept.start : kept.stop]
+    ]
+
+
 def draw(groups: Sequence[StepGroup]) -> Graph:
     """Place groups that come in the order of `WorkflowRecord.groups`.
 

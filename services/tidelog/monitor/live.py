@@ -8,17 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidelog.clock import pause, wall_clock
-from tidelog.inspection import FRESH_SECONDS, seconds_behind
-from tidelog.log.port import LogError
+from tidelog.clock import pause
 from tidelog.monitor.connections import Connections
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import Partition
-from tidelog_projections.position import ProjectionPosition
 
 _logger = logging.getLogger(__name__)
 
@@ -154,7 +150,7 @@ class Live:
                 projection = await self._connections.projection()
                 positions = await projection.positions()
                 if time.monotonic() - asked_at > _LAG_SECONDS:
-                    self._behind = await self._find_lag(positions)
+                    self._behind = await self._connections.seconds_behind()
                     asked_at = time.monotonic()
                 now: object = positions, self._behind, self._connections.problems()
             except TidelogError as error:
@@ -165,15 +161,6 @@ class Live:
                 self._changed.set()
                 self._changed = asyncio.Event()
             await asyncio.sleep(POLL_SECONDS)
-
-    async def _find_lag(self, positions: Mapping[Partition, ProjectionPosition]) -> int:
-        """How many seconds Postgres is behind. 0 if that is too short to matter, or if the log is down."""
-        topic = self._connections.settings.topics.transitions
-        try:
-            seconds = await seconds_behind(await self._connections.log(), topic, positions, wall_clock())
-        except LogError:  # the pages show that themselves
-            return 0
-        return round(seconds) if seconds >= FRESH_SECONDS else 0
 
 
 def event(data: str, *, name: str | None = None) -> bytes:

@@ -54,6 +54,9 @@ _CSRF: Final = secrets.token_hex(16)
 
 _GENERATED: Final = re.compile(r"[0-9a-f]{32}")
 _INSTANT: Final = re.compile(r"\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z")
+_BIDI_CONTROL: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")
+_TEXT: Final = re.compile(r"(?<=>)[^<]+")
+"""Between two tags. Values are escaped, so they have no angle brackets."""
 _NAVIGATION: Final = {
     "/": "Now",
     "/jobs": "Jobs",
@@ -108,6 +111,19 @@ _LATE: Final = Markup(
 )
 
 
+_BEHIND: Final = Markup(
+    '<p class="problem">Nothing is here yet, but Postgres is {} behind the log, so there may be more. If that'
+    " lasts, check that a projector runs: <code>tidelog doctor</code>.</p>"
+)
+
+
+def _show_bidi_controls(html: str) -> str:
+    """Write the characters that reverse the text after them as escapes. Attributes keep their values."""
+    if _BIDI_CONTROL.search(html) is None:
+        return html
+    return _TEXT.sub(lambda text: _BIDI_CONTROL.sub(lambda found: ascii(found[0])[1:-1], text[0]), html)
+
+
 def _part(name: str, caller: Callable[[], Markup]) -> Markup:
     """A part of a page. If its query took too long, the page says so there, and shows everything else."""
     try:
@@ -156,6 +172,8 @@ class Page:
         self.is_live = is_live
         self.is_update = is_update
         self.notice: str | None = None
+        self._has_empty_state = False
+        self._seconds_behind = 0
 
     @property
     def navigation(self) -> list[tuple[str, str]]:
@@ -219,7 +237,21 @@ class Page:
 
     def render(self, template: str, variables: Variables) -> str:
         """Render a template."""
-        return _environment.get_template(template).render(page=self, **variables)
+        return _show_bidi_controls(_environment.get_template(template).render(page=self, **variables))
+
+    def empty_state(self, caller: Callable[[], Markup]) -> Markup:
+        """For `{% call %}` around the text for an empty list, which may be wrong if Postgres is behind."""
+        self._has_empty_state = True
+        return _BEHIND.format(seconds(self._seconds_behind)) if self._seconds_behind else caller()
+
+    async def render_with_lag(self, template: str, variables: Variables) -> str:
+        """Render a template. If it has an `empty_state`, ask the log how far Postgres is behind."""
+        self._seconds_behind = 0
+        html = self.render(template, variables)
+        if self._has_empty_state:
+            self._has_empty_state = False
+            self._seconds_behind = await self.connections.seconds_behind()
+        return self.render(template, variables) if self._seconds_behind else html
 
     def finish(self, html: str) -> str:
         """Insert the session's CSRF token."""
@@ -340,7 +372,10 @@ def page(
             page = Page(request, is_live=interval is not None)
             await page.take_notice()
             found = await read(page)
-            response = found if isinstance(found, Response) else page.response(template, found)
+            if isinstance(found, Response):
+                response = found
+            else:
+                response = HTMLResponse(page.finish(await page.render_with_lag(template, found)))
             if page.notice is not None:
                 page.set_cookie(response, page.notice_cookie, "", 0)
             return response
@@ -383,7 +418,7 @@ def _stream(request: Request, handler: PageHandler, template: str, interval: flo
 
     async def render() -> str:
         found = await handler(page)
-        return "" if isinstance(found, Response) else page.render(template, found)
+        return "" if isinstance(found, Response) else await page.render_with_lag(template, found)
 
     events = live.stream(
         (page.here(), access.grants),

@@ -80,7 +80,7 @@ def _datetime(name: str, text: str | None) -> datetime | None:
 
 
 def _page_response(
-    request: Request, page: JobPage | SchedulePage | AuditPage, content: object = None
+    request: Request, page: JobPage | SchedulePage | AuditPage | Queues, content: object = None
 ) -> Response:
     """A page, with a link to the next one. `content` replaces the page itself."""
     headers = {}
@@ -185,13 +185,19 @@ def _declare_bulk(command: type[Command], scope: Scope) -> None:
         limit: Annotated[int, Query(ge=1, le=1_000, description="The most jobs to look at.")] = 1_000,
         after: After = None,
         dry_run: Annotated[bool, Query(description="Only count the jobs.")] = False,
+        snapshot: Annotated[
+            str | None,
+            Query(description="That of a dry run. Then only the jobs that it has counted are touched."),
+        ] = None,
         bulk_id: Annotated[str | None, Query(pattern=r"^[A-Za-z0-9._-]{1,60}$")] = None,
     ) -> Response:
         if replace(filters, order=JobOrder.LATEST) == JobFilter():
             raise Problem(422, "Name at least one filter. This would affect all jobs.")
         client = await connections_of(request).client()
         act = getattr(client.jobs(filters), command.TYPE)
-        done = await act(actor=access.actor, limit=limit, after=after, dry_run=dry_run, bulk_id=bulk_id)
+        done = await act(
+            actor=access.actor, limit=limit, after=after, dry_run=dry_run, snapshot=snapshot, bulk_id=bulk_id
+        )
         return json_response(done)
 
     V1.add_api_route(
@@ -200,8 +206,9 @@ def _declare_bulk(command: type[Command], scope: Scope) -> None:
         methods=["POST"],
         operation_id=f"{command.TYPE}_jobs",
         summary=f"{command.TYPE.capitalize()} all jobs that match the filters",
-        description="Nothing happens to jobs that change in the meantime. While `after` is not null, repeat "
-        "the request with it, and with the same filters and `bulk_id`.",
+        description="Nothing happens to jobs that change in the meantime. To confirm the jobs first, send "
+        "`dry_run`, and then the same filters with the `snapshot` of its result. While `after` is not null, "
+        "repeat the request with it, and with the same filters, `snapshot` and `bulk_id`.",
         responses=returns(BulkResult),
     )
 
@@ -267,16 +274,25 @@ async def list_failures(
 
 @dataclass(frozen=True, slots=True)
 class Queues:
-    """All queues, by name."""
+    """Queues by name, and where the next page begins. `after` is null on the last one."""
 
     queues: list[QueueView]
+    after: str | None
 
 
 @V1.get("/queues", operation_id="queues", responses=returns(Queues))
-async def list_queues(request: Request, _access: Viewer) -> Response:
-    """All queues, with their settings and how many jobs are in each state."""
+async def list_queues(
+    request: Request,
+    _access: Viewer,
+    limit: Annotated[int | None, Query(ge=1, le=MAX_PAGE, description="By default all.")] = None,
+    after: After = None,
+) -> Response:
+    """The queues that have jobs or settings, and how many jobs are in each state."""
     projection = await connections_of(request).projection()
-    return json_response(Queues([QueueView.of(each) for each in await projection.queues()]))
+    names = await projection.read(queues.listed, after=after or "", limit=limit and limit + 1)
+    found = await projection.read(queues.loads_of, names[:limit])
+    last = names[-2] if limit is not None and len(names) > limit else None
+    return _page_response(request, Queues([QueueView.of(each) for each in found], last))
 
 
 async def _load_of(request: Request, queue: str) -> QueueLoad:
@@ -347,7 +363,11 @@ class Cancelled:
     cancelled: list[str]
 
 
-@V1.post("/workflows/{workflow_id:path}/cancel", operation_id="cancel_workflow", responses=returns(Cancelled))
+@V1.post(
+    "/workflows/{workflow_id:tidelog_text}/cancel",
+    operation_id="cancel_workflow",
+    responses=returns(Cancelled),
+)
 async def cancel_workflow(
     workflow_id: str, request: Request, access: Access = permitted(Scope.CANCEL)
 ) -> Response:
@@ -364,7 +384,11 @@ class Repaired:
     revived: list[str]
 
 
-@V1.post("/workflows/{workflow_id:path}/repair", operation_id="repair_workflow", responses=returns(Repaired))
+@V1.post(
+    "/workflows/{workflow_id:tidelog_text}/repair",
+    operation_id="repair_workflow",
+    responses=returns(Repaired),
+)
 async def repair_workflow(
     workflow_id: str, request: Request, access: Access = permitted(Scope.REQUEUE)
 ) -> Response:
@@ -374,7 +398,7 @@ async def repair_workflow(
 
 
 # After the two above, because an id may contain slashes.
-@V1.get("/workflows/{workflow_id:path}", operation_id="workflow", responses=returns(WorkflowRecord))
+@V1.get("/workflows/{workflow_id:tidelog_text}", operation_id="workflow", responses=returns(WorkflowRecord))
 async def workflow(workflow_id: str, request: Request, _access: Viewer) -> Response:
     """The steps of a workflow, and how many jobs are in each state."""
     found = await (await connections_of(request).client()).workflow(workflow_id)

@@ -6,7 +6,7 @@ from typing import Final
 
 from tidelog.clock import wall_clock
 from tidelog.monitor.page import Page, Variables, page
-from tidelog_projections import failures
+from tidelog_projections import failures, jobs
 from tidelog_projections.failures import FailureState
 
 _MAX_GROUPS: Final = 200
@@ -26,7 +26,7 @@ async def list_failures(page: Page) -> Variables:
         "now": wall_clock(),
         "state": state,
         "tabs": list(FailureState),
-        "queues": projection.queues(),
+        "counts": projection.read(jobs.count_by_state),
         "groups": projection.read(failures.groups, state, limit=_MAX_GROUPS),
         "max_groups": _MAX_GROUPS,
         "last": projection.read(failures.last),

@@ -61,7 +61,7 @@ async def filters_in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
     found = {name: (label, query.getlist(name)) for name, label in FILTERS.items() if query.get(name)}
     if "failure_group" in found:
         projection = await page.connections.projection()
-        reason = await projection.read(failures.reason, query["failure_group"])
+        reason = await projection.read(failures.reason, query["failure_group"], query.get("queue") or None)
         found["failure_group"] = "reason", [reason or query["failure_group"]]
     return found
 

@@ -8,7 +8,7 @@ from tidelog.clock import wall_clock
 from tidelog.inspection import all_active_workers
 from tidelog.log.port import LogError
 from tidelog.monitor.page import Page, Variables, page
-from tidelog.monitor.pages.queues import by_trouble, chart_of
+from tidelog.monitor.pages.queues import busiest, chart_of
 from tidelog.monitor.problems import problem_of
 from tidelog_events.states import JobState
 from tidelog_projections import failures, jobs, queues
@@ -17,7 +17,7 @@ from tidelog_projections.failures import FailureState
 from tidelog_projections.jobs import JobFilter, JobOrder
 
 if TYPE_CHECKING:
-    from tidelog_projections.projection import Projection
+    from tidelog_events.instants import Instant
     from tidelog_projections.queues import QueueLoad
 
 _MAX_QUEUES: Final = 10
@@ -47,7 +47,7 @@ async def now(page: Page) -> Variables:
         "unavailable": None,
         "has_jobs": has_jobs,
         "has_worker": has_worker,
-        "queues": _with_work(projection),
+        "queues": _with_work(page, moment),
         "chart": chart_of(page, moment),
         "running": projection.read(jobs.page, running, limit=_MAX_RUNNING),
         "running_count": projection.read(jobs.count, running),
@@ -55,7 +55,7 @@ async def now(page: Page) -> Variables:
     }
 
 
-async def _with_work(projection: Projection) -> list[QueueLoad]:
+async def _with_work(page: Page, moment: Instant) -> list[QueueLoad]:
     """The queues that have due or running jobs."""
-    found = await by_trouble(projection)
+    found = (await busiest(page, moment)).loads
     return [queue for queue in found if queue.due.number or queue.depths[JobState.LEASED]][:_MAX_QUEUES]

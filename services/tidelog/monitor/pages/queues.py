@@ -19,8 +19,7 @@ from tidelog_projections.statistics import Histogram
 
 if TYPE_CHECKING:
     from tidelog_events.identity import QueueName
-    from tidelog_projections.projection import Projection
-    from tidelog_projections.queues import QueueLoad
+    from tidelog_projections.queues import Busiest
 
 _MAX_QUEUES: Final = 500
 _COLUMNS: Final = 60
@@ -68,21 +67,18 @@ async def chart_of(page: Page, now: Instant, queue: QueueName | None = None) -> 
     )
 
 
-async def by_trouble(projection: Projection) -> list[QueueLoad]:
-    """All queues: first the one whose oldest due job has waited longest. Then by name."""
-    found = await projection.queues()
-    return sorted(found, key=lambda queue: (queue.oldest_due is None, queue.oldest_due, queue.settings.queue))
+async def busiest(page: Page, now: Instant) -> Busiest:
+    """At most 500 queues that the user may see: first the one whose oldest due job has waited longest."""
+    patterns = page.visit.access.grants.queues(Scope.VIEW)
+    projection = await page.connections.projection()
+    return await projection.read(queues.busiest, now, limit=_MAX_QUEUES, patterns=patterns)
 
 
 @page("/queues", "queues.html", handler_checks_queues=True)
 async def list_queues(page: Page) -> Variables:
-    """All queues that the user may see, those in trouble first."""
-    return {"now": wall_clock(), "queues": _visible(page), "max_queues": _MAX_QUEUES}
-
-
-async def _visible(page: Page) -> list[QueueLoad]:
-    found = await by_trouble(await page.connections.projection())
-    return [queue for queue in found if page.allows(Scope.VIEW, queue.settings.queue)]
+    """The queues that the user may see, those in trouble first."""
+    now = wall_clock()
+    return {"now": now, "queues": busiest(page, now)}
 
 
 @page("/queues/{queue}", "queue.html")

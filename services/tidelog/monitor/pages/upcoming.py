@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog.clock import wall_clock
 from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.pages.queues import busiest
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections import queues, upcoming
+from tidelog_projections import jobs, queues, upcoming
+from tidelog_projections.jobs import JobFilter, JobTab
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from tidelog.inspection import ActiveWorkers
-    from tidelog_projections.jobs import JobSummary
-    from tidelog_projections.projection import Projection
+    from tidelog_projections.connection import Connection
+    from tidelog_projections.jobs import JobCount, JobSummary
     from tidelog_projections.queues import QueueLoad
-    from tidelog_projections.upcoming import FutureRun
+    from tidelog_projections.upcoming import FutureRun, Later
 
 
 _HOURS: Final = {"hour": 1, "12 hours": 12, "24 hours": 24, "7 days": 168}
@@ -38,22 +40,35 @@ async def list_upcoming(page: Page) -> Variables:
     until = Instant(now + _HOURS[period] * _HOUR)
     projection = await page.connections.projection()
     workers = await page.connections.active_workers()
-    # The template calls `problem` and `reason` with a job and `loads`.
+    # The template calls `problem` and `reason` with a job and the `loads` of `found`.
     return {
         "now": now,
         "queue": queue,
         "period": period,
         "periods": list(_HOURS),
-        "loads": _loads(projection, now),
-        "due": projection.read(upcoming.due, now, queue=queue),
+        "choices": busiest(page, now),
+        "found": projection.read(_entries, now, until, queue),
         "problem": partial(_later_problem, workers=workers, now=now),
         "reason": partial(_reason, workers=workers),
-        "later": projection.read(upcoming.later, now, until, queue=queue, limit=_MAX_LATER),
     }
 
 
-async def _loads(projection: Projection, now: Instant) -> dict[QueueName, QueueLoad]:
-    return {load.settings.queue: load for load in await projection.read(queues.loads, now)}
+class _Entries(NamedTuple):
+    """What the page lists, how many jobs are due in all, and the queues of the entries."""
+
+    due: list[JobSummary]
+    later: Later
+    due_count: JobCount
+    loads: dict[QueueName, QueueLoad]
+
+
+async def _entries(connection: Connection, now: Instant, until: Instant, queue: QueueName | None) -> _Entries:
+    due = await upcoming.due(connection, now, queue=queue)
+    later = await upcoming.later(connection, now, until, queue=queue, limit=_MAX_LATER)
+    names = {job.queue for job in due} | {entry.queue for entry in later.entries}
+    loads = {load.settings.queue: load for load in await queues.loads_of(connection, names, now)}
+    counts = await jobs.tabs(connection, JobFilter(queue=queue), now)
+    return _Entries(due, later, counts[JobTab.DUE], loads)
 
 
 def _problem(

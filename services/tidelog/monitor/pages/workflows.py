@@ -8,7 +8,7 @@ from starlette.responses import Response
 
 from tidelog.formatting import plural
 from tidelog.monitor.access import Scope
-from tidelog.monitor.graph import HEIGHT, WIDTH, draw
+from tidelog.monitor.graph import HEIGHT, WIDTH, draw, part_of
 from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
@@ -17,6 +17,11 @@ from tidelog_projections import workflows
 
 _MAX_NODES: Final = 60
 """In a larger workflow, similar steps are drawn as one."""
+_MAX_DRAWN: Final = 100
+"""If there are still more nodes, only a part is drawn."""
+_MAX_ROWS: Final = 200
+_BEFORE: Final = 2
+"""A part begins this many steps before the first one that has not succeeded."""
 _STATES: Final = (
     JobState.DEAD_LETTERED,
     JobState.QUARANTINED,
@@ -37,7 +42,7 @@ async def list_workflows(page: Page) -> Variables:
     return {"found": projection.read(workflows.page, after=after)}
 
 
-@page("/workflows/{workflow_id:path}", "workflow.html", interval=2.0)
+@page("/workflows/{workflow_id:tidelog_text}", "workflow.html", interval=2.0)
 async def workflow(page: Page) -> Variables:
     """One workflow as a graph, and as a table."""
     workflow_id = page.request.path_params["workflow_id"]
@@ -45,13 +50,27 @@ async def workflow(page: Page) -> Variables:
     if found is None:
         raise Problem(404, f"No job has the workflow id {workflow_id}, or all have been deleted.")
     groups = found.groups(merge_similar=len(found.steps) > _MAX_NODES)
+    steps = list(found.steps.items())
+    first_node = _start_of_part([_state_of(group) for group in groups], _MAX_DRAWN)
+    first_row = _start_of_part([job.state for _, job in steps], _MAX_ROWS)
     return {
         "workflow": found,
-        "graph": draw(groups),
+        "graph": draw(part_of(groups, first_node, _MAX_DRAWN)),
+        "is_whole": len(groups) <= _MAX_DRAWN,
+        "rows": steps[first_row : first_row + _MAX_ROWS],
+        "first_row": first_row,
         "size": (WIDTH, HEIGHT),
         "state_of": _state_of,
         "is_broken": any(found.counts[state] for state in REQUEUEABLE_STATES),
     }
+
+
+def _start_of_part(states: list[JobState], size: int) -> int:
+    """Where to begin to show `size` steps, so that they include the place where the workflow is."""
+    current = next(
+        (number for number, state in enumerate(states) if state is not JobState.SUCCEEDED), len(states)
+    )
+    return max(min(current - _BEFORE, len(states) - size), 0)
 
 
 def _state_of(group: StepGroup) -> JobState:

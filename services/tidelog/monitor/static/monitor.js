@@ -1,10 +1,10 @@
 // What HTML cannot do: relative times, confirmations, and whether the page is up to date.
 // The content security policy forbids scripts and styles in attributes, so all code is here.
 
+// Each has the time zone, because an hour occurs twice when clocks are set back.
 const formats = {
   full: new Intl.DateTimeFormat(undefined, {dateStyle: "medium", timeStyle: "long"}),
-  list: new Intl.DateTimeFormat(undefined, {dateStyle: "medium", timeStyle: "medium"}),
-  exact: new Intl.DateTimeFormat(undefined, {weekday: "short", day: "numeric", month: "short", hour: "2-digit", minute: "2-digit"}),
+  exact: new Intl.DateTimeFormat(undefined, {weekday: "short", day: "numeric", month: "short", hour: "2-digit", minute: "2-digit", timeZoneName: "short"}),
 };
 const clock = new Intl.DateTimeFormat(undefined, {timeStyle: "medium"});
 const units = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]];
@@ -29,7 +29,7 @@ times.addEventListener("click", () => {
 });
 
 function showTimes() {
-  const usual = times.ariaPressed === "true" ? "list" : "relative";
+  const usual = times.ariaPressed === "true" ? "full" : "relative";
   for (const element of document.querySelectorAll("time[datetime]")) {
     const at = new Date(element.dateTime);
     const seconds = Math.round((at - Date.now()) / 1000);
