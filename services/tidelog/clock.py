@@ -104,10 +104,19 @@ class Backoff(Reminder):
         self._longest = longest
         self.seconds = first
 
+    @property
+    def is_reset(self) -> bool:
+        """Whether there was no pause since the last success."""
+        return self.seconds == self._first
+
+    def take(self) -> float:
+        """The seconds of the next pause, for a caller that waits in its own way."""
+        seconds, self.seconds = self.seconds, min(self.seconds * 2, self._longest)
+        return seconds
+
     async def pause(self, stop: asyncio.Event) -> None:
         """Wait before the next retry, or until `stop` is set."""
-        seconds, self.seconds = self.seconds, min(self.seconds * 2, self._longest)
-        await pause(stop, seconds)
+        await pause(stop, self.take())
 
     def reset(self) -> None:
         """Start again with the first pause, after a success."""

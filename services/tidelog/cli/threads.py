@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from typing import TYPE_CHECKING, Any, Final
 
 from tidelog.clock import pause
 from tidelog.log.port import LogNotFound, LogUnavailable, UnknownTopic
+from tidelog.threads import LoopThread
 from tidelog_projections.errors import ProjectionUnavailable
 
 if TYPE_CHECKING:
@@ -109,70 +115,52 @@ async def on_own_loop(name: str, open_role: OpenRole) -> AsyncIterator[Role]:
 
 
 class _RoleThread:
-    """A role on its thread. `_main` and `_run` run there, everything else on the caller's loop."""
+    """A role on its thread. `_serve` runs there, everything else on the caller's loop."""
 
     def __init__(self, name: str, open_role: OpenRole) -> None:
         self._open_role = open_role
-        self._loop = asyncio.new_event_loop()
         self._start = asyncio.Event()
         self._stop = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
         self._opened: Future[None] = Future()
-        self._ended: Future[None] = Future()
-        self._thread = threading.Thread(target=self._main, name=name, daemon=True)
+        self._thread = LoopThread[None](name)
 
     async def open(self) -> None:
         """Start the thread and open the role. Raises what opening it raises."""
-        self._thread.start()
-        await asyncio.wrap_future(self._opened)
+        self._thread.start(self._serve)
+        self._ended = asyncio.wrap_future(self._thread.ended)
+        await self._wait_for(asyncio.wrap_future(self._opened))
+        if not self._opened.done():
+            self._ended.result()
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run the role until `stop` is set. Raises what the role raises."""
-        self._call(self._start.set)
-        ended = asyncio.wrap_future(self._ended)
+        self._thread.call_soon(self._start.set)
         stopped = asyncio.ensure_future(stop.wait())
-        either: list[asyncio.Future[Any]] = [ended, stopped]
         try:
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-            self._call(self._stop.set)
-            await asyncio.shield(ended)
-        except asyncio.CancelledError:
-            await self.close()
-            raise
+            await self._wait_for(stopped)
         finally:
             stopped.cancel()
+        self._thread.call_soon(self._stop.set)
+        await self._wait_for(self._ended)
+        self._ended.result()
 
     async def close(self) -> None:
         """Cancel the role if it still runs, and wait until its connections are closed."""
-        self._call(lambda: self._task and self._task.cancel())
-        ended = asyncio.wrap_future(self._ended)
-        await asyncio.wait([ended])
-        ended.exception()  # `run` raises it; without this call, asyncio would log it as never retrieved
+        self._thread.cancel()
+        await asyncio.wait([self._ended])
+        self._ended.exception()  # `run` raises it; without this call, asyncio would log it as never retrieved
 
-    def _call(self, function: Callable[[], object]) -> None:
-        if not self._ended.done():
-            try:
-                self._loop.call_soon_threadsafe(function)
-            except RuntimeError:  # it has just ended and closed its loop
-                return
-
-    def _main(self) -> None:
-        asyncio.set_event_loop(self._loop)
-        self._task = self._loop.create_task(self._run())
+    async def _wait_for(self, event: asyncio.Future[Any]) -> None:
+        """Wait until that is done or the thread has ended. A cancellation closes the role."""
         try:
-            self._loop.run_until_complete(self._task)
-        except BaseException as error:  # noqa: BLE001  `open` or `run` raises it
-            if not self._opened.done():
-                self._opened.set_exception(error)
-            elif not isinstance(error, asyncio.CancelledError):
-                self._ended.set_exception(error)
-        finally:
-            self._loop.close()
-            if not self._ended.done():
-                self._ended.set_result(None)
+            await asyncio.wait({event, self._ended}, return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            await self.close()
+            raise
 
-    async def _run(self) -> None:
-        async with self._open_role() as role:
-            self._opened.set_result(None)
-            await self._start.wait()
-            await role(self._stop)
+    async def _serve(self) -> None:
+        with suppress(asyncio.CancelledError):
+            async with self._open_role() as role:
+                self._opened.set_result(None)
+                await self._start.wait()
+                await role(self._stop)

@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import Sequence
 
+from tidelog.clock import Backoff
 from tidelog.log.port import Log, LogError, LogUnavailable, OffsetOutOfRange, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog_events.codec import Undecodable, decode_reply, values_in
@@ -43,7 +44,7 @@ class Inbox:
         self._key = client_id.encode()
         self._at: TopicPartition | None = None
         self._reader: Reader | None = None
-        self._pause = 0.0
+        self._backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
 
     @property
     def client_id(self) -> ClientId:
@@ -87,8 +88,8 @@ class Inbox:
         except LogUnavailable as error:
             await self._pause_after(error, deadline)
             return []
-        if self._pause:
-            self._pause = 0.0
+        if not self._backoff.is_reset:
+            self._backoff.reset()
             _logger.info("Inbox of %r: the log is available again.", self._client_id)
         return self._decode(records)
 
@@ -134,7 +135,6 @@ class Inbox:
         _logger.warning("Inbox of %r: replies expired before they were read: %s", self._client_id, error)
 
     async def _pause_after(self, error: LogUnavailable, deadline: float) -> None:
-        if not self._pause:
-            _logger.warning("Inbox of %r: cannot read the log, retrying: %s", self._client_id, error)
-        self._pause = min(self._pause * 2 or _FIRST_PAUSE, _LONGEST_PAUSE)
-        await asyncio.sleep(max(0.0, min(self._pause, deadline - time.monotonic())))
+        message = "Inbox of %r: cannot read the log, retrying: %s"
+        _logger.log(self._backoff.log_level, message, self._client_id, error)
+        await asyncio.sleep(max(0.0, min(self._backoff.take(), deadline - time.monotonic())))

@@ -17,11 +17,11 @@ from typing import Final, TypeAlias
 
 from tidelog.formatting import escape
 from tidelog.handler.failure import FailureText, failure_text
-from tidelog.handler.threads import DaemonThreads
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.errors import DeliveryRefused
 from tidelog.redaction import Redact
+from tidelog.threads import DaemonThreads
 
 _logger: Final = logging.getLogger("tidelog.observer")
 

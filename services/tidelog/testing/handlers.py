@@ -17,9 +17,9 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from tidelog.handler.context import CancelSignal
-from tidelog.handler.threads import DaemonThreads, Work
 from tidelog.testing.failures import Raised
 from tidelog.testing.timers import Attempt, VirtualTimers, current_attempt, has_ready_callbacks
+from tidelog.threads import DaemonThreads, Work
 from tidelog.worker.messages import Ended, HandlerEvent, LeaseKey
 from tidelog.worker.runner import HandlerExecutor
 from tidelog_events.instants import Instant

@@ -11,7 +11,6 @@ from typing import TypeVar
 from tidelog.client.client import Client
 from tidelog.client.ids import ids_from
 from tidelog.client.waiting import wait_in_thread
-from tidelog.handler.threads import is_running
 from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
 from tidelog.testing.client import CLIENT_ID, VirtualChannel, VirtualIds, VirtualJobs
@@ -21,6 +20,7 @@ from tidelog.testing.handlers import VirtualExecutor
 from tidelog.testing.observers import ObserverFailure, VirtualObservers
 from tidelog.testing.timers import VirtualTimers, current_attempt, install, uninstall
 from tidelog.testing.worker import VirtualWorker
+from tidelog.threads import is_running
 from tidelog.worker.lifespan import Lifespan
 from tidelog.worker.registry import JobRegistry
 from tidelog.worker.settings import WorkerSettings

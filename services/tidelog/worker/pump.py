@@ -7,21 +7,19 @@ that holds the interpreter lock can, which `StallWatch` reports.
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import logging
 import secrets
-import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 from tidelog.client.inbox import Inbox
-from tidelog.handler.threads import CallQueue
 from tidelog.liveness import report_liveness
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
 from tidelog.log.topics import Topics
+from tidelog.threads import CallQueue, LoopThread
 from tidelog.worker.dispatch import DispatchPolicy
 from tidelog.worker.driver import Driver
 from tidelog.worker.messages import (
@@ -88,12 +86,13 @@ class Pump:
         self._calls: CallQueue | None = None
         self._wake = asyncio.Event()
         self._stalls: StallWatch
-        self.finished: concurrent.futures.Future[list[JobId]] = concurrent.futures.Future()
+        self._thread = LoopThread[list[JobId]]("tidelog-worker-pump")
+        self.finished = self._thread.ended
 
     def start(self, runner: Runner) -> None:
         """Start the thread. Call this once, on the handlers' event loop."""
         self._stalls = StallWatch(self._settings.lease_seconds)
-        threading.Thread(target=self._main, args=(runner,), name="tidelog-worker-pump", daemon=True).start()
+        self._thread.start(lambda: self._run(runner))
 
     def add_event(self, event: HandlerEvent | Drain) -> None:
         """Pass an event to the driver. Thread-safe, and signal handlers may pass a `Drain`."""
@@ -104,14 +103,6 @@ class Pump:
             return  # no need to wake the driver: this job has no timeout to schedule
         if self._calls is not None:  # otherwise the pump is starting, and reads its events afterwards
             self._calls.call_soon(self._wake.set)
-
-    def _main(self, runner: Runner) -> None:
-        try:
-            unfinished = asyncio.run(self._run(runner))
-        except BaseException as error:  # noqa: BLE001  it is raised where `finished` is awaited
-            self.finished.set_exception(error)
-        else:
-            self.finished.set_result(unfinished)
 
     async def _run(self, runner: Runner) -> list[JobId]:
         async with await self._open_log() as log:

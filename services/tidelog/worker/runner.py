@@ -28,9 +28,9 @@ from tidelog.handler.failure import BY_POLICY, failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.jobs import AnyJobDefinition
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
-from tidelog.handler.threads import CallQueue, DaemonThreads, Work
 from tidelog.redaction import Redact, redacted
 from tidelog.shell import suggest
+from tidelog.threads import CallQueue, DaemonThreads, Work
 from tidelog.worker import outcomes
 from tidelog.worker.messages import (
     Action,

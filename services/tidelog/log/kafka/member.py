@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Mapping
-from concurrent.futures import Future
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import TypeVar
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener
@@ -18,6 +15,7 @@ from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, stop
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError
+from tidelog.threads import LoopThread
 from tidelog_events.bounds import cut_text
 
 _SESSION_TIMEOUT_MS = 6_000
@@ -32,41 +30,13 @@ _METADATA_MS = 2_000
 """How old the group leader's metadata may be. A broker that has just started reports no topics for a moment.
 A leader that sees this assigns no partitions until it reloads the metadata."""
 
-_T = TypeVar("_T")
 
-
-class _LoopThread:
-    """An event loop on a daemon thread, for work that continues while the caller's loop is busy."""
-
-    def __init__(self, name: str) -> None:
-        self._loop = asyncio.new_event_loop()  # here, since this fails without free file descriptors
-        self._loop.set_exception_handler(_ignore_abandoned_requests)
-        self._ended: Future[None] = Future()
-        self._end = asyncio.Event()
-        threading.Thread(target=self._main, name=name, daemon=True).start()
-
-    async def run(self, work: Coroutine[None, None, _T]) -> _T:
-        """Run a coroutine on that loop and return its result. A cancellation cancels it."""
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
-
-    async def close(self) -> None:
-        """End the thread, after its tasks have ended."""
-        with suppress(RuntimeError):  # it has ended already
-            self._loop.call_soon_threadsafe(self._end.set)
-        await asyncio.wrap_future(self._ended)
-
-    def _main(self) -> None:
-        try:
-            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-                runner.run(self._serve())
-        finally:
-            self._ended.set_result(None)
-
-    async def _serve(self) -> None:
-        await self._end.wait()
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        if left:
-            await asyncio.wait(left, timeout=CLOSE_SECONDS)
+async def _serve_until(end: asyncio.Event) -> None:
+    """Keep a member's event loop open until `end` is set and aiokafka's tasks have ended."""
+    asyncio.get_running_loop().set_exception_handler(_ignore_abandoned_requests)
+    await end.wait()
+    if left := asyncio.all_tasks() - {asyncio.current_task()}:
+        await asyncio.wait(left, timeout=CLOSE_SECONDS)
 
 
 def _ignore_abandoned_requests(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
@@ -91,7 +61,9 @@ class KafkaMember(SignalledMember):
         self._connection = connection
         self._group = group
         self._topic = topic
-        self._thread = _LoopThread(f"tidelog group {group}")
+        self._end = asyncio.Event()
+        self._thread = LoopThread[None](f"tidelog group {group}")
+        self._thread.start(lambda: _serve_until(self._end))
         self._caller = asyncio.get_running_loop()
         self._caller_ran_at = time.monotonic()
         self._client: AIOKafkaConsumer  # used only on the thread
@@ -135,7 +107,8 @@ class KafkaMember(SignalledMember):
             try:
                 await self._thread.run(self._leave())
             finally:
-                await self._thread.close()
+                self._thread.call_soon(self._end.set)
+                await asyncio.wrap_future(self._thread.ended)
 
     def _share(self) -> frozenset[int]:
         return self._assigned or frozenset()

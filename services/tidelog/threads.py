@@ -1,14 +1,19 @@
-"""Threads for handlers that are plain functions, and calls from threads to an event loop."""
+"""A thread with its own event loop, threads for plain functions, and calls from threads to an event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import Context
 from queue import SimpleQueue
-from typing import TypeAlias
+from typing import Any, Generic, TypeAlias, TypeVar
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 Work: TypeAlias = Callable[[], None]
 
@@ -19,6 +24,50 @@ def is_running(loop: asyncio.AbstractEventLoop) -> bool:
         return asyncio.get_running_loop() is loop
     except RuntimeError:
         return False
+
+
+class LoopThread(Generic[T]):
+    """Runs one coroutine on a daemon thread with its own event loop, which nothing else can block.
+
+    After `start`, every method is thread-safe and may be called at any time, also after the thread has ended.
+
+    Attributes:
+        ended: the result or the error of the coroutine. It is set after the loop has been closed, and nobody
+            can cancel it.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.ended: Future[T] = Future()
+        self.ended.set_running_or_notify_cancel()
+
+    def start(self, main: Callable[[], Coroutine[Any, Any, T]]) -> None:
+        """Start the thread. Raises `OSError` if there are no file descriptors for its loop."""
+        self._loop = asyncio.new_event_loop()
+        self._task = self._loop.create_task(main(), context=Context())
+        threading.Thread(target=self._run_loop, name=self._name, daemon=True).start()
+
+    def call_soon(self, call: Callable[[], object]) -> None:
+        """Run a call on the loop, unless that has been closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(call)
+
+    async def run(self, work: Coroutine[Any, Any, R]) -> R:
+        """Run another coroutine on the loop, which must be open. A cancellation cancels it."""
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+    def cancel(self) -> None:
+        """Cancel the coroutine."""
+        self.call_soon(self._task.cancel)
+
+    def _run_loop(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop):  # it cancels the tasks that are left
+                result = self._loop.run_until_complete(self._task)
+        except BaseException as error:  # noqa: BLE001  it is raised where `ended` is awaited
+            self.ended.set_exception(error)
+        else:
+            self.ended.set_result(result)
 
 
 class DaemonThreads:
