@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 
 from tidelog import Settings, SettingsError
+from tidelog.monitor.access import AccessFile
 
 
 @pytest.fixture(autouse=True)
@@ -55,6 +56,13 @@ def test_an_env_file_that_changes_nothing_is_not_reported(folder, monkeypatch, c
 def test_the_settings_file_may_have_a_byte_order_mark(folder, encoding):
     (folder / "tidelog.toml").write_bytes('prefix = "shop"\r\n'.encode(encoding))
     assert Settings().prefix == "shop"
+
+
+def test_the_access_file_may_have_a_byte_order_mark(folder):
+    (folder / "monitor.toml").write_bytes(f'secret = "{"s" * 40}"\r\n'.encode("utf-8-sig"))
+    file = AccessFile("monitor.toml")
+    token = file.add_token("ci", "view", None)
+    assert file.rules().token(token).name == "ci"
 
 
 @pytest.mark.parametrize("week", ["1w", "6d 24h", timedelta(weeks=1), 604_800])

@@ -308,7 +308,7 @@ class AccessFile:
             version = ()
         if version != self._version:
             try:
-                self._rules = AccessRules.parse(self.path.read_text(encoding="utf-8"))
+                self._rules = AccessRules.parse(self.path.read_text(encoding="utf-8-sig"))
             except (MonitorError, OSError, UnicodeDecodeError) as error:
                 if self._version is None:
                     raise MonitorError(
