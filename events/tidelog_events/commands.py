@@ -248,10 +248,6 @@ class Success(OutcomeRow):
     ] = ()
 
 
-HANDLER_HANGS: Final = ", and its handler did not stop"
-"""Part of the error of an attempt that timed out. `tidelog doctor` finds hanging handlers by this text."""
-
-
 class Failure(OutcomeRow):
     """The handler failed.
 

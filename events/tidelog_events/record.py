@@ -11,15 +11,14 @@ from typing import Any, Self
 from msgspec.structs import replace
 
 from tidelog_events.bounds import MAX_JOB_TAGS
+from tidelog_events.causes import CancelCause
 from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, loads
-from tidelog_events.specs import BatchCounts, JobHeader, JobSignal, JobSpec, Progress, copy_new_fields
+from tidelog_events.specs import BatchCounts, JobHeader, JobSignal, JobSpec, Progress, copy_optional_fields
 from tidelog_events.states import DependencyMode, JobState
 from tidelog_events.transitions import (
-    MEMBER_FAILURE,
-    PARENT_FAILURE,
     BatchClosed,
     Cancelled,
     CancelRequested,
@@ -98,8 +97,7 @@ class JobRecord(JobHeader, JobSpec):
     @property
     def is_revivable(self) -> bool:
         """Whether the job was cancelled because of a parent or, for a batch, a member. It may wait again."""
-        cause = self.terminal_cause or ""
-        return self.state is JobState.CANCELLED and cause.startswith((PARENT_FAILURE, MEMBER_FAILURE))
+        return self.state is JobState.CANCELLED and CancelCause.parse(self.terminal_cause).is_revivable
 
     @classmethod
     def created(cls, event: Enqueued, **others: Any) -> Self:
@@ -129,7 +127,7 @@ class JobRecord(JobHeader, JobSpec):
             member_of=event.member_of,
             **others,
         )
-        copy_new_fields(event, record)
+        copy_optional_fields(event, record)
         if event.signal is not None:
             record.signal = derive(JobSignal, event.signal)
         if event.batch:
@@ -284,6 +282,7 @@ def _parent_resolved(record: JobRecord, event: ParentResolved) -> None:
     record.parents_remaining = event.parents_remaining
 
 
+# Each function may set only the fields in the `CHANGES` of its events.
 # `Any`, because a dict type cannot say that each function accepts the event class that is its key.
 _FOLDS: dict[type[JobEvent], Callable[[JobRecord, Any], None]] = {
     Released: _released,

@@ -50,7 +50,7 @@ class JobHeader(Message):
 class JobSpec(Message):
     """The fields that `Enqueue`, `Enqueued`, `JobRecord` and `Grant` have in common.
 
-    To add a field to jobs, add it here with a default, and as a column of the table `jobs`.
+    They are copied by name, so their order does not matter. CONTRIBUTING.md has the steps to add one.
     """
 
     payload: JsonField = NULL
@@ -64,23 +64,25 @@ class JobSpec(Message):
     unique_key: ControlKeyField | None = None
 
 
-_NEW_FIELDS: Final = JobSpec.__struct_fields__[6:]
+_REQUIRED_FIELDS: Final = ("payload", "tags", "retry", "trace_context", "workflow_id", "schedule_id")
+"""The fields that every `Enqueued` has. The list is complete for good, since new fields need a default."""
+_OPTIONAL_FIELDS: Final = tuple(name for name in JobSpec.__struct_fields__ if name not in _REQUIRED_FIELDS)
 LATER_FIELDS: Final = frozenset(
-    {*_NEW_FIELDS, "signal", "batch", "member_of", "progress", "paused", "expired", "version"}
+    {*_OPTIONAL_FIELDS, "signal", "batch", "member_of", "progress", "paused", "expired", "version"}
 )
 """Fields that the records and grants of the first release do not have. Readers must do without them."""
-_read_new_fields: Final = attrgetter(*_NEW_FIELDS)
-_NEW_DEFAULTS: Final = _read_new_fields(JobSpec())
+_read_optional_fields: Final = attrgetter(*_OPTIONAL_FIELDS)
+_OPTIONAL_DEFAULTS: Final = _read_optional_fields(JobSpec())
 
 
-def copy_new_fields(source: object, target: object) -> None:
-    """Copy the fields of `JobSpec` that were added after the first release, to an object with their defaults.
+def copy_optional_fields(source: object, target: object) -> None:
+    """Copy every field of `JobSpec` that is not in `_REQUIRED_FIELDS` to an object that has its default.
 
-    The code that creates events, records and grants passes the first fields by name, because `derive` takes
-    three times as long. Most jobs use none of the others.
+    The code that creates events, records and grants passes the required fields to the constructor, because
+    `derive` takes three times as long. Most jobs use none of the others.
     """
-    if _read_new_fields(source) != _NEW_DEFAULTS:
-        for name in _NEW_FIELDS:
+    if _read_optional_fields(source) != _OPTIONAL_DEFAULTS:
+        for name in _OPTIONAL_FIELDS:
             setattr(target, name, getattr(source, name))
 
 

@@ -6,7 +6,7 @@ one: that needs a new version of the event.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import ClassVar, Final, NamedTuple
 
 import msgspec
 
@@ -23,10 +23,19 @@ from tidelog_events.identity import (
 )
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.jsontext import JsonBytes
+from tidelog_events.replies import Result
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.specs import BatchCounts, JobSpec, Progress, ScheduleSpec, SignalSpec
 from tidelog_events.states import CatchUp, DependencyMode, JobState
 from tidelog_events.wire import NO_TAGS, Message, Tags, typed_classes
+
+
+class AuditSpec(NamedTuple):
+    """What the audit records for an event: its command, the result, and some of the event's fields."""
+
+    action: str
+    result: Result = Result.OK
+    detail: tuple[str, ...] = ()
 
 
 class Transition(Message, tag_field="type", omit_defaults=True):
@@ -41,6 +50,9 @@ class Transition(Message, tag_field="type", omit_defaults=True):
     sequence: Sequence
     cause_command_id: CommandId | None = None
     actor: str | None = None
+
+    AUDIT: ClassVar[AuditSpec | None] = None
+    """Set if the event is the effect of an operator's command."""
 
     @property
     def record_key(self) -> str:
@@ -61,9 +73,23 @@ class JobEvent(Transition):
     state: JobState
     attempt: int
 
+    CHANGES: ClassVar[tuple[str, ...]]
+    """The fields of an existing `JobRecord` that the event may change, besides `ALWAYS_CHANGED`.
+
+    The engine derives from it when a job's place in the claim order changes, and the projector which columns
+    it updates.
+    """
+
     @property
     def record_key(self) -> str:
         return self.job_id
+
+
+ALWAYS_CHANGED: Final = ("state", "attempt", "updated_at", "sequence", "version")
+"""The fields of `JobRecord` that any event of the job may change."""
+_LEASE: Final = ("lease_owner", "lease_expiry", "progress")
+_END: Final = (*_LEASE, "cancel_requested", "paused", "parents_remaining", "terminal_at", "batch")
+_RESTART: Final = ("due_time", "returned", "expired", "cancel_requested", "terminal_at", "terminal_cause")
 
 
 class JobTransition(JobEvent):
@@ -79,6 +105,7 @@ class Enqueued(JobTransition, JobSpec):
     """
 
     TYPE = "enqueued"
+    CHANGES = ()
 
     # The first release always wrote these fields. So those of `JobSpec` are repeated here without a default.
     payload: JsonBytes
@@ -103,6 +130,7 @@ class Released(JobTransition):
     """The job waits for nothing more, and is Scheduled."""
 
     TYPE = "released"
+    CHANGES = ("due_time", "parents_remaining")
 
     due_time: Instant
 
@@ -114,6 +142,7 @@ class Leased(JobTransition):
     """
 
     TYPE = "leased"
+    CHANGES = ("lease_owner", "lease_expiry")
 
     worker_id: WorkerId
     lease_expiry: Instant
@@ -124,6 +153,7 @@ class Succeeded(JobTransition):
     """The handler finished. `follow_ups` are the ids of the jobs that it asked for, also of those skipped."""
 
     TYPE = "succeeded"
+    CHANGES = (*_END, "output", "tags")
 
     worker_id: WorkerId | None = None
     output: JsonBytes
@@ -136,6 +166,7 @@ class RetryScheduled(JobTransition):
     """The attempt failed. The next one is due at `due_time`."""
 
     TYPE = "retry_scheduled"
+    CHANGES = (*_LEASE, "due_time", "tags")
 
     worker_id: WorkerId | None = None
     due_time: Instant
@@ -151,6 +182,7 @@ class LeaseExpired(JobTransition):
     """
 
     TYPE = "lease_expired"
+    CHANGES = (*_LEASE, "expired", "due_time", "cancel_requested", "terminal_at", "terminal_cause")
 
     worker_id: WorkerId
     due_time: Instant | None
@@ -164,6 +196,7 @@ class Returned(JobTransition):
     """A worker returned the job. The attempt does not count."""
 
     TYPE = "returned"
+    CHANGES = (*_LEASE, "due_time", "returned")
 
     worker_id: WorkerId | None = None
     due_time: Instant
@@ -174,6 +207,7 @@ class DeadLettered(JobTransition):
     """The attempt failed, and there is no retry. Or the job's signal did not come in time."""
 
     TYPE = "dead_lettered"
+    CHANGES = (*_END, "terminal_cause", "tags")
 
     worker_id: WorkerId | None = None
     error: str
@@ -187,30 +221,23 @@ class Quarantined(JobTransition):
     """The worker has no handler for the job, or the payload does not fit the handler."""
 
     TYPE = "quarantined"
+    CHANGES = (*_END, "terminal_cause")
 
     worker_id: WorkerId | None = None
     terminal_at: Instant
     terminal_cause: str
 
 
-UNNAMED_CANCEL: Final = "operator-cancel"
-"""The terminal cause of a cancelled job, if neither an actor nor a cause was given."""
 MEMBER_FAILURE: Final = "member-failure:"
-"""The beginning of the terminal cause of a batch with a member that did not succeed. Its state follows."""
-NO_MEMBER_FAILED: Final = "no-member-failed"
-"""The terminal cause of a batch that should run after a failure, and all of its members ended without one."""
 PARENT_FAILURE: Final = "parent-failure:"
-"""The beginning of the terminal cause of a job whose parent did not succeed. The parent's state follows."""
-NO_PARENT_FAILED: Final = "no-parent-failed"
-"""The terminal cause of a job that should run after a failure, and all of its parents ended without one."""
-REPLACED: Final = "replaced-by:"
-"""The beginning of the terminal cause of a job that was replaced. The id of the new job follows."""
 
 
 class Cancelled(JobTransition):
     """The job was cancelled: by an operator, by its worker, or because of another job."""
 
     TYPE = "cancelled"
+    CHANGES = (*_END, "terminal_cause")
+    AUDIT = AuditSpec("cancel", Result.CANCELLED_IMMEDIATELY)
 
     worker_id: WorkerId | None = None
     terminal_at: Instant
@@ -221,6 +248,8 @@ class Requeued(JobTransition):
     """A dead-lettered or quarantined job runs again. `attempt` is 0. It may wait for its signal first."""
 
     TYPE = "requeued"
+    CHANGES = _RESTART
+    AUDIT = AuditSpec("requeue", Result.REQUEUED)
 
     due_time: Instant
 
@@ -229,6 +258,8 @@ class Revived(JobTransition):
     """A job that was cancelled because of a parent or member waits again, or runs. `attempt` is 0."""
 
     TYPE = "revived"
+    CHANGES = (*_RESTART, "parents_remaining", "batch")
+    AUDIT = AuditSpec("revive", Result.REVIVED)
 
     due_time: Instant
     parents_remaining: int
@@ -239,6 +270,7 @@ class LeaseRenewed(JobEvent):
     """A heartbeat extended the lease. It may have said how far the attempt is."""
 
     TYPE = "lease_renewed"
+    CHANGES = _LEASE
 
     worker_id: WorkerId
     lease_expiry: Instant
@@ -249,12 +281,15 @@ class CancelRequested(JobEvent):
     """The worker that runs the job was asked to cancel it."""
 
     TYPE = "cancel_requested"
+    CHANGES = ("cancel_requested",)
+    AUDIT = AuditSpec("cancel", Result.CANCELLATION_REQUESTED)
 
 
 class ParentResolved(JobEvent):
     """A parent has ended, and the job still waits for another one or its signal."""
 
     TYPE = "parent_resolved"
+    CHANGES = ("parents_remaining",)
 
     parent_id: JobId
     parent_state: JobState
@@ -265,6 +300,8 @@ class Signalled(JobEvent):
     """The signal of the job has come."""
 
     TYPE = "signalled"
+    CHANGES = ("signal",)
+    AUDIT = AuditSpec("signal")
 
     key: str
     payload: JsonBytes
@@ -274,6 +311,8 @@ class BatchClosed(JobEvent):
     """The batch accepts no more members. `worker_id` is set if it was closed as a follow-up."""
 
     TYPE = "batch_closed"
+    CHANGES = ("batch",)
+    AUDIT = AuditSpec("close_batch", Result.CLOSED)
 
     worker_id: WorkerId | None = None
     batch: BatchCounts
@@ -283,6 +322,7 @@ class MemberEnded(JobEvent):
     """A member of the batch has ended for the first time."""
 
     TYPE = "member_ended"
+    CHANGES = ("batch",)
 
     member_id: JobId
     member_state: JobState
@@ -293,18 +333,24 @@ class JobPaused(JobEvent):
     """The job is not granted until it is resumed."""
 
     TYPE = "job_paused"
+    CHANGES = ("paused",)
+    AUDIT = AuditSpec("pause_job", Result.PAUSED)
 
 
 class JobResumed(JobEvent):
     """The pause of the job has ended."""
 
     TYPE = "job_resumed"
+    CHANGES = ("paused",)
+    AUDIT = AuditSpec("resume_job", Result.RESUMED)
 
 
 class Rescheduled(JobEvent):
     """The job has a new due time."""
 
     TYPE = "rescheduled"
+    CHANGES = ("due_time",)
+    AUDIT = AuditSpec("reschedule", Result.RESCHEDULED)
 
     due_time: Instant
 
@@ -313,6 +359,8 @@ class PurgeRequested(JobEvent):
     """The retention time of the job was ended. `purged` follows when no other job needs it."""
 
     TYPE = "purge_requested"
+    CHANGES = ()
+    AUDIT = AuditSpec("purge", Result.PURGED)
 
 
 class Purged(Transition):
@@ -343,18 +391,21 @@ class QueuePaused(QueueEvent):
     """Jobs of the queue are no longer granted."""
 
     TYPE = "queue_paused"
+    AUDIT = AuditSpec("pause_queue")
 
 
 class QueueResumed(QueueEvent):
     """Jobs of the queue are granted again."""
 
     TYPE = "queue_resumed"
+    AUDIT = AuditSpec("resume_queue")
 
 
 class ConcurrencyLimitSet(QueueEvent):
     """At most `limit` jobs of the queue are leased at once. None means no limit."""
 
     TYPE = "concurrency_limit_set"
+    AUDIT = AuditSpec("set_concurrency_limit", detail=("limit",))
 
     limit: int | None
 
@@ -363,6 +414,7 @@ class KeyLimitSet(QueueEvent):
     """At most `limit` jobs with the same `concurrency_key` are leased at once. None means no limit."""
 
     TYPE = "key_limit_set"
+    AUDIT = AuditSpec("set_key_limit", detail=("limit",))
 
     limit: int | None
 
@@ -371,6 +423,7 @@ class RateLimitSet(QueueEvent):
     """At most `limit` jobs are granted in each window, after a burst. All fields are None without a limit."""
 
     TYPE = "rate_limit_set"
+    AUDIT = AuditSpec("set_rate_limit", detail=("limit", "window_seconds", "burst"))
 
     limit: int | None
     window_seconds: Micros | None
@@ -392,6 +445,7 @@ class SchedulePut(ScheduleEvent, ScheduleSpec):
     """The schedule was created or changed. `next_due` is its next tick."""
 
     TYPE = "schedule_put"
+    AUDIT = AuditSpec("put_schedule")
 
     cron: str
     time_zone: str
@@ -408,6 +462,7 @@ class ScheduleRemoved(ScheduleEvent):
     """The schedule was removed. Its jobs stay."""
 
     TYPE = "schedule_removed"
+    AUDIT = AuditSpec("remove_schedule")
 
 
 class ScheduleTicked(ScheduleEvent):
@@ -428,6 +483,7 @@ class ScheduleTriggered(ScheduleEvent):
     """A job of the schedule was created by `trigger_schedule`. The ticks do not change."""
 
     TYPE = "schedule_triggered"
+    AUDIT = AuditSpec("trigger_schedule", Result.TRIGGERED)
 
     job_id: JobId
 
@@ -442,4 +498,7 @@ class ScheduleRecomputed(ScheduleEvent):
 
 
 TRANSITION_CLASSES = typed_classes(globals(), Transition)
+JOB_EVENT_CLASSES: Final = typed_classes(globals(), JobEvent)
+CHANGING_FIELDS: Final = frozenset(ALWAYS_CHANGED).union(*(cls.CHANGES for cls in JOB_EVENT_CLASSES))
+"""The fields of `JobRecord` that may change after the enqueue."""
 act_as_dataclasses(Transition, SignalSpec, BatchCounts, Progress)

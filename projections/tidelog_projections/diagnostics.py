@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from tidelog_events.bounds import MAX_PRIORITY
-from tidelog_events.commands import HANDLER_HANGS
+from tidelog_events.causes import HANGING_PATTERN
 from tidelog_events.identity import JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
@@ -120,7 +120,7 @@ class JobDiagnostics:
 HANGING_QUERY: Final = f"""
 SELECT j.queue, j.wire_name, count(*) AS attempts, max(t.at) AS newest FROM (
     SELECT job_id, at FROM tidelog.job_transitions
-    WHERE error LIKE 'TimedOut: %{HANDLER_HANGS}.' AND at > $1
+    WHERE error LIKE '{HANGING_PATTERN}' AND at > $1
     ORDER BY at DESC LIMIT 1000
 ) AS t JOIN tidelog.jobs j USING (job_id)
 GROUP BY j.queue, j.wire_name ORDER BY j.queue, j.wire_name

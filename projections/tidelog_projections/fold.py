@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from tidelog_events.causes import CancelCause
 from tidelog_events.identity import (
     NO_SEQUENCE,
     CommandId,
@@ -31,32 +32,22 @@ from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
-    UNNAMED_CANCEL,
+    AuditSpec,
     BatchClosed,
     Cancelled,
-    CancelRequested,
     ConcurrencyLimitSet,
     Enqueued,
     JobEvent,
-    JobPaused,
-    JobResumed,
     JobTransition,
     KeyLimitSet,
     Leased,
     Purged,
-    PurgeRequested,
     QueueEvent,
     QueuePaused,
     QueueResumed,
     RateLimitSet,
-    Requeued,
     Rescheduled,
-    Revived,
     ScheduleEvent,
-    SchedulePut,
-    ScheduleRemoved,
-    ScheduleTriggered,
-    Signalled,
     Succeeded,
     Transition,
 )
@@ -115,7 +106,7 @@ class Deletion(NamedTuple):
 
 
 class _Counted(NamedTuple):
-    """By what a job is counted."""
+    """The keys of the counters that include a job."""
 
     state: JobState
     wire_name: str
@@ -161,29 +152,6 @@ class JobChange:
             self.leased_at = self.failure = None
             self.stored_tags = 0
             self.parents = ()
-
-
-_AUDITED: Final[dict[type[Transition], tuple[str, str]]] = {
-    CancelRequested: ("cancel", "CancellationRequested"),
-    Cancelled: ("cancel", "CancelledImmediately"),
-    Requeued: ("requeue", "Requeued"),
-    Revived: ("revive", "Revived"),
-    JobPaused: ("pause_job", "Paused"),
-    JobResumed: ("resume_job", "Resumed"),
-    Rescheduled: ("reschedule", "Rescheduled"),
-    PurgeRequested: ("purge", "Purged"),
-    BatchClosed: ("close_batch", "Closed"),
-    Signalled: ("signal", "Ok"),
-    QueuePaused: ("pause_queue", "Ok"),
-    QueueResumed: ("resume_queue", "Ok"),
-    ConcurrencyLimitSet: ("set_concurrency_limit", "Ok"),
-    KeyLimitSet: ("set_key_limit", "Ok"),
-    RateLimitSet: ("set_rate_limit", "Ok"),
-    SchedulePut: ("put_schedule", "Ok"),
-    ScheduleRemoved: ("remove_schedule", "Ok"),
-    ScheduleTriggered: ("trigger_schedule", "Triggered"),
-}
-"""The command that each of these events is the effect of, and what it returned."""
 
 
 _FAILED_STATES: Final = frozenset({JobState.DEAD_LETTERED, JobState.QUARANTINED})
@@ -246,9 +214,8 @@ class Changes:
             self._add_queue_event(event)
         elif isinstance(event, ScheduleEvent):
             self.schedules.add(event)
-        audited = _AUDITED.get(type(event))
-        if audited is not None and not _is_automatic(event):
-            self._add_audit(event, *audited)
+        if event.AUDIT is not None and not _is_automatic(event):
+            self._add_audit(event, event.AUDIT)
 
     def put(self, record: JobRecord, parents: tuple[JobId, ...]) -> None:
         """Add the record of a job that has no row yet, for a rebuild."""
@@ -265,18 +232,18 @@ class Changes:
         self.partition_of[record.queue] = record.partition
         self.workers.restore(record)
 
-    def _add_audit(self, event: Transition, action: str, result: str) -> None:
+    def _add_audit(self, event: Transition, audit: AuditSpec) -> None:
         self.audit.append(
             AuditRow(
                 event.partition,
                 event.sequence,
                 storable(event.actor),
-                action,
+                audit.action,
                 event.record_key,
                 event.at,
-                result,
+                audit.result.value,
                 event.cause_command_id,
-                _limit_of(event),
+                encode({name: getattr(event, name) for name in audit.detail}) if audit.detail else None,
             )
         )
 
@@ -382,23 +349,11 @@ def _is_automatic(event: Transition) -> bool:
         case BatchClosed():
             return event.worker_id is not None
         case Cancelled():
-            has_other_cause = event.actor is None and event.terminal_cause != UNNAMED_CANCEL
-            return event.worker_id is not None or has_other_cause
+            # Released engines stored an actor as the cause even if it looks like one of their own.
+            is_cascade = event.actor is None and CancelCause.parse(event.terminal_cause).is_automatic
+            return event.worker_id is not None or is_cascade
         case _:
             return False
-
-
-def _limit_of(event: Transition) -> bytes | None:
-    """What the event sets a limit to, as JSON."""
-    match event:
-        case ConcurrencyLimitSet() | KeyLimitSet():
-            return encode({"limit": event.limit})
-        case RateLimitSet():
-            return encode(
-                {"limit": event.limit, "window_seconds": event.window_seconds, "burst": event.burst}
-            )
-        case _:
-            return None
 
 
 def _with_storable_tags(event: JobEvent) -> JobEvent:
@@ -422,4 +377,4 @@ def _with_setting(settings: QueueRow, event: QueueEvent) -> QueueRow:
             window = None if event.window_seconds is None else to_seconds(event.window_seconds)
             return replace(settings, rate_limit=event.limit, rate_window=window, rate_burst=event.burst)
         case _:
-            return settings
+            raise NotImplementedError(f"no column of `queues` is set by {event.TYPE}")

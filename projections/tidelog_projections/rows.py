@@ -15,7 +15,7 @@ from msgspec import Struct
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL
 from tidelog_events.record import RECORD_FIELDS, JobRecord
-from tidelog_events.transitions import JobTransition
+from tidelog_events.transitions import CHANGING_FIELDS, JobTransition
 from tidelog_events.wire import NO_TAGS, Tag, Tags, decode, encode
 from tidelog_projections.fold import QueueRow
 from tidelog_projections.position import Mark, ProjectionPosition
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import asyncpg
 
 # The columns of `jobs` follow from the fields of `JobRecord`. A new field needs a migration that adds its
-# column to `jobs` and `jobs_archive`, and nothing here.
+# column to `jobs` and `jobs_archive`. It is updated if it is in the `CHANGES` of an event.
 
 
 class JobColumn(NamedTuple):
@@ -72,16 +72,10 @@ JOB_COLUMNS: Final = tuple(_job_column(name, _HINTS[name]) for name in RECORD_FI
 """All fields except the tags, which have their own table."""
 JOB_COLUMN_NAMES: Final = tuple(column.name for column in JOB_COLUMNS)
 
-_FIXED: Final = frozenset(
-    {"queue", "wire_name", "mode", "payload", "retry", "trace_context", "workflow_id", "schedule_id"}
-    | {"priority", "concurrency_key", "unique_key", "member_of"}
-    | {"enqueue_sequence", "enqueued_at", "partition"}
-)
-"""Fields that never change after the enqueue."""
 CHANGING_COLUMNS: Final = tuple(
-    column for column in JOB_COLUMNS if column.name not in _FIXED and column.name != "output"
+    column for column in JOB_COLUMNS if column.name in {"job_id", *CHANGING_FIELDS} - {"output"}
 )
-"""The columns that an update writes. The output, which may be large, is written only if it changed."""
+"""The key, and the columns that an update writes. The output is written only if it changed."""
 _NEEDED: Final = frozenset({"wire_name", "schedule_id", "workflow_id", "enqueue_sequence"})
 READ_COLUMNS: Final = (*CHANGING_COLUMNS, *(column for column in JOB_COLUMNS if column.name in _NEEDED))
 """The columns to read before events are applied."""

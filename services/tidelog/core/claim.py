@@ -13,7 +13,7 @@ from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.instants import later
 from tidelog_events.replies import ClaimReply, Grant
-from tidelog_events.specs import copy_new_fields
+from tidelog_events.specs import copy_optional_fields
 from tidelog_events.states import JobState
 from tidelog_events.transitions import Leased
 
@@ -152,7 +152,7 @@ def _grant_of(job: Job) -> Grant:
         workflow_id=job.workflow_id,
         schedule_id=job.schedule_id,
     )
-    copy_new_fields(job, grant)
+    copy_optional_fields(job, grant)
     grant.signal, grant.batch, grant.member_of = job.signal, job.batch, job.member_of
     return grant
 

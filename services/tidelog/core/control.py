@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Any, Final
 
-from tidelog.core.decision import Decision, Rules, cancel_cause
+from tidelog.core.decision import Decision, Rules
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.enqueue import revive_job
 from tidelog.core.gates import SIGNAL
 from tidelog.core.state import Job
+from tidelog_events.causes import CancelCause
 from tidelog_events.commands import (
     Cancel,
     GuardedCommand,
@@ -76,7 +77,7 @@ def cancel(decision: Decision, command: Cancel) -> None:
     if job.state is JobState.LEASED:
         _request_cancellation(decision, command, job)
     else:
-        decision.cancel(job, cancel_cause(command.actor), actor=command.actor)
+        decision.cancel(job, CancelCause.given(command.actor), actor=command.actor)
         resolve_dependents(decision, job)
         decision.reply(command, Result.CANCELLED_IMMEDIATELY)
 

@@ -10,6 +10,7 @@ from tidelog.core.evolve import evolve
 from tidelog.core.messages import DependentEnded, DependentRequeued, PartitionMessage
 from tidelog.core.state import HeldCommand, Job, PartitionState, Queue
 from tidelog_events.bounds import MAX_REPLY_BYTES
+from tidelog_events.causes import CancelCause
 from tidelog_events.commands import Command
 from tidelog_events.identity import ClientId, CommandId, JobId, Partition, QueueName, Sequence
 from tidelog_events.instants import Instant
@@ -17,12 +18,6 @@ from tidelog_events.parsing import Invalid
 from tidelog_events.replies import AnyReply, InvalidReply, Reply, Result
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
-    MEMBER_FAILURE,
-    NO_MEMBER_FAILED,
-    NO_PARENT_FAILED,
-    PARENT_FAILURE,
-    REPLACED,
-    UNNAMED_CANCEL,
     Cancelled,
     JobTransition,
     Purged,
@@ -37,17 +32,6 @@ Position: TypeAlias = tuple[int, ...]
 
 _FRAME_BYTES = 2_048
 """An upper bound for the size of a reply without its rows."""
-
-
-def cancel_cause(given: str | None) -> str:
-    """The terminal cause for an actor, or for a cause that a worker reports.
-
-    It never looks like a cause of the engine, because those decide whether a job can be revived.
-    """
-    if given is None:
-        return UNNAMED_CANCEL
-    is_reserved = given.startswith((PARENT_FAILURE, MEMBER_FAILURE, REPLACED))
-    return f"by {given}" if is_reserved or given in (NO_PARENT_FAILED, NO_MEMBER_FAILED) else given
 
 
 class OutgoingReply(NamedTuple):
@@ -230,7 +214,7 @@ class Decision:
         )
         self.wake_claims(job.queue)
 
-    def cancel(self, job: Job, cause: str, *, actor: str | None = None) -> None:
+    def cancel(self, job: Job, cause: CancelCause, *, actor: str | None = None) -> None:
         """Cancel a job that no worker runs. The caller resolves its dependents."""
         self.emit(
             Cancelled(
@@ -239,7 +223,7 @@ class Decision:
                 state=JobState.CANCELLED,
                 attempt=job.attempt,
                 terminal_at=self.now,
-                terminal_cause=cause,
+                terminal_cause=cause.text,
             )
         )
 

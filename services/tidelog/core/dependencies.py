@@ -23,14 +23,12 @@ from tidelog.core.messages import (
     ParentLinked,
 )
 from tidelog.core.state import Job, PendingEnqueue, RemoteDependent
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Micros, later
 from tidelog_events.specs import BatchCounts
 from tidelog_events.states import DependencyMode, JobState
 from tidelog_events.transitions import (
-    MEMBER_FAILURE,
-    NO_MEMBER_FAILED,
-    NO_PARENT_FAILED,
     MemberEnded,
     ParentResolved,
 )
@@ -86,7 +84,7 @@ def _resolve(decision: Decision, child: Job, parent_id: JobId, parent_state: Job
     if fails(parent_state, child.mode):
         cause = failure_cause(parent_state)
     elif remaining == 0 and child.mode is DependencyMode.ON_FAILURE and not opens(parent_state, child.mode):
-        cause = NO_PARENT_FAILED
+        cause = CancelCause(CancelKind.NO_PARENT_FAILED)
     if cause is not None:
         decision.cancel(child, cause)
         return
@@ -136,9 +134,9 @@ def resolve_batch(decision: Decision, batch: Job, counts: BatchCounts) -> None:
     if MEMBERS.is_closed(batch):
         return
     if batch.mode is DependencyMode.ON_SUCCESS and batch.member_failure is not None:
-        decision.cancel(batch, f"{MEMBER_FAILURE}{batch.member_failure}")
+        decision.cancel(batch, CancelCause(CancelKind.MEMBER_FAILURE, batch.member_failure))
     elif batch.mode is DependencyMode.ON_FAILURE and not counts.failed:
-        decision.cancel(batch, NO_MEMBER_FAILED)
+        decision.cancel(batch, CancelCause(CancelKind.NO_MEMBER_FAILED))
     else:
         decision.release(batch)
 

@@ -23,10 +23,11 @@ from tidelog.core.messages import DependentEnded, LinkParent, ParentEnded, Paren
 from tidelog.core.state import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
 from tidelog.core.unique import replace_waiting
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
+from tidelog_events.causes import CancelCause
 from tidelog_events.commands import Enqueue, Revive
 from tidelog_events.identity import JobId, WorkerId, derived_key
 from tidelog_events.replies import EnqueueReply, Result
-from tidelog_events.specs import SignalSpec, copy_new_fields
+from tidelog_events.specs import SignalSpec, copy_optional_fields
 from tidelog_events.states import JobState, OnConflict
 from tidelog_events.transitions import Enqueued, Revived
 
@@ -145,7 +146,7 @@ def create_job(
         if is_waiting and PARENTS.closes(command, parents)
         else 0,
         terminal_at=None if cause is None else decision.now,
-        terminal_cause=cause,
+        terminal_cause=None if cause is None else cause.text,
         payload=command.payload,
         tags=command.tags,
         retry=command.retry,
@@ -155,7 +156,7 @@ def create_job(
         batch=command.batch,
         member_of=command.member_of,
     )
-    copy_new_fields(command, event)
+    copy_optional_fields(command, event)
     if command.signal is not None:
         event.signal = SignalSpec(
             key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds
@@ -168,7 +169,7 @@ def create_job(
     return None
 
 
-def _failure(command: Enqueue, parents: ParentStates) -> str | None:
+def _failure(command: Enqueue, parents: ParentStates) -> CancelCause | None:
     """The terminal cause of a job that can never run; None for all others."""
     for gate in GATES:
         cause = gate.failure(command, parents)

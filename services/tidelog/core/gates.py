@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from typing import Final, Protocol, TypeAlias
 
 from tidelog.core.state import Job, PartitionState
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import JobId
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, DependencyMode, JobState
-from tidelog_events.transitions import NO_PARENT_FAILED, PARENT_FAILURE
 
 ParentStates: TypeAlias = Mapping[JobId, JobState]
 """The state of each parent of a new job, in the order of its command."""
@@ -23,7 +23,7 @@ ParentStates: TypeAlias = Mapping[JobId, JobState]
 class Gate(Protocol):
     """A condition that a job waits for."""
 
-    def failure(self, command: Enqueue, parents: ParentStates) -> str | None:
+    def failure(self, command: Enqueue, parents: ParentStates) -> CancelCause | None:
         """The terminal cause of a new job that can never pass this gate; None for all others."""
 
     def closes(self, command: Enqueue, parents: ParentStates) -> bool:
@@ -42,11 +42,12 @@ class Gate(Protocol):
 class ParentGate:
     """A job waits until its parents have ended. `command` may be a job that is revived."""
 
-    def failure(self, command: Enqueue | Job, parents: ParentStates) -> str | None:
+    def failure(self, command: Enqueue | Job, parents: ParentStates) -> CancelCause | None:
         """The cause from the first parent that ended in a state that the mode does not accept."""
         if command.mode is DependencyMode.ON_FAILURE:
             ended_well = TERMINAL_STATES - REQUEUEABLE_STATES
-            return NO_PARENT_FAILED if parents and ended_well.issuperset(parents.values()) else None
+            has_no_failure = bool(parents) and ended_well.issuperset(parents.values())
+            return CancelCause(CancelKind.NO_PARENT_FAILED) if has_no_failure else None
         for state in parents.values():
             if fails(state, command.mode):
                 return failure_cause(state)
@@ -82,7 +83,7 @@ class ParentGate:
 class SignalGate:
     """A job waits until its signal has come."""
 
-    def failure(self, command: Enqueue, parents: ParentStates) -> str | None:  # noqa: ARG002
+    def failure(self, command: Enqueue, parents: ParentStates) -> CancelCause | None:  # noqa: ARG002
         """Any signal may come."""
         return None
 
@@ -117,7 +118,7 @@ class SignalGate:
 class MemberGate:
     """A batch waits until it is closed and all members have ended. Members name it, so it needs no index."""
 
-    def failure(self, command: Enqueue, parents: ParentStates) -> str | None:  # noqa: ARG002
+    def failure(self, command: Enqueue, parents: ParentStates) -> CancelCause | None:  # noqa: ARG002
         """Its members come later."""
         return None
 
@@ -152,9 +153,9 @@ def opens(parent_state: JobState, mode: DependencyMode) -> bool:
     return mode is DependencyMode.ON_FAILURE and parent_state in REQUEUEABLE_STATES
 
 
-def failure_cause(state: JobState) -> str:
+def failure_cause(state: JobState) -> CancelCause:
     """The terminal cause of a job whose parent ended in that state."""
-    return f"{PARENT_FAILURE}{state}"
+    return CancelCause(CancelKind.PARENT_FAILURE, state)
 
 
 def fails(parent_state: JobState, mode: DependencyMode) -> bool:

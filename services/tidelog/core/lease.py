@@ -8,6 +8,7 @@ from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.state import Job
 from tidelog.core.unique import yield_to_newer
+from tidelog_events.causes import lease_expired, too_many_expiries
 from tidelog_events.commands import Claim, Heartbeat, LeaseRow
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, later
@@ -88,9 +89,9 @@ def expire_leases(decision: Decision, limit: int) -> None:
         if is_exhausted:
             terminal_at = decision.now
             terminal_cause = (
-                f"Lease expired {expired} times (at most {limit_of_expiries})."
-                if expired
-                else f"Lease expired on attempt {job.attempt} (attempt ceiling reached)."
+                lease_expired(job.attempt, is_last=True)
+                if limit_of_expiries is UNSET
+                else too_many_expiries(expired, limit_of_expiries)
             )
         elif expired:
             due_time = decision.now

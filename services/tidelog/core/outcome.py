@@ -6,13 +6,14 @@ from typing import Any, assert_never
 
 from msgspec import UNSET
 
-from tidelog.core.decision import Decision, cancel_cause
+from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.followups import start_follow_ups
 from tidelog.core.lease import leased_job
 from tidelog.core.state import Job
 from tidelog.core.unique import yield_to_newer
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
+from tidelog_events.causes import CancelCause
 from tidelog_events.commands import (
     CancelledOutcome,
     Failure,
@@ -77,7 +78,7 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
                 fields |= {"terminal_at": now, "terminal_cause": row.error}
                 event = DeadLettered(state=JobState.DEAD_LETTERED, **fields)
         case CancelledOutcome():
-            cause = cancel_cause(row.cause)
+            cause = CancelCause.given(row.cause).text
             event = Cancelled(state=JobState.CANCELLED, terminal_at=now, terminal_cause=cause, **fields)
         case Unroutable():
             event = Quarantined(

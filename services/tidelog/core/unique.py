@@ -5,16 +5,16 @@ from __future__ import annotations
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.state import Job
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.states import WAITING_STATES, JobState
-from tidelog_events.transitions import REPLACED
 
 
 def replace_waiting(decision: Decision, holders: list[Job], new: JobId) -> None:
     """Cancel the jobs that wait with the key of a new one, each with its cascade. Running jobs continue."""
     for job in holders:
         if job.state in WAITING_STATES:  # a cascade may have cancelled it
-            decision.cancel(job, f"{REPLACED}{new}")
+            decision.cancel(job, CancelCause(CancelKind.REPLACED, new))
             resolve_dependents(decision, job)
 
 
@@ -27,4 +27,4 @@ def yield_to_newer(decision: Decision, job: Job) -> None:
         return
     newest = next(reversed(decision.state.queue(job.queue).unique[job.unique_key]))
     if newest != job.job_id:
-        decision.cancel(job, f"{REPLACED}{newest}")
+        decision.cancel(job, CancelCause(CancelKind.REPLACED, newest))

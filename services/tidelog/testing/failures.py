@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tidelog.testing.engine import Ledger
+from tidelog_events.causes import lease_expired
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
 from tidelog_events.transitions import DeadLettered, LeaseExpired, Quarantined, RetryScheduled
@@ -62,7 +63,7 @@ class Failures:
                 case Quarantined():
                     error = event.terminal_cause
                 case LeaseExpired():
-                    error = event.terminal_cause or f"Lease expired on attempt {event.attempt}."
+                    error = event.terminal_cause or lease_expired(event.attempt)
                 case _:
                     continue
             attempt = (event.job_id, event.attempt)

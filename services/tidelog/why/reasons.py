@@ -11,20 +11,13 @@ from tidelog.formatting import ago, at, first_few, optional, plural, span, when
 from tidelog.inspection import ACTIVE_SECONDS, ActiveWorkers, PartitionLag
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND, Instant, to_seconds
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import BatchCounts, JobSignal
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
-from tidelog_events.transitions import (
-    MEMBER_FAILURE,
-    NO_MEMBER_FAILED,
-    NO_PARENT_FAILED,
-    PARENT_FAILURE,
-    REPLACED,
-    UNNAMED_CANCEL,
-)
 from tidelog_projections.batches import MAX_MEMBERS_LEFT, MembersLeft
 from tidelog_projections.diagnostics import MAX_COUNTED, JobDiagnostics
 
@@ -443,19 +436,19 @@ def _purged(archived: ArchivedJob) -> Reason:
     )
 
 
-def cancelled_because(cause: str) -> str | None:
+_BECAUSE: Final = {
+    CancelKind.PARENT_FAILURE: "a parent ended as {}",
+    CancelKind.NO_PARENT_FAILED: "no parent failed, and the job was to run after a failure",
+    CancelKind.MEMBER_FAILURE: "a member ended as {}",
+    CancelKind.NO_MEMBER_FAILED: "no member failed, and the batch was to run after a failure",
+    CancelKind.REPLACED: "a job with the same unique key replaced it: {}",
+}
+
+
+def cancelled_because(text: str) -> str | None:
     """A terminal cause in words, if the job was cancelled because of other jobs."""
-    if cause.startswith(PARENT_FAILURE):
-        return f"a parent ended as {cause.removeprefix(PARENT_FAILURE)}"
-    if cause == NO_PARENT_FAILED:
-        return "no parent failed, and the job was to run after a failure"
-    if cause.startswith(MEMBER_FAILURE):
-        return f"a member ended as {cause.removeprefix(MEMBER_FAILURE)}"
-    if cause == NO_MEMBER_FAILED:
-        return "no member failed, and the batch was to run after a failure"
-    if cause.startswith(REPLACED):
-        return f"a job with the same unique key replaced it: {cause.removeprefix(REPLACED)}"
-    return None
+    cause = CancelCause.parse(text)
+    return _BECAUSE[cause.kind].format(cause.detail) if cause.is_automatic else None
 
 
 def _end_of(job: JobRecord) -> str:
@@ -466,7 +459,8 @@ def _end_of(job: JobRecord) -> str:
     if job.state is JobState.CANCELLED and because is not None:
         return f"Cancelled{ended} because {because}."
     if job.state is JobState.CANCELLED:
-        return f"Cancelled{'' if cause in {'', UNNAMED_CANCEL} else f' by {cause}'}{ended}."
+        actor = CancelCause.parse(cause).detail
+        return f"Cancelled{f' by {actor}' if actor else ''}{ended}."
     return f"{job.state}{ended}{f': {cause}' if cause else ''}."
 
 

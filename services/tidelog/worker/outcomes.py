@@ -15,8 +15,8 @@ from tidelog.handler.tracebacks import redact_error
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_OUTPUT_BYTES, cut_text
+from tidelog_events.causes import attempt_timed_out
 from tidelog_events.commands import (
-    HANDLER_HANGS,
     CancelledOutcome,
     Failure,
     Outcome,
@@ -133,7 +133,7 @@ def failed(
 
 def timed_out(grant: Grant, seconds: float, tags: tuple[Tag, ...] = (), *, hangs: bool = False) -> Failure:
     """The attempt took longer than the job's timeout. `hangs`: its handler still runs."""
-    error = f"TimedOut: the attempt took longer than {seconds:g} s{HANDLER_HANGS if hangs else ''}."
+    error = attempt_timed_out(seconds, hangs=hangs)
     return failed(grant, FailureText(error, error), tags)
 
 

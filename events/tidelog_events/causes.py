@@ -1,0 +1,106 @@
+"""Why a job or an attempt ended, as far as code depends on it.
+
+Events and tables store a cause as text, so the texts here must never change. This module is the only one that
+writes or parses them. All other code uses `CancelCause`, or the functions at the end.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Final, NamedTuple
+
+
+class CancelKind(Enum):
+    """Why a job was cancelled. The value is the stored text, or its prefix if it ends with a colon."""
+
+    UNNAMED = "operator-cancel"
+    """A command without an actor, or a worker that gave no cause."""
+    PARENT_FAILURE = "parent-failure:"
+    """A parent did not succeed. The detail is its state."""
+    NO_PARENT_FAILED = "no-parent-failed"
+    """The job was to run after a failure, and all of its parents ended without one."""
+    MEMBER_FAILURE = "member-failure:"
+    """A member of the batch did not succeed. The detail is its state."""
+    NO_MEMBER_FAILED = "no-member-failed"
+    """The batch was to run after a failure, and all of its members ended without one."""
+    REPLACED = "replaced-by:"
+    """A job with the same unique key replaced it. The detail is the id of that job."""
+    NAMED = ""
+    """The detail is the actor of a command, or the cause that a worker gave."""
+
+
+_PREFIXES: Final = tuple(kind for kind in CancelKind if kind.value.endswith(":"))
+_WHOLE_TEXTS: Final = {kind.value: kind for kind in CancelKind if kind not in _PREFIXES}
+
+
+class CancelCause(NamedTuple):
+    """The `terminal_cause` of a Cancelled job."""
+
+    kind: CancelKind
+    detail: str = ""
+
+    @classmethod
+    def parse(cls, text: str | None) -> CancelCause:
+        """The inverse of `text`."""
+        text = text or ""
+        for kind in _PREFIXES:
+            if text.startswith(kind.value):
+                return cls(kind, text.removeprefix(kind.value))
+        return cls(_WHOLE_TEXTS[text]) if text in _WHOLE_TEXTS else cls(CancelKind.NAMED, text)
+
+    @classmethod
+    def given(cls, text: str | None) -> CancelCause:
+        """The cause for an actor, or for a text that a worker reports.
+
+        It never parses as a cause of the engine, because those decide whether a job can be revived.
+        """
+        if text is None:
+            return cls(CancelKind.UNNAMED)
+        cause = cls.parse(text)
+        return cls(CancelKind.NAMED, f"by {text}") if cause.is_automatic else cause
+
+    @property
+    def text(self) -> str:
+        """The stored text."""
+        return f"{self.kind.value}{self.detail}"
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the engine cancelled the job because of other jobs."""
+        return self.kind not in (CancelKind.UNNAMED, CancelKind.NAMED)
+
+    @property
+    def is_revivable(self) -> bool:
+        """Whether the job may wait for its parents or members again."""
+        return self.kind in (CancelKind.PARENT_FAILURE, CancelKind.MEMBER_FAILURE)
+
+
+# Errors of attempts
+
+LEASE_EXPIRED: Final = "Lease expired"
+"""The beginning of every error for an expired lease."""
+
+
+def lease_expired(attempt: int, *, is_last: bool = False) -> str:
+    """The error of an attempt whose lease expired. If `is_last`, it is the terminal cause of the job."""
+    return f"{LEASE_EXPIRED} on attempt {attempt}{' (attempt ceiling reached)' if is_last else ''}."
+
+
+def too_many_expiries(expired: int, limit: int) -> str:
+    """The terminal cause of a job whose leases expired more often than its `max_expiries`."""
+    return f"{LEASE_EXPIRED} {expired} times (at most {limit})."
+
+
+def is_lease_expiry(error: str) -> bool:
+    """Whether an error is one of the two above."""
+    return error.startswith(LEASE_EXPIRED)
+
+
+_HANGS: Final = ", and its handler did not stop"
+HANGING_PATTERN: Final = f"TimedOut: %{_HANGS}."
+"""Matches the error of an attempt whose handler hangs, with SQL's LIKE. A partial index has the same text."""
+
+
+def attempt_timed_out(seconds: float, *, hangs: bool) -> str:
+    """The error of an attempt that took longer than its timeout. If `hangs`, its handler still runs."""
+    return f"TimedOut: the attempt took longer than {seconds:g} s{_HANGS if hangs else ''}."

@@ -1,0 +1,113 @@
+"""Loops over all job fields, commands and events, so that a place that a new one misses is a failing test."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from typing import get_type_hints
+
+import pytest
+from msgspec.structs import replace
+from tests.core.playing import Script, claim, enqueue
+from tests.events.samples import TRANSITIONS
+
+from tidelog import NewJob
+from tidelog.client.newjob import JobOptions
+from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.codec import decode_transition
+from tidelog_events.commands import COMMANDS_BY_TYPE
+from tidelog_events.record import JobRecord
+from tidelog_events.specs import BatchCounts, JobSpec
+from tidelog_events.transitions import (
+    ALWAYS_CHANGED,
+    JOB_EVENT_CLASSES,
+    TRANSITION_CLASSES,
+    Enqueued,
+    QueueEvent,
+)
+from tidelog_events.wire import Tags, to_wire
+from tidelog_projections.fold import Changes
+
+EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
+JOB_FIELDS = {
+    "payload": {"order": 17},
+    "tags": ["urgent"],
+    "retry": {"max_attempts": 2, "delays": [1]},
+    "trace_context": "00-trace",
+    "workflow_id": "import",
+    "schedule_id": "q/nightly",
+    "priority": 4,
+    "concurrency_key": "tenant",
+    "unique_key": "report",
+}
+"""A value other than the default for each field of `JobSpec`. A new field needs one."""
+
+
+@pytest.mark.parametrize("field", JobSpec.__struct_fields__)
+def test_each_job_field_reaches_the_event_the_record_and_the_grant(field):
+    value = JOB_FIELDS[field]
+    assert value != to_wire(JobSpec())[field]
+    script = Script()
+    event = script.do(0, enqueue("q/a", **{field: value})).event
+    (grant,) = script.do(0, claim("q", "w")).reply["jobs"]
+    assert [event.get(field), script.record("q/a")[field], grant[field]] == [value] * 3
+
+
+@pytest.mark.parametrize("field", sorted({*JobSpec.__struct_fields__} - {"payload", "schedule_id"}))
+def test_each_job_field_is_an_option_of_the_client(field):
+    assert field in inspect.signature(NewJob).parameters
+    assert field in get_type_hints(JobOptions)
+    if field not in ("tags", "retry"):  # these have Python types of their own
+        value = JOB_FIELDS[field]
+        assert to_wire(NewJob("work", **{field: value}).command())[field] == value
+
+
+@pytest.mark.parametrize("cls", [cls for cls in JOB_EVENT_CLASSES if cls is not Enqueued])
+def test_each_event_changes_exactly_the_fields_that_it_declares(cls):
+    written = []
+
+    class Watched(JobRecord):
+        def __setattr__(self, name, value):
+            written.append(name)
+            super().__setattr__(name, value)
+
+    events = [event for event in EVENTS.values() if type(event) is cls]
+    records = [replace(Watched.created(EVENTS["enqueued"]), batch=BatchCounts()) for _ in events]
+    written.clear()
+    for record, event in zip(records, events, strict=True):
+        record.apply(replace(event, add_tags=Tags(["added"])) if hasattr(event, "add_tags") else event)
+    assert written, f"{cls.__name__} needs a golden example, and an effect in record.py"
+    assert {*written} - {*ALWAYS_CHANGED} == {*cls.CHANGES}
+
+
+def test_each_command_of_an_operator_has_an_event_for_the_audit():
+    audited = {cls.AUDIT.action for cls in TRANSITION_CLASSES if cls.AUDIT is not None}
+    assert audited == COMMANDS_BY_TYPE.keys() - {"enqueue", "claim", "heartbeat", "report"}
+
+
+@pytest.mark.parametrize("name", [name for name, event in EVENTS.items() if isinstance(event, QueueEvent)])
+def test_each_queue_event_reaches_the_row_of_its_queue_and_the_audit(name):
+    event, changes = EVENTS[name], Changes({})
+    changes.add(event)
+    assert changes.queues[event.queue].sequence == event.sequence
+    (row,) = changes.audit
+    own_fields = {*event.__struct_fields__} - {*QueueEvent.__struct_fields__}
+    assert json.loads(row.detail or "{}") == {field: TRANSITIONS[name][field] for field in own_fields}
+
+
+STORED_CAUSES = {
+    "operator-cancel": CancelCause(CancelKind.UNNAMED),
+    "parent-failure:DeadLettered": CancelCause(CancelKind.PARENT_FAILURE, "DeadLettered"),
+    "no-parent-failed": CancelCause(CancelKind.NO_PARENT_FAILED),
+    "member-failure:Cancelled": CancelCause(CancelKind.MEMBER_FAILURE, "Cancelled"),
+    "no-member-failed": CancelCause(CancelKind.NO_MEMBER_FAILED),
+    "replaced-by:q/a:1": CancelCause(CancelKind.REPLACED, "q/a:1"),
+    "no-parent-failed, said ann": CancelCause(CancelKind.NAMED, "no-parent-failed, said ann"),
+}
+
+
+@pytest.mark.parametrize("kind", CancelKind)
+def test_each_cause_keeps_its_stored_text_and_no_actor_can_pose_as_the_engine(kind):
+    (text,) = (text for text, cause in STORED_CAUSES.items() if cause.kind is kind)
+    assert (CancelCause.parse(text), STORED_CAUSES[text].text) == (STORED_CAUSES[text], text)
+    assert not CancelCause.parse(CancelCause.given(text).text).is_automatic
