@@ -172,6 +172,7 @@ def test_an_installation_that_runs_tidelog_up_moves(
     up = ("up", "shop:app", "--no-monitor")
     with old.start(*up) as before:
         before.expect("Tidelog is up")
+        assert old.run("retention", "90d").exit_code == 0
         old.enqueue("hold", "holding/held")
         wait_until(lambda: lines(old, "began"))
         too_early = new.run("init")
@@ -189,4 +190,6 @@ def test_an_installation_that_runs_tidelog_up_moves(
                 assert before.end() == 3
                 moving.stop()
             assert new.run("outbox").exit_code == 0
+            kept = new.json("retention")["retention_seconds"]
+            assert kept[f"{new.variables['TIDELOG_PREFIX']}.transitions"] == 90 * 86_400
             after.stop()
