@@ -10,6 +10,7 @@ from tidelog_events.identity import JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.states import STATE_ORDINALS, TERMINAL_STATES, DependencyMode, JobState
+from tidelog_projections.jobs import JobFilter, JobPage, page
 from tidelog_projections.paging import MAX_PAGE
 from tidelog_projections.position import ProjectionPosition
 from tidelog_projections.rows import (
@@ -109,7 +110,8 @@ _CHILDREN: Final = (
     " LEFT JOIN tidelog.jobs j ON j.job_id = d.job_id WHERE d.parent_id = $1 ORDER BY d.job_id LIMIT $2"
 )
 _POSITIONS: Final = f"SELECT {POSITION_COLUMNS} FROM tidelog.projection_position"
-_ENDED_JOBS: Final = f"{_RECORD} WHERE j.job_id = ANY($1::text[]) AND j.state_ordinal = ANY($2::smallint[])"
+_JOBS: Final = f"{_RECORD} WHERE j.job_id = ANY($1::text[])"
+_ENDED_JOBS: Final = f"{_JOBS} AND j.state_ordinal = ANY($2::smallint[])"
 # An id may be reused. Members of an earlier batch with this id are older than the batch.
 _MEMBERS: Final = (
     f"{_RECORD} WHERE j.member_of = $1 AND j.enqueue_sequence > $2 ORDER BY j.enqueue_sequence LIMIT $3"
@@ -121,6 +123,16 @@ async def job(connection: Connection, job_id: JobId) -> JobRecord | None:
     """A job. None if it does not exist."""
     row = await connection.fetchrow(_JOB, storable(job_id))
     return None if row is None else read_record(row)
+
+
+async def page_with_records(
+    connection: Connection, filters: JobFilter, *, limit: int, after: str | None
+) -> tuple[JobPage, dict[JobId, JobRecord]]:
+    """As `jobs.page`, with the whole record of each job, from the same snapshot."""
+    async with connection.transaction(isolation="repeatable_read", readonly=True):
+        found = await page(connection, filters, limit=limit, after=after)
+        rows = await connection.fetch(_JOBS, [summary.job_id for summary in found.jobs])
+    return found, {record.job_id: record for record in map(read_record, rows)}
 
 
 async def members(connection: Connection, batch: JobRecord, *, after: Sequence) -> list[JobRecord]:

@@ -203,6 +203,7 @@ async def jobs(
     from tidelog_events.wire import to_wire
     from tidelog_projections import archive
     from tidelog_projections.jobs import page as job_page
+    from tidelog_projections.queries import page_with_records
 
     settings = read_settings()
     given = given_filters(
@@ -219,9 +220,13 @@ async def jobs(
                 for job in purged.jobs
             ]
             next_page = purged.after
+        elif as_json:
+            page, records = await projection.read(page_with_records, filters, limit=limit, after=after)
+            views, rows = [to_wire(job) | to_wire(records[job.job_id]) for job in page.jobs], []
+            next_page = page.after
         else:
             page = await projection.read(job_page, filters, limit=limit, after=after)
-            views = [to_wire(job) for job in page.jobs]
+            views = []
             rows = [_row(job, job.last_error or job.terminal_cause) for job in page.jobs]
             next_page = page.after
     if as_json:
