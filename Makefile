@@ -2,7 +2,7 @@
 # PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz
+.PHONY: help venv lock check lowest test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz upgrade release
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -78,6 +78,12 @@ takeover: $(READY) ## Let two engines on Kafka take over 300,000 retained jobs
 
 fuzz: $(READY) ## Send generated requests to the HTTP API for half an hour
 	@TIDELOG_TEST_FUZZING_SECONDS=1800 $(BIN)/python -m pytest tests/monitor/test_fuzzing.py --timeout 2400
+
+upgrade: $(READY) ## Upgrade from each release while jobs run, on both logs; ARGS="--release 0.2.0 --log kafka"
+	@$(BIN)/python -m tests.releases.rolling $(ARGS)
+
+release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.3.0, and COMMIT unless it is HEAD
+	@$(BIN)/python -m tests.releases.add "$(VERSION)" $(or $(COMMIT),HEAD)
 
 docs: $(READY) ## Build the documentation site into build/site
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict
