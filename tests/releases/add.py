@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,7 +17,7 @@ from tempfile import TemporaryDirectory
 from tests.releases.checkout import ROOT, install
 from tests.releases.stored import FOLDER, migrations
 
-_RECORDINGS = {"installation": "installation.json"}
+_RECORDINGS = {"installation": "installation.json", "state_entries": "state.jsonl", "surface": "surface.json"}
 """Each module of `recording`, and the last file that it writes."""
 
 
@@ -34,7 +35,11 @@ def main() -> None:
     parser.add_argument("commit")
     arguments = parser.parse_args()
     resolve = ["git", "rev-parse", "--verify", "--short=7", f"{arguments.commit}^{{commit}}"]
-    commit = subprocess.run(resolve, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    commit = subprocess.run(resolve, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+    if not commit:
+        parser.error(f"the git history has no commit {arguments.commit!r}")
+    if not re.fullmatch(r"\d+\.\d+\.\d+", arguments.version):
+        parser.error(f"the version must look like 0.3.0, not {arguments.version!r}")
     target = FOLDER / arguments.version
     description = target / "release.json"
     if description.exists() and (known := json.loads(description.read_bytes())["commit"]) != commit:

@@ -1,4 +1,4 @@
-"""The application of the stored installations. Every release can run it, so it uses only what 0.1.0 had.
+"""The application of these tests. Every release must run it, so it uses only what 0.1.0 had.
 
 Handlers and the observer append a line to `runs.txt` and `events.txt` in the working directory.
 """
@@ -29,6 +29,12 @@ async def echo(ctx: JobContext, text: str) -> str:
 async def quote(ctx: JobContext, parent: str) -> str:
     note("runs.txt", ctx.job_id)
     return f"> {await ctx.dependency_output(parent)}"
+
+
+@app.job("nap", queue="orders")
+async def nap(ctx: JobContext, seconds: float) -> None:
+    note("runs.txt", ctx.job_id)
+    await asyncio.sleep(seconds)
 
 
 @app.job("decline", queue="billing")

@@ -1,0 +1,256 @@
+"""Upgrades a running installation from each release to this tree, in the order of docs/production.md.
+
+Exits with 0 if every job succeeded at its first attempt, ran once and was observed, and no process failed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from uuid import uuid4
+
+import asyncpg
+from tests.providers.kafka import prepare, running_kafka
+from tests.providers.postgres import create_database, drop_database, running_postgres
+from tests.releases.checkout import ROOT, install
+from tests.releases.stored import RELEASES, Release
+
+SECONDS = 180
+ROUNDS = 8
+"""How many rounds of jobs each application must complete after each step."""
+APP = "tests.releases.shop:app"
+ROLES = {
+    "projector": ["tidelog", "projector"],
+    "engine": ["tidelog", "engine"],
+    "worker": ["tidelog", "worker", APP],
+    "observer": ["tidelog", "observe", APP],
+    "client": ["tests.releases.traffic", "{name}"],
+    "producer": ["tests.releases.traffic", "{name}", "--enqueue-only"],
+}
+
+
+class UpgradeFailed(Exception):
+    pass
+
+
+@dataclass
+class Process:
+    name: str
+    role: str
+    popen: subprocess.Popen
+
+
+class Site:
+    """The processes of one installation. Each writes its log to the folder."""
+
+    def __init__(self, folder: Path, variables: dict[str, str], release: Release) -> None:
+        self.folder = folder
+        self.running: list[Process] = []
+        old = install(release.json("release.json")["commit"]) / "venv/bin/python"
+        self._pythons = {"old": old, "new": sys.executable}
+        self._environment = {name: value for name, value in os.environ.items() if "TIDELOG_" not in name}
+        self._environment |= {**variables, "PYTHONPATH": str(ROOT)}
+        self._numbers = count()
+
+    def run(self, age: str, *arguments: str) -> str:
+        command = [self._pythons[age], "-m", "tidelog", *arguments]
+        done = subprocess.run(command, cwd=self.folder, env=self._environment, capture_output=True, text=True)
+        if done.returncode:
+            raise UpgradeFailed(f"the {age} `tidelog {' '.join(arguments)}` failed: {done.stderr}")
+        return done.stdout
+
+    def start(self, age: str, role: str) -> Process:
+        name = f"{age}-{role}-{next(self._numbers)}"
+        command = [self._pythons[age], "-m", *(part.format(name=name) for part in ROLES[role])]
+        with (self.folder / f"{name}.log").open("w") as log:
+            popen = subprocess.Popen(command, cwd=self.folder, env=self._environment, stdout=log, stderr=log)
+        self.running.append(Process(name, role, popen))
+        return self.running[-1]
+
+    def stop(self, *processes: Process) -> None:
+        for process in processes:
+            self.running.remove(process)
+            process.popen.terminate()
+            try:
+                code = process.popen.wait(SECONDS)
+            finally:
+                process.popen.kill()
+            if code:
+                raise UpgradeFailed(f"{process.name} stopped with exit code {code}")
+
+    def kill_all(self) -> None:
+        for process in self.running:
+            process.popen.kill()
+            process.popen.wait()
+
+    def lines(self, pattern: str) -> list[str]:
+        files = self.folder.glob(pattern)
+        return [line for file in files for line in file.read_text(encoding="utf-8").splitlines()]
+
+    def wait_until(self, what: str, condition) -> None:
+        deadline = time.monotonic() + SECONDS
+        while not condition():
+            for process in self.running:
+                if process.popen.poll() is not None:
+                    raise UpgradeFailed(f"{process.name} ended with exit code {process.popen.returncode}")
+            if time.monotonic() > deadline:
+                raise UpgradeFailed(f"waited {SECONDS} s for {what}")
+            time.sleep(0.2)
+
+    def keep_working(self, step: str) -> None:
+        """Wait until all roles have started, and each application has then completed some rounds."""
+        applications = [each.name for each in self.running if each.role in ("client", "producer")]
+        roles = [each.name for each in self.running if each.name not in applications]
+        self.wait_until("the roles to start", lambda: all(self.lines(f"{name}.log") for name in roles))
+        goals = {name: len(self.lines(f"{name}.txt")) + ROUNDS for name in applications}
+        self.wait_until(
+            f"jobs after this step: {step}",
+            lambda: all(len(self.lines(f"{name}.txt")) >= goal for name, goal in goals.items()),
+        )
+        print(f"  {step}", flush=True)  # noqa: T201
+
+
+def enqueue_for_later(site: Site) -> None:
+    """A new projector gives this job a version, which an engine of 0.1.0 does not know."""
+    site.run("new", "enqueue", "echo", "--queue", "later", "--delay", "3600", "--timeout", str(SECONDS))
+
+
+def upgrade_one_at_a_time(site: Site, old: dict[str, Process]) -> None:
+    site.run("new", "init")
+    site.keep_working("init")
+    for role in ("projector", "engine", "worker", "observer", "client"):
+        site.start("new", role)
+        site.keep_working(f"a new {role} beside the old one")
+        if role == "engine":
+            for restarted in ("engine", "worker", "observer", "client"):
+                site.stop(old[restarted])
+                old[restarted] = site.start("old", restarted)
+            site.keep_working("the old engine, worker, observer and client have restarted")
+        site.stop(old[role])
+        site.keep_working(f"the old {role} has stopped")
+        if role == "projector":
+            enqueue_for_later(site)
+
+
+def upgrade_from_0_1_0(site: Site, old: dict[str, Process]) -> None:
+    """Its processes refuse a later schema in Postgres, and its engines the state that later ones write."""
+    producer = site.start("old", "producer")
+    site.stop(old["client"], old["worker"], old["projector"])
+    site.run("new", "init")
+    site.start("new", "projector")
+    site.keep_working("init and a new projector, without workers and without clients that read")
+    enqueue_for_later(site)
+    site.stop(old["engine"])
+    for role in ("engine", "worker", "client"):
+        site.start("new", role)
+    site.keep_working("a new engine, worker and client")
+    site.stop(producer, old["observer"])
+    producer, observer = site.start("old", "producer"), site.start("old", "observer")
+    site.keep_working("the old producer and observer have restarted")
+    site.stop(producer, observer)
+    site.start("new", "observer")
+    site.keep_working("a new observer")
+
+
+async def _outcomes(dsn: str) -> dict[str, str]:
+    connection = await asyncpg.connect(dsn)
+    try:
+        rows = await connection.fetch("SELECT job_id, state || ' at attempt ' || attempt FROM tidelog.jobs")
+    finally:
+        await connection.close()
+    return dict(map(tuple, rows))
+
+
+def audit(site: Site, dsn: str) -> int:
+    """Returns the number of jobs."""
+    site.stop(*(process for process in site.running if process.role == "client"))
+    jobs = {job_id for line in site.lines("*-*.txt") for job_id in line.split()}
+
+    def unfinished() -> dict[str, str | None]:
+        outcomes = asyncio.run(_outcomes(dsn))
+        return {job: outcomes.get(job) for job in jobs if outcomes.get(job) != "Succeeded at attempt 1"}
+
+    try:
+        site.wait_until("the observer", lambda: jobs <= set(site.lines("events.txt")))
+        site.wait_until("the projector", lambda: not unfinished())
+    except UpgradeFailed as error:
+        raise UpgradeFailed(f"{error}: {unfinished()}") from None
+    runs = Counter(site.lines("runs.txt"))
+    if repeated := {job: runs[job] for job in jobs if runs[job] != 1}:
+        raise UpgradeFailed(f"these jobs did not run once: {repeated}")
+    site.run("new", "cancel", "--queue", "later", "--state", "Scheduled")
+    states = [
+        job["state"] for job in json.loads(site.run("new", "jobs", "--queue", "later", "--json"))["jobs"]
+    ]
+    if states != ["Cancelled"]:
+        raise UpgradeFailed(
+            f"a job that was enqueued during the upgrade is {states} after a cancel by filter"
+        )
+    site.stop(*reversed(site.running))
+    return len(jobs)
+
+
+def upgrade(release: Release, server: str, kafka: str | None, folder: Path) -> int:
+    dsn = asyncio.run(create_database(server))
+    variables = {"TIDELOG_POSTGRES": dsn, "TIDELOG_PARTITIONS": "4"}
+    if kafka is not None:
+        variables |= {"TIDELOG_LOG": f"kafka://{kafka}", "TIDELOG_PREFIX": f"upgrade-{uuid4().hex[:8]}"}
+    site = Site(folder, variables, release)
+    try:
+        site.run("old", "init")
+        old = {role: site.start("old", role) for role in ROLES if role != "producer"}
+        site.keep_working(f"{release} runs")
+        (upgrade_from_0_1_0 if release.version == "0.1.0" else upgrade_one_at_a_time)(site, old)
+        return audit(site, dsn)
+    finally:
+        site.kill_all()
+        asyncio.run(drop_database(server, dsn))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="make upgrade", description=__doc__)
+    parser.add_argument("--release", choices=list(map(str, RELEASES)), help="default: each")
+    parser.add_argument("--log", choices=("postgres", "kafka"), help="default: both")
+    given = parser.parse_args()
+    cases = [
+        (release, log)
+        for log in ("postgres", "kafka")
+        for release in RELEASES
+        if given.release in (None, release.version) and given.log in (None, log)
+        if (release.version, log) != ("0.1.0", "postgres")
+    ]
+    if not cases:
+        parser.error("0.1.0 had no log in Postgres")
+    folder = Path(tempfile.mkdtemp(prefix="tidelog-upgrade-"))
+    failures = 0
+    with ExitStack() as servers:
+        postgres, kafka = servers.enter_context(running_postgres()), None
+        for release, log in cases:
+            if log == "kafka" and kafka is None:
+                prepare()
+                (folder / "kafka").mkdir()
+                kafka = servers.enter_context(running_kafka(folder / "kafka")).address
+            logs = folder / f"{release}-{log}"
+            logs.mkdir()
+            print(f"From {release} on {log}, with logs in {logs}", flush=True)  # noqa: T201
+            try:
+                verdict = f"Passed: {upgrade(release, postgres, kafka, logs)} jobs ran once, and none failed."
+            except UpgradeFailed as error:
+                verdict, failures = f"FAILED: {error}", failures + 1
+            print(verdict, flush=True)  # noqa: T201
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
