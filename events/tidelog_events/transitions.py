@@ -228,10 +228,6 @@ class Quarantined(JobTransition):
     terminal_cause: str
 
 
-MEMBER_FAILURE: Final = "member-failure:"
-PARENT_FAILURE: Final = "parent-failure:"
-
-
 class Cancelled(JobTransition):
     """The job was cancelled: by an operator, by its worker, or because of another job."""
 

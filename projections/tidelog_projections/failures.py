@@ -9,6 +9,7 @@ from enum import StrEnum
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidelog_events.causes import LEASE_EXPIRED, is_lease_expiry, lease_expired
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import STATE_ORDINALS, JobState
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from tidelog_projections.connection import Connection
 
 _MAX_CHARS: Final = 200
-_LEASE_EXPIRED: Final = "Lease expired"
 _EXCEPTION: Final = re.compile(r"[A-Za-z_][\w.]*(?=: |$)")
 _VARIABLE_PARTS: Final = re.compile(
     r"""(?<!\w)(?:'[^']*'|"[^"]*"|`[^`]*`)(?!\w)"""  # quoted; not the apostrophe of "can't"
@@ -43,8 +43,8 @@ _ELLIPSES: Final = re.compile(r"…(?:[\s,;]*…)+")
 
 def error_key(error: str) -> str:
     """What an error has in common: exception and message, without numbers, ids and quoted parts."""
-    if error.startswith(_LEASE_EXPIRED):
-        return _LEASE_EXPIRED
+    if is_lease_expiry(error):
+        return LEASE_EXPIRED
     exception = _EXCEPTION.match(error)
     start = 0 if exception is None else exception.end()
     message = _VARIABLE_PARTS.sub("…", error[start:])
@@ -99,7 +99,7 @@ class FailureChanges:
             case Quarantined():
                 error = event.terminal_cause
             case LeaseExpired():
-                error = event.terminal_cause or f"{_LEASE_EXPIRED} on attempt {event.attempt}."
+                error = event.terminal_cause or lease_expired(event.attempt)
             case Succeeded() | Cancelled() | Requeued():
                 return None
             case _:

@@ -50,6 +50,7 @@ from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.log.topics import Topics
 from tidelog.shell import suggest
 from tidelog.why import Why, ask_why
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import (
     Cancel,
@@ -94,7 +95,6 @@ from tidelog_events.replies import Reply, Result, SignalReply, TriggerReply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
-from tidelog_events.transitions import MEMBER_FAILURE, PARENT_FAILURE
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
 from tidelog_projections.jobs import JobFilter, JobSummary
 
@@ -943,15 +943,18 @@ class Client:
         ended = await self._jobs.workflow_jobs(
             workflow_id, REQUEUEABLE_STATES | {JobState.CANCELLED}, timeout=timeout
         )
+        cancelled = [
+            (job, CancelCause.parse(job.terminal_cause).kind)
+            for job in ended
+            if job.state is JobState.CANCELLED
+        ]
         # Batches come first, so that their members can add follow-ups to them.
-        batches = [job for job in ended if (job.terminal_cause or "").startswith(MEMBER_FAILURE)]
+        batches = [job for job, kind in cancelled if kind is CancelKind.MEMBER_FAILURE]
         revived = await self._control_steps(Revive, batches, actor, timeout)
         failed = [job for job in ended if job.state in REQUEUEABLE_STATES]
         requeued = await self._control_steps(Requeue, failed, actor, timeout)
         children: dict[str, WorkflowJob] = {
-            job.job_id: job
-            for job in ended
-            if job.state is JobState.CANCELLED and (job.terminal_cause or "").startswith(PARENT_FAILURE)
+            job.job_id: job for job, kind in cancelled if kind is CancelKind.PARENT_FAILURE
         }
         for generation in generations(children):
             revived += await self._control_steps(Revive, generation, actor, timeout)
