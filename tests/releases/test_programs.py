@@ -144,3 +144,7 @@ def test_stats_says_that_it_is_not_needed_and_runs_until_it_is_stopped(tmp_path)
         assert process.popen.poll() is None
         process.stop()
     assert "stats" not in installation.run("--help").stdout
+
+
+def test_the_payload_of_a_request_is_plain_bytes():
+    assert orjson.loads(App().job("greet")(greet).job(name="Ada").payload) == {"name": "Ada"}

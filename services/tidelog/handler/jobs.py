@@ -164,7 +164,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
                 handler equal.
         """
         payload = self.signature.encode_arguments(args, kwargs)
-        return JobRequest(self.wire_name, payload, self.queue, self.retry)
+        return JobRequest(self.wire_name, bytes(payload), self.queue, self.retry)
 
     def __repr__(self) -> str:
         return f"<job {self.wire_name!r} on {self.queue}>"
