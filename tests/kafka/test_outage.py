@@ -45,6 +45,7 @@ async def test_every_call_ends_while_the_broker_does_not_respond(
 
     for module in ("connection", "admin"):
         monkeypatch.setattr(f"tidelog.log.kafka.{module}.REQUEST_SECONDS", _REQUEST_SECONDS)
+    monkeypatch.setattr("tidelog.log.kafka.reader._END_SECONDS", _REQUEST_SECONDS)
     with silent(own_kafka):
         async with asyncio.timeout(_BOUND):
             outcomes = await asyncio.gather(

@@ -10,7 +10,7 @@ To write an adapter:
 These rules hold for every method:
 
 - Every wait is bounded: by a `timeout` argument in seconds, or by the adapter, which raises `LogUnavailable`
-  after about ten seconds.
+  after 10 to 20 seconds.
 - `LogUnavailable` means that a retry may help.
 - An object belongs to the event loop that created it. Methods never block that loop.
 - After `close`, methods raise `LogUnavailable`. `close` may be called twice, and does not raise if the log

@@ -26,7 +26,7 @@ from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
 
 REQUEST_SECONDS = 10.0
-"""The longest wait for a client to connect, and for a response about topics, groups and offsets."""
+"""The longest wait for a client to connect, and for a response about topics and groups."""
 CLOSE_SECONDS = 4.0
 """The longest wait for a client to deliver what was sent and to leave its group."""
 _REQUEST_TIMEOUT_MS = 15_000
@@ -126,10 +126,10 @@ class Connection:
             raise self.unavailable(action, error) from error
 
     @asynccontextmanager
-    async def request(self, action: str) -> AsyncIterator[None]:
-        """As `explain_errors`, with a timeout of `REQUEST_SECONDS`."""
+    async def request(self, action: str, seconds: float | None = None) -> AsyncIterator[None]:
+        """As `explain_errors`, with a timeout: by default `REQUEST_SECONDS`."""
         with self.explain_errors(action):
-            async with asyncio.timeout(REQUEST_SECONDS):
+            async with asyncio.timeout(seconds or REQUEST_SECONDS):
                 yield
 
     async def start(self, client: Client, action: str) -> None:

@@ -18,6 +18,9 @@ from tidelog.log.port import Isolation, LogError, Reader, Record, TopicPartition
 
 _OFFSETS_BACKOFF_MS = 20
 """The first request for a partition's offsets waits this long for its metadata. The default is 100 ms."""
+_END_SECONDS = 15.0
+"""The longest wait for an end offset: longer than Kafka takes to replace a silent leader. An engine that gave
+up earlier would abort its transaction, whose marker would then wait 30 s for that leader."""
 _FETCH_BYTES = 4 * 1024 * 1024
 """The most that one fetch returns for a partition."""
 _FETCH_ALL_BYTES = 16 * 1024 * 1024
@@ -47,7 +50,9 @@ class KafkaOffsets:
     async def end(self, tp: TopicPartition, isolation: Isolation) -> int:
         """The last stable offset, or the high watermark for `UNCOMMITTED`."""
         consumer = await self._consumer(isolation)
-        async with self._connection.request(f"looking up the end of {tp.topic}[{tp.partition}]"):
+        async with self._connection.request(
+            f"looking up the end of {tp.topic}[{tp.partition}]", _END_SECONDS
+        ):
             return _only(await consumer.end_offsets([aiokafka.TopicPartition(*tp)]))
 
     async def at(self, tp: TopicPartition, at: float) -> int | None:
