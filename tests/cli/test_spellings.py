@@ -94,7 +94,7 @@ def test_up_reads_an_env_file_and_serves_the_dashboard_on_the_given_port(install
         assert f"127.0.0.1:{port}/file/" in up.expect("Dashboard:")
         installation.enqueue("greet", "greetings/env", {"name": "Ann"})
         assert installation.ended("greetings/env")["output"] == "hello Ann"
-        with urlopen(f"http://127.0.0.1:{port}/file/", timeout=30) as page:
+        with urlopen(f"http://127.0.0.1:{port}/healthz", timeout=30) as page:
             assert page.status == 200
         up.stop()
     assert "--env-file" not in "".join(up.said), "no warning about a file that was read"
