@@ -15,6 +15,7 @@ from tidelog_projections import (
     apply,
     failures,
     idempotency,
+    jobs,
     queries,
     queues,
     schedules,
@@ -26,6 +27,7 @@ from tidelog_projections.connection import SCHEMA, STATEMENT_SECONDS, Postgres
 from tidelog_projections.diagnostics import JobDiagnostics, diagnose
 from tidelog_projections.embedded import EmbeddedPostgres, embedded_folder, require_server
 from tidelog_projections.history import History
+from tidelog_projections.jobs import JobFilter, JobPage
 from tidelog_projections.migration import ensure_schema
 from tidelog_projections.polling import SharedPoll
 from tidelog_projections.position import EventBatch, ProjectionPosition
@@ -194,6 +196,10 @@ class Projection:
     ) -> T:
         """Run one of the queries of this package, such as `jobs.page`."""
         return await self._postgres.run(lambda connection: query(connection, *args, **kwargs))
+
+    async def page(self, filters: JobFilter, *, limit: int, after: str | None) -> JobPage:
+        """A page of the jobs that match the filters."""
+        return await self.read(jobs.page, filters, limit=limit, after=after)
 
     async def members(self, batch: JobRecord, *, after: Sequence = NO_SEQUENCE) -> list[JobRecord]:
         """The next members of a batch in the order of their enqueues, at most 500.

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
         WaitTimeout,
         WireNameTooLong,
     )
+    from tidelog.client.job_request import JobRequest
     from tidelog.client.jobs import BulkResult, JobList
     from tidelog.client.newjob import NewJob, Signal
     from tidelog.client.schedule import Schedule
@@ -50,11 +51,11 @@ if TYPE_CHECKING:
     from tidelog.client.workflow import Repair, Workflow
     from tidelog.handler.context import JobContext
     from tidelog.handler.failure import GiveUp, TryAgain
-    from tidelog.handler.jobs import JobRequest, Retry
     from tidelog.handler.signature import DefinitionError, InvalidArguments
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
     from tidelog.redaction import Redactor
+    from tidelog.retry import Retry
     from tidelog.scheduling.recurrence import daily, every, monthly, weekly
     from tidelog.settings import Settings, SettingsError
     from tidelog.why.answer import Reason, ReasonCode, Why
@@ -156,7 +157,8 @@ _PUBLIC_MODULES = (
     "tidelog.client.schedule",
     "tidelog.client.sync",
     "tidelog.client.workflow",
-    "tidelog.handler.jobs",
+    "tidelog.client.job_request",
+    "tidelog.retry",
     "tidelog.scheduling.recurrence",
     "tidelog.observer.context",
     "tidelog.observer.errors",

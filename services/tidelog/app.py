@@ -9,12 +9,13 @@ from datetime import timedelta
 from tidelog.client.background import ClientThread
 from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, shown
+from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import PriorityName, TagLike
 from tidelog.client.schedule import Schedule
 from tidelog.client.sync import SyncClient
 from tidelog.compat import warn_renamed
 from tidelog.handler.hooks import ThreadHook, check_hooks
-from tidelog.handler.jobs import JobDecorator, JobRequest, Retry, declare, policy_of
+from tidelog.handler.jobs import JobDecorator, declare
 from tidelog.handler.signature import DefinitionError
 from tidelog.log.address import open_log
 from tidelog.observer.definition import (
@@ -28,6 +29,7 @@ from tidelog.observer.definition import (
 )
 from tidelog.observer.errors import BadObserver
 from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog.retry import Retry, policy_of
 from tidelog.scheduling.sync import ScheduleRegistry, check_app_name
 from tidelog.settings import Settings
 from tidelog.worker.registry import JobRegistry, Middleware

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Coroutine
 from inspect import iscoroutinefunction
 from typing import Any, Final, Protocol, Unpack, overload
 
+from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import JobOptions, NewJob, new_job
-from tidelog.handler.jobs import JobRequest
 from tidelog_events.jsontext import dumps
 from tidelog_events.wire import to_wire
 

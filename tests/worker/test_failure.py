@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from tidelog import App, GiveUp, JobContext, Retry, TryAgain
-from tidelog.handler.failure import BY_POLICY, MAX_ERROR_BYTES, failure_text, keep_head_and_tail, next_due
+from tidelog.handler.failure import MAX_ERROR_BYTES, failure_text, keep_head_and_tail, next_due
+from tidelog.retry import BY_POLICY
 from tidelog.testing import Harness
 from tidelog_events.bounds import MAX_TEXT_BYTES
 from tidelog_events.instants import SECOND, Instant

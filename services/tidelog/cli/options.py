@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from tidelog.client.jobs import JobFilters
     from tidelog.client.newjob import PriorityName
-    from tidelog.handler.jobs import Retry
+    from tidelog.retry import Retry
     from tidelog_events.identity import QueueName
     from tidelog_events.jsontext import Json
     from tidelog_events.wire import Tag
@@ -243,7 +243,7 @@ def given_filters(
 
 def parse_retry(max_attempts: int | None, delays: str | None) -> Retry | None:
     """The retry policy of `--max-attempts` and `--delays`; None without both."""
-    from tidelog.handler.jobs import Retry
+    from tidelog.retry import Retry
     from tidelog_events.retry import DEFAULT_MAX_ATTEMPTS
 
     if max_attempts is None and delays is None:

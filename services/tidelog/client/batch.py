@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Iterable
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self, Unpack
+from typing import Final, Self, Unpack
 
+from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import NotOpen
-from tidelog.client.many import without_blocking
+from tidelog.client.job_request import JobRequest
+from tidelog.client.many import submit_many, submit_one, without_blocking
 from tidelog.client.newjob import JobOptions, NewJob, new_job
-from tidelog.handler.jobs import JobRequest
 from tidelog.shell import suggest
-
-if TYPE_CHECKING:
-    from tidelog.client.client import Client
+from tidelog_events.commands import CloseBatch
+from tidelog_events.replies import Result
 
 _CHUNK_JOBS: Final = 5_000
 """How many jobs are in memory at the same time. With fewer, waiting for replies takes longer than sending."""
@@ -30,9 +30,9 @@ class Batch:
         job_id: the job that waits for the members.
     """
 
-    def __init__(self, client: Client, job_id: str, job: NewJob | None, timeout: float) -> None:
+    def __init__(self, dispatcher: Dispatcher, job_id: str, job: NewJob | None, timeout: float) -> None:
         self.job_id = job_id
-        self._client = client
+        self._dispatcher = dispatcher
         self._workflow_id = None if job is None else job.command().workflow_id
         self._job = job
         self._timeout = timeout
@@ -45,7 +45,7 @@ class Batch:
         Raises:
             BatchNotOpen: the batch was closed or cancelled.
         """
-        return await self._client.enqueue(self._member(job, payload, options), timeout=self._timeout)
+        return await submit_one(self._dispatcher.enqueue, self._member(job, payload, options), self._timeout)
 
     async def enqueue_many(
         self, jobs: Iterable[JobRequest | NewJob] | AsyncIterable[JobRequest | NewJob]
@@ -65,13 +65,13 @@ class Batch:
         async for job in without_blocking(jobs):
             chunk.append(self._member(job, None, {}))
             if len(chunk) == _CHUNK_JOBS:
-                count += len(await self._client.enqueue_many(chunk, timeout=self._timeout))
+                count += len(await submit_many(self._dispatcher.enqueue, chunk, self._timeout))
                 chunk = []
-        return count + len(await self._client.enqueue_many(chunk, timeout=self._timeout))
+        return count + len(await submit_many(self._dispatcher.enqueue, chunk, self._timeout))
 
     async def __aenter__(self) -> Self:
         if self._job is not None:
-            await self._client.enqueue(self._job, timeout=self._timeout)
+            await submit_one(self._dispatcher.enqueue, self._job, self._timeout)
         return self
 
     async def __aexit__(
@@ -79,7 +79,7 @@ class Batch:
     ) -> None:
         if error is None:
             with suppress(NotOpen):  # closed by an earlier run, or by this command, whose reply was lost
-                await self._client.close_batch(self.job_id, timeout=self._timeout)
+                await self._dispatcher.control(CloseBatch, self.job_id, self._timeout, Result.CLOSED)
         else:
             error.add_note(
                 f"The batch {self.job_id} stays open, so it does not run. Continue it with "

@@ -6,7 +6,7 @@ import re
 from functools import lru_cache
 from typing import Final, TypeVar
 
-from tidelog.client.errors import InvalidCommand, shown
+from tidelog.client.invalid import InvalidCommand, shown
 from tidelog_events.commands import Command
 from tidelog_events.identity import (
     JOB_ID_PATTERN,

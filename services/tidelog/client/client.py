@@ -3,62 +3,49 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, TypeAlias, Unpack, get_args
-
-from msgspec.structs import replace
+from typing import Any, Literal, TypeAlias, Unpack, cast, get_args
 
 from tidelog.client.batch import Batch
 from tidelog.client.checking import check_command, check_job_id, check_queue, check_schedule_id
-from tidelog.client.connection import Connection
+from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
-    MAX_ATOMIC_BYTES,
-    MAX_ATOMIC_JOBS,
     WITHOUT_EFFECT,
-    BatchIncomplete,
-    BatchTooLarge,
-    BatchUnconfirmed,
-    ClientClosed,
-    Duplicate,
     InvalidCommand,
     NoProjection,
-    NotSent,
-    ReplyTimeout,
     ScheduleNotFound,
-    SendUnconfirmed,
+    WaitTimeout,
     unexpected_reply,
 )
-from tidelog.client.exchange import Channel, in_chunks
-from tidelog.client.ids import new_id
+from tidelog.client.exchange import Exchange
+from tidelog.client.job_request import JobRequest
 from tidelog.client.jobs import JobFilters, JobList, read_filters
-from tidelog.client.many import enqueue_in_order, generations, result_of, without_blocking
-from tidelog.client.metrics import counted
+from tidelog.client.many import (
+    OnDuplicate,
+    check_on_duplicate,
+    generations,
+    submit_many,
+    submit_one,
+    without_blocking,
+)
 from tidelog.client.newjob import JobOptions, NewJob, due_instant, new_job, request_of
-from tidelog.client.reading import JobReader, Jobs, ProjectionOpener
+from tidelog.client.reading import LazyProjection, ProjectionOpener, Reads
 from tidelog.client.schedule import Schedule
-from tidelog.client.tracing import send_span
 from tidelog.client.waiting import wait_in_thread
 from tidelog.client.workflow import Repair, Workflow
-from tidelog.formatting import plural
-from tidelog.handler.jobs import JobRequest
-from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown
+from tidelog.log.port import Log
 from tidelog.log.topics import Topics
-from tidelog.shell import suggest
 from tidelog.why import Why, ask_why
 from tidelog_events.causes import CancelCause, CancelKind
-from tidelog_events.codec import encode_command
 from tidelog_events.commands import (
     Cancel,
     CloseBatch,
     Command,
     Enqueue,
-    GuardedCommand,
-    JobCommand,
     PauseJob,
     PauseQueue,
     Purge,
@@ -68,41 +55,35 @@ from tidelog_events.commands import (
     ResumeJob,
     ResumeQueue,
     Revive,
-    ScheduleCommand,
     SendSignal,
     SetConcurrencyLimit,
     SetKeyLimit,
     SetRateLimit,
     TriggerSchedule,
 )
-from tidelog_events.errors import TidelogError
 from tidelog_events.identity import (
     DEFAULT_QUEUE,
     NO_SEQUENCE,
     ClientId,
-    CommandId,
     JobId,
     Partition,
-    QueueName,
-    partition_of,
+    ScheduleId,
     queue_of,
 )
 from tidelog_events.identity import Sequence as EventSequence
 from tidelog_events.instants import format_instant
-from tidelog_events.jsontext import Json, loads
+from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Reply, Result, SignalReply, TriggerReply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
+from tidelog_events.wire import plain
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
-from tidelog_projections.jobs import JobFilter, JobSummary
+from tidelog_projections.jobs import JobFilter
 
 Explain: TypeAlias = Callable[[JobId], Awaitable[Why]]
-OnDuplicate: TypeAlias = Literal["return", "raise"]
-"""What an enqueue does if the job already exists: return its id, or raise `Duplicate`."""
 CancelResult: TypeAlias = Literal[Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED]
-_logger = logging.getLogger(__name__)
 
 
 class Client:
@@ -122,20 +103,14 @@ class Client:
 
     def __init__(
         self,
-        exchange: Channel,
-        jobs: Jobs,
-        topic: str,
-        partitions: int,
-        client_id: ClientId,
+        dispatcher: Dispatcher,
+        reads: Reads,
         *,
         explain: Explain | None = None,
         wait_in_thread: Callable[[Awaitable[Any], float], Any],
     ) -> None:
-        self._exchange = exchange
-        self._jobs = jobs
-        self._topic = topic
-        self._partitions = partitions
-        self._client_id = client_id
+        self._dispatcher = dispatcher
+        self._reads = reads
         self._explain = explain
         self.wait_in_thread = wait_in_thread
         """Waits for a call of this client with that timeout, in a thread without an event loop."""
@@ -157,38 +132,34 @@ class Client:
             LogUnavailable: the log does not respond.
         """
         partitions = await log.partitions(topics.commands)
-        connection = Connection(lambda: nullcontext(log), topics)
-        async with cls.using(connection, partitions, projection=projection) as client:
-            await connection.open()
+        exchange = Exchange(lambda: nullcontext(log), topics)
+        async with cls.using(exchange, partitions, projection=projection) as client:
+            await exchange.log()
             yield client
 
     @classmethod
     @asynccontextmanager
     async def using(
-        cls, connection: Connection, partitions: int, *, projection: ProjectionOpener | None = None
+        cls, exchange: Exchange, partitions: int, *, projection: ProjectionOpener | None = None
     ) -> AsyncIterator[Client]:
         """Open a client that connects to the log when it is first used.
 
         Args:
-            connection: the connection. The client closes it.
-            partitions: of the commands topic.
+            exchange: its connection to the log. The client closes it.
+            partitions: the number of partitions of the commands topic.
             projection: as for `open`.
         """
+        postgres = LazyProjection(projection, exchange.written)
+
+        async def explain(job_id: JobId) -> Why:
+            return await ask_why(await exchange.log(), exchange.topics, await postgres.open(), job_id)
+
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(connection.close)
-            jobs = JobReader(projection, connection.positions)
-            stack.push_async_callback(jobs.close)
-
-            async def explain(job_id: JobId) -> Why:
-                log, _ = await connection.open()
-                return await ask_why(log, connection.topics, await jobs.opened(), job_id)
-
+            stack.push_async_callback(exchange.close)
+            stack.push_async_callback(postgres.close)
             yield cls(
-                connection,
-                jobs,
-                connection.topics.commands,
-                partitions,
-                connection.client_id,
+                Dispatcher(exchange, exchange.topics.commands, partitions),
+                Reads(postgres),
                 explain=explain,
                 wait_in_thread=partial(wait_in_thread, asyncio.get_running_loop()),
             )
@@ -196,17 +167,17 @@ class Client:
     @property
     def client_id(self) -> ClientId:
         """Identifies this client in the log (`reply_to`)."""
-        return self._client_id
+        return self._dispatcher.channel.client_id
 
     @property
     def pending(self) -> int:
         """How many commands wait for a reply."""
-        return self._exchange.pending
+        return self._dispatcher.channel.pending
 
     @property
     def is_closed(self) -> bool:
         """Whether it was closed, or can no longer read replies. Then open a new one."""
-        return self._exchange.is_closed
+        return self._dispatcher.channel.is_closed
 
     # Enqueueing
 
@@ -243,14 +214,9 @@ class Client:
             ValueError: the options contradict each other, or a time has no time zone.
         """
         timeout = in_seconds(timeout)
-        _check_on_duplicate(on_duplicate)
+        check_on_duplicate(on_duplicate)
         new = new_job(job, payload, options)
-        with send_span([new]):
-            results = await counted([new], self._enqueue([new], timeout))
-            [result] = _accept_duplicates([results[new.job_id]], on_duplicate)
-            if isinstance(result, TidelogError):
-                raise result
-        return result
+        return await submit_one(self._dispatcher.enqueue, new, timeout, on_duplicate)
 
     async def send(
         self,
@@ -270,13 +236,7 @@ class Client:
                 `command_id` and key.
         """
         timeout = in_seconds(timeout)
-        new = new_job(job, payload, options)
-        with send_span([new]):
-            results = await counted([new], self._send([new], timeout))
-            result = results[new.job_id]
-            if isinstance(result, TidelogError):
-                raise result
-        return result
+        return await submit_one(self._dispatcher.send, new_job(job, payload, options), timeout)
 
     async def send_many(
         self, jobs: Iterable[JobRequest | NewJob], *, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -296,7 +256,7 @@ class Client:
         """
         timeout = in_seconds(timeout)
         given = [job if isinstance(job, NewJob) else NewJob(job) async for job in without_blocking(jobs)]
-        return await self._enqueue_in_order(given, lambda batch: self._send(batch, timeout), atomic=True)
+        return await submit_many(self._dispatcher.send, given, timeout, together=True)
 
     async def enqueue_many(
         self,
@@ -330,9 +290,10 @@ class Client:
             ValueError: two jobs have the same `command_id`. Nothing was sent.
         """
         timeout = in_seconds(timeout)
-        _check_on_duplicate(on_duplicate)
+        check_on_duplicate(on_duplicate)
         given = [job if isinstance(job, NewJob) else NewJob(job) async for job in without_blocking(jobs)]
-        return await self._enqueue_many(given, timeout, on_duplicate, atomic=atomic)
+        enqueue = partial(self._dispatcher.enqueue, atomic=atomic)
+        return await submit_many(enqueue, given, timeout, on_duplicate, together=atomic)
 
     # Batches
 
@@ -360,12 +321,12 @@ class Client:
         """
         timeout = in_seconds(timeout)
         new = new_job(job, payload, {**options, "batch": True})
-        return Batch(self, new.job_id, new, timeout)
+        return Batch(self._dispatcher, new.job_id, new, timeout)
 
     def continue_batch(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Batch:
         """Add members to an open batch, and close it at the end of the block, as `batch` does."""
         timeout = in_seconds(timeout)
-        return Batch(self, check_job_id(job_id), None, timeout)
+        return Batch(self._dispatcher, check_job_id(job_id), None, timeout)
 
     async def members(
         self, batch_id: str, *, sequence: int | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -382,14 +343,15 @@ class Client:
         """
         timeout = in_seconds(timeout)
         known = check_job_id(batch_id)
-        partition = self._partition(queue_of(known))
         needed = NO_SEQUENCE if sequence is None else EventSequence(sequence)
         after = NO_SEQUENCE
-        while page := await self._jobs.members(
-            known, partition, after=after, sequence=needed, timeout=timeout
-        ):
+        while True:
+            model = await self._reads.current(self._partition_of(known), timeout, needed)
+            batch = await model.job(known)
+            if batch is None or not (page := await model.members(batch, after=after)):
+                return
             for member in page:
-                yield member
+                yield plain(member)
             after = page[-1].enqueue_sequence
 
     async def close_batch(
@@ -406,7 +368,9 @@ class Client:
             NotOpen: the job is not an open batch.
         """
         timeout = in_seconds(timeout)
-        await self._control(CloseBatch, job_id, Result.CLOSED, timeout, actor, command_id, repeat=True)
+        await self._dispatcher.control(
+            CloseBatch, job_id, timeout, Result.CLOSED, actor=actor, command_id=command_id
+        )
 
     # Controlling jobs and queues
 
@@ -437,15 +401,16 @@ class Client:
             JobChanged: the job has another version than `if_version`.
         """
         timeout = in_seconds(timeout)
-        command = check_command(
-            Cancel, actor=actor, command_id=command_id, job_id=check_job_id(job_id), if_version=if_version
+        reply = await self._dispatcher.control(
+            Cancel,
+            job_id,
+            timeout,
+            *get_args(CancelResult),
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
         )
-        what = f"cancel of {job_id}"
-        reply = await self._request(command, what, timeout)
-        if reply.result is Result.CANCELLED_IMMEDIATELY or reply.result is Result.CANCELLATION_REQUESTED:
-            return reply.result
-        refused = WITHOUT_EFFECT.get(reply.result)
-        raise unexpected_reply(reply, what) if refused is None else refused(job_id)
+        return cast("CancelResult", reply.result)
 
     async def requeue(
         self,
@@ -463,8 +428,14 @@ class Client:
             JobChanged: as for `cancel`.
         """
         timeout = in_seconds(timeout)
-        await self._control(
-            Requeue, job_id, Result.REQUEUED, timeout, actor, command_id, if_version=if_version
+        await self._dispatcher.control(
+            Requeue,
+            job_id,
+            timeout,
+            Result.REQUEUED,
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
         )
 
     async def revive(
@@ -487,7 +458,9 @@ class Client:
             JobChanged: as for `cancel`.
         """
         timeout = in_seconds(timeout)
-        await self._control(Revive, job_id, Result.REVIVED, timeout, actor, command_id, if_version=if_version)
+        await self._dispatcher.control(
+            Revive, job_id, timeout, Result.REVIVED, actor=actor, command_id=command_id, if_version=if_version
+        )
 
     async def pause_job(
         self,
@@ -505,8 +478,14 @@ class Client:
             JobChanged: as for `cancel`.
         """
         timeout = in_seconds(timeout)
-        await self._control(
-            PauseJob, job_id, Result.PAUSED, timeout, actor, command_id, if_version=if_version
+        await self._dispatcher.control(
+            PauseJob,
+            job_id,
+            timeout,
+            Result.PAUSED,
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
         )
 
     async def resume_job(
@@ -525,8 +504,14 @@ class Client:
             JobChanged: as for `cancel`.
         """
         timeout = in_seconds(timeout)
-        await self._control(
-            ResumeJob, job_id, Result.RESUMED, timeout, actor, command_id, if_version=if_version
+        await self._dispatcher.control(
+            ResumeJob,
+            job_id,
+            timeout,
+            Result.RESUMED,
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
         )
 
     async def reschedule(
@@ -548,13 +533,13 @@ class Client:
         """
         timeout = in_seconds(timeout)
         due_time = due_instant(delay, due)
-        await self._control(
+        await self._dispatcher.control(
             Reschedule,
             job_id,
-            Result.RESCHEDULED,
             timeout,
-            actor,
-            command_id,
+            Result.RESCHEDULED,
+            actor=actor,
+            command_id=command_id,
             due_time=None if due_time is None else format_instant(due_time),
             if_version=if_version,
         )
@@ -577,7 +562,9 @@ class Client:
             JobChanged: as for `cancel`.
         """
         timeout = in_seconds(timeout)
-        await self._control(Purge, job_id, Result.PURGED, timeout, actor, command_id, if_version=if_version)
+        await self._dispatcher.control(
+            Purge, job_id, timeout, Result.PURGED, actor=actor, command_id=command_id, if_version=if_version
+        )
 
     async def signal(
         self,
@@ -607,7 +594,7 @@ class Client:
         command = check_command(SendSignal, actor=actor, queue=queue, key=key, payload=value)
         count = 0
         while True:
-            reply = await self._request(command, f"signal {key}", timeout)
+            reply = await self._dispatcher.execute(command, f"signal {key}", timeout)
             if not isinstance(reply, SignalReply) or reply.result is not Result.OK:
                 message = getattr(reply, "message", None)
                 raise InvalidCommand("payload", message) if message else unexpected_reply(reply, "signal")
@@ -626,7 +613,7 @@ class Client:
         """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`."""
         timeout = in_seconds(timeout)
         command = check_command(PauseQueue, actor=actor, command_id=command_id, queue=queue)
-        await self._expect_ok(command, f"pause of {queue}", timeout)
+        await self._dispatcher.expect(command, f"pause of {queue}", timeout, Result.OK)
 
     async def resume_queue(
         self,
@@ -639,7 +626,7 @@ class Client:
         """Start jobs from a paused queue again. Takes the arguments of `cancel`."""
         timeout = in_seconds(timeout)
         command = check_command(ResumeQueue, actor=actor, command_id=command_id, queue=queue)
-        await self._expect_ok(command, f"resume of {queue}", timeout)
+        await self._dispatcher.expect(command, f"resume of {queue}", timeout, Result.OK)
 
     async def set_concurrency_limit(
         self,
@@ -655,7 +642,7 @@ class Client:
         command = check_command(
             SetConcurrencyLimit, actor=actor, command_id=command_id, queue=queue, limit=limit
         )
-        await self._expect_ok(command, f"limit of {queue}", timeout)
+        await self._dispatcher.expect(command, f"limit of {queue}", timeout, Result.OK)
 
     async def set_key_limit(
         self,
@@ -669,7 +656,7 @@ class Client:
         """Limit how many jobs with the same `concurrency_key` run at once. None removes the limit."""
         timeout = in_seconds(timeout)
         command = check_command(SetKeyLimit, actor=actor, command_id=command_id, queue=queue, limit=limit)
-        await self._expect_ok(command, f"key limit of {queue}", timeout)
+        await self._dispatcher.expect(command, f"key limit of {queue}", timeout, Result.OK)
 
     async def set_rate_limit(
         self,
@@ -697,7 +684,7 @@ class Client:
             window_seconds=per,
             burst=burst,
         )
-        await self._expect_ok(command, f"rate limit of {queue}", timeout)
+        await self._dispatcher.expect(command, f"rate limit of {queue}", timeout, Result.OK)
 
     async def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
         """Send any command, and return the reply of the engine, also if that rejects it.
@@ -706,7 +693,7 @@ class Client:
         """
         timeout = in_seconds(timeout)
         is_safe = isinstance(command, Enqueue | TriggerSchedule)
-        return await self._request(command, f"the command {command.TYPE}", timeout, repeat=is_safe)
+        return await self._dispatcher.execute(command, f"the command {command.TYPE}", timeout, repeat=is_safe)
 
     async def execute_enqueues(
         self, commands: list[Enqueue], *, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -720,27 +707,7 @@ class Client:
             OutcomeUnknown: the log has all of them or none. It is safe to repeat the call.
         """
         timeout = in_seconds(timeout)
-        if len(commands) > MAX_ATOMIC_JOBS:
-            raise BatchTooLarge(len(commands))
-        records = {
-            CommandId(str(command.command_id)): self._record(
-                replace(command, reply_to=self._client_id), command.target_queue
-            )
-            async for command in without_blocking(commands)
-        }
-        what = f"enqueue of {plural(len(records), 'job')}"
-        replies = await self._request_atomically(what, records, timeout)
-        for command in commands:
-            if command.command_id not in replies:
-                raise ReplyTimeout(
-                    what,
-                    job_id=command.job_id,
-                    command_id=str(command.command_id),
-                    partition=self._partition(command.target_queue),
-                    timeout=timeout,
-                    advice="It is safe to repeat the call.",
-                )
-        return [replies[command_id] for command_id in records]
+        return await self._dispatcher.execute_all("enqueue", commands, timeout, atomic=True)
 
     # Schedules
 
@@ -759,7 +726,7 @@ class Client:
         """
         timeout = in_seconds(timeout)
         command = schedule.command(actor=actor, command_id=command_id)
-        await self._expect_ok(command, f"put of schedule {schedule.schedule_id}", timeout)
+        await self._dispatcher.expect(command, f"put of schedule {schedule.schedule_id}", timeout, Result.OK)
 
     async def remove_schedule(
         self,
@@ -776,7 +743,7 @@ class Client:
         """
         timeout = in_seconds(timeout)
         command = check_command(RemoveSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
-        await self._expect_ok(command, f"removal of schedule {schedule_id}", timeout)
+        await self._dispatcher.expect(command, f"removal of schedule {schedule_id}", timeout, Result.OK)
 
     async def trigger_schedule(
         self,
@@ -796,7 +763,7 @@ class Client:
         timeout = in_seconds(timeout)
         command = check_command(TriggerSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
         what = f"trigger of schedule {schedule_id}"
-        reply = await self._request(command, what, timeout, repeat=True)
+        reply = await self._dispatcher.execute(command, what, timeout, repeat=True)
         if reply.result is Result.SCHEDULE_NOT_FOUND:
             raise ScheduleNotFound(schedule_id)
         if isinstance(reply, TriggerReply) and reply.job_id is not None:
@@ -816,7 +783,8 @@ class Client:
         """
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
-        return await self._jobs.get(known, self._partition(queue_of(known)), timeout=timeout)
+        record = await (await self._reads.current(self._partition_of(known), timeout)).job(known)
+        return None if record is None else plain(record)
 
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until a job has ended, successfully or not: check its `state`.
@@ -827,7 +795,13 @@ class Client:
         """
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
-        return await self._jobs.wait(known, self._partition(queue_of(known)), timeout=timeout)
+        # Without catching up, a job that this client has just requeued would still look ended.
+        left = await self._reads.catch_up(self._partition_of(known), timeout)
+        model = await self._reads.model()
+        if (ended := await model.wait_terminal(known, timeout=left)) is not None:
+            return plain(ended)
+        record = await model.job(known)
+        raise WaitTimeout(known, timeout, None if record is None else plain(record))
 
     async def why(self, job_id: str) -> Why:
         """Explain why a job is not running. The most important reason comes first.
@@ -862,10 +836,7 @@ class Client:
             InvalidCommand: the name of the queue or a tag is malformed.
             ValueError: a state does not exist, or a time has no time zone.
         """
-        wanted = wanted or read_filters(**filters)
-        partition = None if wanted.queue is None else self._partition(wanted.queue)
-        read = partial(self._jobs.page, partition=partition)
-        return JobList(wanted, read, self._control_all, partial(self._jobs.positions, partition))
+        return JobList(wanted or read_filters(**filters), self._dispatcher, self._reads)
 
     async def schedule(
         self, schedule_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -873,17 +844,19 @@ class Client:
         """Read a schedule from Postgres, as `get` reads a job."""
         timeout = in_seconds(timeout)
         known = check_schedule_id(schedule_id)
-        return await self._jobs.schedule(known, self._partition(queue_of(known)), timeout=timeout)
+        view = await (await self._reads.current(self._partition_of(known), timeout)).schedule(known)
+        return None if view is None else plain(view)
 
     async def schedules(
         self, queue: str | None = None, *, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> list[ScheduleView]:
         """Read the schedules of one queue or of all, ordered by id, as `get` reads a job."""
         timeout = in_seconds(timeout)
-        if queue is None:
-            return await self._jobs.schedules(None, None, timeout=timeout)
-        known = check_queue(queue)
-        return await self._jobs.schedules(known, self._partition(known), timeout=timeout)
+        known = None if queue is None else check_queue(queue)
+        model = await self._reads.current(
+            None if known is None else self._dispatcher.partition(known), timeout
+        )
+        return list(map(plain, await model.schedules(known)))
 
     # Workflows
 
@@ -899,7 +872,8 @@ class Client:
             BatchIncomplete, BatchUnconfirmed: as for `enqueue_many`. It is safe to repeat the call.
         """
         timeout = in_seconds(timeout)
-        await self._enqueue_many(workflow.jobs, timeout, atomic=True, complete_batches=workflow.batches)
+        enqueue = partial(self._dispatcher.enqueue, atomic=True, closing=workflow.batches)
+        await submit_many(enqueue, workflow.jobs, timeout, together=True)
         return workflow.id
 
     async def workflow(
@@ -907,7 +881,7 @@ class Client:
     ) -> WorkflowRecord | None:
         """Read a workflow from Postgres, as `get` reads a job. None if it has no jobs, or all were purged."""
         timeout = in_seconds(timeout)
-        return await self._jobs.workflow(workflow_id, timeout=timeout)
+        return await (await self._reads.current(None, timeout)).workflow(workflow_id)
 
     async def cancel_workflow(
         self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -920,7 +894,7 @@ class Client:
         timeout = in_seconds(timeout)
         cancelled: list[str] = []
         while True:  # a job that succeeds in the meantime may start others
-            live = await self._jobs.workflow_jobs(workflow_id, LIVE_STATES, timeout=timeout)
+            live = await (await self._reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES)
             jobs = [job for job in reversed(live) if not job.cancel_requested]
             if not jobs:
                 return cancelled
@@ -939,10 +913,8 @@ class Client:
             ReplyTimeout: it is safe to repeat the call.
         """
         timeout = in_seconds(timeout)
-
-        ended = await self._jobs.workflow_jobs(
-            workflow_id, REQUEUEABLE_STATES | {JobState.CANCELLED}, timeout=timeout
-        )
+        model = await self._reads.current(None, timeout)
+        ended = await model.workflow_jobs(workflow_id, REQUEUEABLE_STATES | {JobState.CANCELLED})
         cancelled = [
             (job, CancelCause.parse(job.terminal_cause).kind)
             for job in ended
@@ -969,255 +941,12 @@ class Client:
     ) -> list[str]:
         """Send a command about each job. Returns the ids of the steps on which it had an effect."""
         steps = list(jobs)
-        replies = await self._control_all(cls, steps, actor, timeout)
+        replies = await self._dispatcher.control_all(cls, steps, actor, timeout)
         return [
             job.job_id
             for job, reply in zip(steps, replies, strict=True)
             if reply.result not in WITHOUT_EFFECT and job.wire_name != JOIN_WIRE_NAME
         ]
 
-    async def _control_all(
-        self,
-        cls: type[GuardedCommand],
-        jobs: Sequence[JobSummary | WorkflowJob],
-        actor: str | None,
-        timeout: float,
-        *,
-        bulk_id: str = "",
-    ) -> list[Reply]:
-        """Send a command about each job, with no effect on those that have changed. Returns the replies.
-
-        The ids of the commands begin with `bulk_id`. Raises `ReplyTimeout`.
-        """
-        if not jobs:
-            return []
-        sent = {CommandId(f"{bulk_id}{new_id()}"): job for job in jobs}
-
-        def record(command_id: CommandId) -> NewRecord:
-            job = sent[command_id]
-            command = check_command(
-                cls, command_id=command_id, actor=actor, job_id=job.job_id, if_version=job.version
-            )
-            return self._record(replace(command, reply_to=self._client_id), queue_of(job.job_id))
-
-        what = f"{cls.TYPE} of {plural(len(sent), 'job')}"
-        replies = await self._exchange.request(what, {each: each for each in sent}, record, timeout=timeout)
-        if missing := sent.keys() - replies.keys():
-            command_id = min(missing)
-            job_id = sent[command_id].job_id
-            raise ReplyTimeout(
-                what,
-                job_id=job_id,
-                command_id=command_id,
-                partition=self._partition(queue_of(job_id)),
-                timeout=timeout,
-                advice="It is safe to repeat the call.",
-            )
-        return [replies[command_id] for command_id in sent]
-
-    async def _enqueue_many(
-        self,
-        jobs: Sequence[NewJob],
-        timeout: float,
-        on_duplicate: OnDuplicate = "return",
-        *,
-        atomic: bool,
-        complete_batches: Sequence[str] = (),
-    ) -> list[str]:
-        """As `enqueue_many`. With `atomic`, it can also close batches that get all their members."""
-        try:
-            return await self._enqueue_in_order(
-                jobs,
-                lambda batch: self._enqueue(batch, timeout, atomic=atomic, complete_batches=complete_batches),
-                on_duplicate,
-                atomic=atomic,
-            )
-        except OutcomeUnknown as error:
-            raise BatchUnconfirmed(jobs, timeout) from error
-
-    async def _enqueue_in_order(
-        self,
-        jobs: Sequence[NewJob],
-        enqueue: Callable[[Sequence[NewJob]], Awaitable[dict[str, str | TidelogError]]],
-        on_duplicate: OnDuplicate = "return",
-        *,
-        atomic: bool,
-    ) -> list[str]:
-        """Return the ids of all jobs. Raises `BatchIncomplete` if there is an exception instead of one."""
-        with send_span(jobs):
-            results = await enqueue_in_order(
-                jobs, lambda batch: counted(batch, enqueue(batch)), atomic=atomic
-            )
-            results = _accept_duplicates(results, on_duplicate)
-            accepted = [result for result in results if not isinstance(result, TidelogError)]
-            if len(accepted) < len(results):
-                raise BatchIncomplete(results)
-        return accepted
-
-    async def _enqueue(
-        self,
-        jobs: Sequence[NewJob],
-        timeout: float,
-        *,
-        atomic: bool = False,
-        complete_batches: Sequence[str] = (),
-    ) -> dict[str, str | TidelogError]:
-        """Send the commands of several jobs together. Returns the id or the exception of each job."""
-        what = f"enqueue of {_names(jobs)}"
-        if atomic:
-            if len(jobs) > MAX_ATOMIC_JOBS:  # before they are encoded
-                raise BatchTooLarge(len(jobs))
-            records = {new.command_id: self._enqueue_record(new) async for new in without_blocking(jobs)}
-            for job_id in map(JobId, complete_batches):
-                command_id = CommandId(new_id())
-                close = CloseBatch(command_id=command_id, reply_to=self._client_id, job_id=job_id)
-                records[command_id] = self._record(close, queue_of(job_id))
-            replies = await self._request_atomically(what, records, timeout)
-        else:
-            replies = await self._exchange.request(
-                what, {new.command_id: new for new in jobs}, self._enqueue_record, timeout=timeout
-            )
-        results: dict[str, str | TidelogError] = {}
-        for new in jobs:
-            reply = replies.get(new.command_id)
-            results[new.job_id] = (
-                ReplyTimeout(
-                    f"enqueue of {new.job_id}",
-                    job_id=new.job_id,
-                    command_id=new.command_id,
-                    partition=self._partition(new.queue),
-                    timeout=timeout,
-                    advice=f"It is safe to repeat it with the same key and command_id={new.command_id!r}.",
-                )
-                if reply is None
-                else result_of(new, reply)
-            )
-        return results
-
-    async def _send(self, jobs: Sequence[NewJob], timeout: float) -> dict[str, str | TidelogError]:
-        """Write the commands of several jobs to the log. Returns the id or the exception of each job.
-
-        Raises `LogUnavailable` if nothing was sent, or `ClientClosed`, whose message says if anything was.
-        """
-        results: dict[str, str | TidelogError] = {}
-        for chunk in in_chunks((new, self._record(new.command(), new.queue)) for new in jobs):
-            what = f"enqueue of {_names(list(chunk))}"
-            try:
-                await self._exchange.send(what, list(chunk.values()), timeout=timeout)
-            except OutcomeUnknown:
-                results |= {new.job_id: SendUnconfirmed(new.job_id, new.command_id, timeout) for new in chunk}
-                break
-            except (LogUnavailable, ClientClosed) as error:
-                if not results:
-                    raise
-                results |= {new.job_id: error for new in chunk}
-                break
-            results |= {new.job_id: new.job_id for new in chunk}
-        return {new.job_id: results.get(new.job_id) or NotSent(new.job_id) for new in jobs}
-
-    async def _request_atomically(
-        self, what: str, records: Mapping[CommandId, NewRecord], timeout: float
-    ) -> Mapping[CommandId, Reply]:
-        """Append commands in one transaction, and return the replies that arrive in time."""
-        size = sum(len(record.value or b"") for record in records.values())
-        if size > MAX_ATOMIC_BYTES:
-            raise BatchTooLarge(len(records), size)
-        return await self._exchange.request(
-            what, records, lambda record: record, timeout=timeout, atomic=True
-        )
-
-    async def _request(self, command: Command, what: str, timeout: float, *, repeat: bool = False) -> Reply:
-        """Send a command and return its reply. Raises `ReplyTimeout`."""
-        command_id = command.command_id or CommandId(new_id())
-        [queue] = command.routing_keys()
-        record = self._record(replace(command, command_id=command_id, reply_to=self._client_id), queue)
-        replies = await self._exchange.request(
-            what, {command_id: record}, lambda record: record, timeout=timeout, repeat=repeat
-        )
-        if command_id not in replies:
-            raise ReplyTimeout(
-                what,
-                job_id=command.job_id if isinstance(command, JobCommand) else None,
-                command_id=command_id,
-                partition=self._partition(queue),
-                timeout=timeout,
-                advice=f"It is safe to repeat it with command_id={command_id!r}."
-                if repeat
-                else f"Before you repeat it, check with {_how_to_check(command)} whether it took effect.",
-            )
-        return replies[command_id]
-
-    async def _control(
-        self,
-        cls: type[JobCommand],
-        job_id: str,
-        expected: Result,
-        timeout: float,
-        actor: str | None,
-        command_id: str | None,
-        *,
-        repeat: bool = False,
-        **fields: Json,
-    ) -> None:
-        """Send a command about a job, and raise the exception for any other result than `expected`."""
-        command = check_command(
-            cls, actor=actor, command_id=command_id, job_id=check_job_id(job_id), **fields
-        )
-        what = f"{cls.TYPE} of {job_id}"
-        reply = await self._request(command, what, timeout, repeat=repeat)
-        if reply.result is expected:
-            return
-        refused = WITHOUT_EFFECT.get(reply.result)
-        raise unexpected_reply(reply, what) if refused is None else refused(job_id)
-
-    async def _expect_ok(self, command: Command, what: str, timeout: float) -> None:
-        reply = await self._request(command, what, timeout)
-        if reply.result is Result.SCHEDULE_NOT_FOUND and isinstance(command, RemoveSchedule):
-            raise ScheduleNotFound(command.schedule_id)
-        if reply.result is not Result.OK:
-            raise unexpected_reply(reply, what)
-
-    def _enqueue_record(self, new: NewJob) -> NewRecord:
-        return self._record(new.command(reply_to=self._client_id), new.queue)
-
-    def _record(self, command: Command, queue: QueueName) -> NewRecord:
-        return NewRecord(self._topic, self._partition(queue), queue.encode(), encode_command(command))
-
-    def _partition(self, queue: QueueName) -> Partition:
-        return partition_of(queue, self._partitions)
-
-
-def _names(jobs: Sequence[NewJob]) -> str:
-    return f"{jobs[0].job_id}{f' and {len(jobs) - 1} more' if len(jobs) > 1 else ''}"
-
-
-def _check_on_duplicate(on_duplicate: str) -> None:
-    if on_duplicate not in get_args(OnDuplicate):
-        raise ValueError(f"on_duplicate is {on_duplicate!r}; it must be 'return' or 'raise'")
-
-
-def _accept_duplicates(
-    results: Sequence[str | TidelogError], on_duplicate: OnDuplicate
-) -> list[str | TidelogError]:
-    """The job id instead of each `Duplicate`, unless the caller wants them to be raised.
-
-    Logs a warning if existing jobs have failed, because the caller may expect them to run.
-    """
-    if on_duplicate == "raise":
-        return list(results)
-    duplicates = [result for result in results if isinstance(result, Duplicate)]
-    if failed := [duplicate for duplicate in duplicates if duplicate.state in REQUEUEABLE_STATES]:
-        more = f" The same applies to {plural(len(failed) - 1, 'more job')}." if len(failed) > 1 else ""
-        _logger.warning("Nothing was enqueued: %s%s", failed[0], more)
-    return [result.job_id if isinstance(result, Duplicate) else result for result in results]
-
-
-def _how_to_check(command: Command) -> str:
-    """The command line that shows whether a command took effect."""
-    if isinstance(command, JobCommand):
-        return suggest("job", command.job_id)
-    if isinstance(command, ScheduleCommand):
-        return suggest("schedule", command.schedule_id)
-    if isinstance(command, SendSignal):
-        return suggest("jobs", queue=command.queue, state=JobState.AWAITING_PARENT)
-    return "`tidelog queues`"
+    def _partition_of(self, job_or_schedule_id: JobId | ScheduleId) -> Partition:
+        return self._dispatcher.partition(queue_of(job_or_schedule_id))

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, Protocol, TypeVar
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from tidelog.client.errors import ClientClosed
+from tidelog.client.ids import new_id
 from tidelog.client.inbox import Inbox
-from tidelog.client.sender import MAX_APPEND_BYTES, Sender
-from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown
-from tidelog_events import identity
-from tidelog_events.identity import CommandId, Partition
+from tidelog.client.sender import APPEND_TIMEOUT, MAX_APPEND_BYTES, Sender, TransactionalAppender
+from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown
+from tidelog.log.topics import Topics
+from tidelog_events.identity import ClientId, CommandId, Partition, Sequence
 from tidelog_events.replies import Reply
 
 _logger = logging.getLogger(__name__)
@@ -39,8 +42,37 @@ def in_chunks(records: Iterable[tuple[T, NewRecord]]) -> Iterator[dict[T, NewRec
     yield chunk
 
 
+@dataclass(slots=True)
+class Request:
+    """One or many commands that are sent together.
+
+    Attributes:
+        what: names the call in error messages ("enqueue of billing/42").
+        command_ids: the commands, in the order of sending.
+        encode: makes the record of a command. It is called when the command is sent.
+        timeout: seconds without a reply after which the call ends.
+        atomic: whether to send all commands in one transaction.
+        repeat: whether commands may be sent twice: after an append with an unknown outcome, and once when
+            half of the remaining time has passed without a reply. Only for idempotent commands.
+    """
+
+    what: str
+    command_ids: Collection[CommandId]
+    encode: Callable[[CommandId], NewRecord]
+    timeout: float
+    atomic: bool = False
+    repeat: bool = True
+
+    def records(self, command_ids: Iterable[CommandId]) -> Iterator[tuple[CommandId, NewRecord]]:
+        """Encode some of the commands lazily."""
+        return ((command_id, self.encode(command_id)) for command_id in command_ids)
+
+
 class Channel(Protocol):
     """How a client reaches engines: through an `Exchange`, or in memory in `tidelog.testing`."""
+
+    client_id: ClientId
+    """The `reply_to` of the commands."""
 
     @property
     def pending(self) -> int:
@@ -52,38 +84,28 @@ class Channel(Protocol):
         """Whether it accepts no more commands."""
         ...
 
-    async def request(
-        self,
-        what: str,
-        commands: Mapping[CommandId, T],
-        encode: Callable[[T], NewRecord],
-        *,
-        timeout: float,
-        atomic: bool = False,
-        repeat: bool = True,
-    ) -> Mapping[CommandId, Reply]:
+    async def request(self, request: Request) -> Mapping[CommandId, Reply]:
         """Send commands and return the replies that arrive in time."""
         ...
 
-    async def send(self, what: str, records: list[NewRecord], *, timeout: float) -> None:
+    async def send(self, request: Request) -> None:
         """Return once the log has the commands."""
         ...
 
 
 class _Call:
-    """The commands of one `request`.
+    """A `Request` in flight.
 
     Attributes:
         missing: the commands without a reply, in the order of sending.
         replies: the replies so far.
-        is_sent: whether the log may have some of the commands.
     """
 
     def __init__(self, what: str, command_ids: Iterable[CommandId], timeout: float) -> None:
         self.what = what
         self.missing = dict.fromkeys(command_ids)
         self.replies: dict[CommandId, Reply] = {}
-        self.is_sent = False
+        self._is_sent = False  # whether the log may have some of the commands
         self._timeout = timeout
         self._end = time.monotonic() + timeout
         self._failure: str | None = None
@@ -106,6 +128,39 @@ class _Call:
         self._failure = reason
         self._changed.set()
 
+    async def send_in_chunks(
+        self, records: Iterable[tuple[CommandId, NewRecord]], sender: Sender, *, repeat: bool
+    ) -> None:
+        """Encode and send a chunk at a time. Engines process the first chunks while the last are encoded."""
+        for chunk in in_chunks(records):
+            await self.send(chunk, sender, repeat=repeat)
+            if not self.seconds_left:
+                return
+
+    async def send(
+        self, records: Mapping[CommandId, NewRecord], sender: Sender, *, repeat: bool, atomic: bool = False
+    ) -> None:
+        """Send some of the commands in one append.
+
+        `LogUnavailable` is raised only if no command of the call was sent. Otherwise, the unsent commands get
+        no reply.
+        """
+        try:
+            await sender.send(
+                self.what,
+                list(records.values()),
+                timeout=self.seconds_left,
+                repeat=lambda: repeat and self.replies.keys().isdisjoint(records),
+                is_durable=not repeat,
+            )
+        except LogUnavailable:
+            if not self._is_sent:
+                raise
+        except OutcomeUnknown:
+            if atomic and not self.replies:
+                raise
+        self._is_sent = True
+
     async def wait_for_progress(self, *, within: float) -> bool:
         """Wait for replies. Returns whether one arrived. Raises `ClientClosed` if no more will arrive."""
         try:
@@ -121,31 +176,33 @@ class _Call:
         return True
 
 
-class Exchange:
-    """Connects one client with the engines. A background task reads the replies.
+class _Link(NamedTuple):
+    """What an open exchange writes to. Atomic requests use `transactions`, all others `sender`."""
 
-    Args:
-        inbox: receives the replies. The caller closes it.
-        sender: for single commands and batches. `close` closes it.
-        transactions: for atomic batches. `close` closes it.
-        positions: for each partition, the sequence of the last event that a reply mentioned. Updated here.
+    log: Log
+    sender: Sender
+    transactions: Sender
+
+
+class Exchange:
+    """Connects one client with the engines, when it is first used. A background task reads the replies.
+
+    Attributes:
+        client_id: the `reply_to` of the commands.
+        topics: the topic names of the installation.
+        written: for each partition, the last event that a reply has mentioned.
     """
 
-    def __init__(
-        self,
-        inbox: Inbox,
-        sender: Sender,
-        transactions: Sender,
-        positions: dict[Partition, identity.Sequence],
-    ) -> None:
-        self._inbox = inbox
-        self._sender = sender
-        self._transactions = transactions
+    def __init__(self, open_log: Callable[[], AbstractAsyncContextManager[Log]], topics: Topics) -> None:
+        self.client_id = ClientId(f"client-{new_id()}")
+        self.written: dict[Partition, Sequence] = {}
+        self._open_log = open_log
+        self.topics = topics
+        self._opening = asyncio.Lock()
+        self._link: _Link | None = None
+        self._stack = AsyncExitStack()
         self._calls: dict[CommandId, _Call] = {}
         self._closed: str | None = None
-        self._positions = positions
-        self._reading = asyncio.create_task(self._read(), name="tidelog client inbox")
-        self._reading.add_done_callback(self._reading_ended)
 
     @property
     def pending(self) -> int:
@@ -157,27 +214,18 @@ class Exchange:
         """Whether it accepts no more commands."""
         return self._closed is not None
 
-    async def request(
-        self,
-        what: str,
-        commands: Mapping[CommandId, T],
-        encode: Callable[[T], NewRecord],
-        *,
-        timeout: float,
-        atomic: bool = False,
-        repeat: bool = True,
-    ) -> Mapping[CommandId, Reply]:
-        """Send commands, and return the replies that arrive in time.
+    async def log(self) -> Log:
+        """The log. Connects if necessary.
 
-        Args:
-            what: the call, for error messages ("enqueue of billing/42").
-            commands: the arguments for `encode`, by command id.
-            encode: makes the record of a command. Called when the command is sent.
-            timeout: seconds without a reply after which the call ends.
-            atomic: send all commands in one transaction.
-            repeat: whether commands may be sent twice: after an append with an unknown outcome, and once
-                when half of the remaining time has passed without a reply. Only for commands that are
-                idempotent by their id.
+        Raises:
+            UnknownTopic: the topics do not exist; `tidelog init` creates them.
+            LogUnavailable: the log does not respond.
+            ClientClosed: it was closed before it connected.
+        """
+        return (await self._open()).log
+
+    async def request(self, request: Request) -> Mapping[CommandId, Reply]:
+        """Send commands, and return the replies that arrive in time.
 
         Raises:
             LogUnavailable: nothing was sent.
@@ -185,18 +233,20 @@ class Exchange:
             ClientClosed: the client was closed before or during the call.
             ValueError: another call with one of the command ids still waits for its reply.
         """
+        link = self._link or await self._open()
+        what, command_ids, repeat = request.what, request.command_ids, request.repeat
         if self._closed is not None:
             raise ClientClosed(f"{self._closed}: {what} was not sent.")
-        for command_id in commands.keys() & self._calls.keys():
+        for command_id in filter(self._calls.__contains__, command_ids):
             raise ValueError(f"command_id {command_id!r} is in use by another call that is still waiting")
-        call = _Call(what, commands, timeout)
-        self._calls.update(dict.fromkeys(commands, call))
+        call = _Call(what, command_ids, request.timeout)
+        self._calls.update(dict.fromkeys(command_ids, call))
         try:
-            records = ((command_id, encode(command)) for command_id, command in commands.items())
-            if atomic:
-                await self._send(call, dict(records), self._transactions, repeat=repeat)
+            records = request.records(command_ids)
+            if request.atomic:
+                await call.send(dict(records), link.transactions, repeat=repeat, atomic=True)
             else:
-                await self._send_in_chunks(call, records, repeat=repeat)
+                await call.send_in_chunks(records, link.sender, repeat=repeat)
             while call.missing:
                 left = call.seconds_left
                 if await call.wait_for_progress(within=left / 2 if repeat else left):
@@ -205,14 +255,13 @@ class Exchange:
                     break
                 _logger.info("No reply to %s yet. Sending it once more.", what)
                 repeat = False
-                again = [(command_id, encode(commands[command_id])) for command_id in call.missing]
-                await self._send_in_chunks(call, again, repeat=True)
+                await call.send_in_chunks(list(request.records(call.missing)), link.sender, repeat=True)
             return call.replies
         finally:
             for command_id in call.missing:
                 self._calls.pop(command_id, None)
 
-    async def send(self, what: str, records: list[NewRecord], *, timeout: float) -> None:
+    async def send(self, request: Request) -> None:
         """Return once the log has the commands. A retry may write them twice.
 
         Raises:
@@ -220,57 +269,53 @@ class Exchange:
             OutcomeUnknown: the log may have the commands.
             ClientClosed: the client was closed before or during the call.
         """
-        await self._sender.send(what, records, timeout=timeout)
+        link = self._link or await self._open()
+        records = [request.encode(command_id) for command_id in request.command_ids]
+        await link.sender.send(request.what, records, timeout=request.timeout)
 
     async def close(self) -> None:
-        """Fail the pending calls, and stop within a few seconds."""
-        self._fail_calls("The client was closed")
-        await asyncio.gather(self._sender.close(), self._transactions.close())
-        self._reading.cancel()
-        await asyncio.wait([self._reading], timeout=_CLOSE_TIMEOUT)
+        """Fail the pending calls, and close the log within a few seconds."""
+        async with self._opening:
+            self._fail_calls("The client was closed")
+            await self._stack.aclose()
 
-    async def _send_in_chunks(
-        self, call: _Call, records: Iterable[tuple[CommandId, NewRecord]], *, repeat: bool
-    ) -> None:
-        """Encode and send a chunk at a time. Engines process the first chunks while the last are encoded."""
-        for chunk in in_chunks(records):
-            await self._send(call, chunk, self._sender, repeat=repeat)
-            if not call.seconds_left:
-                return
+    async def _open(self) -> _Link:
+        async with self._opening:
+            if self._link is not None:
+                return self._link
+            if self._closed is not None:
+                raise ClientClosed("The client was closed. Nothing was sent.")
+            async with AsyncExitStack() as stack:
+                log = await stack.enter_async_context(self._open_log())
+                inbox = Inbox(log, self.topics, self.client_id)
+                stack.push_async_callback(inbox.close)
+                await inbox.start()
+                transactional_id = self.topics.client_transactional_id(self.client_id)
+                transactions = TransactionalAppender(
+                    lambda: log.writer(transactional_id, transaction_seconds=APPEND_TIMEOUT)
+                )
+                self._link = _Link(
+                    log, Sender(await log.producer()), Sender(transactions, close_timeout=APPEND_TIMEOUT)
+                )
+                reading = asyncio.create_task(self._read(inbox), name="tidelog client inbox")
+                reading.add_done_callback(self._reading_ended)
+                stack.push_async_callback(self._stop, self._link, reading)
+                self._stack = stack.pop_all()
+            return self._link
 
-    async def _send(
-        self, call: _Call, records: Mapping[CommandId, NewRecord], sender: Sender, *, repeat: bool
-    ) -> None:
-        """Send some records of a call.
+    @staticmethod
+    async def _stop(link: _Link, reading: asyncio.Task[None]) -> None:
+        await asyncio.gather(link.sender.close(), link.transactions.close())
+        reading.cancel()
+        await asyncio.wait([reading], timeout=_CLOSE_TIMEOUT)
 
-        `LogUnavailable` is raised only if no command of the call was sent. Otherwise, the unsent commands get
-        no reply.
-        """
-        try:
-            await sender.send(
-                call.what,
-                list(records.values()),
-                timeout=call.seconds_left,
-                repeat=lambda: repeat and call.replies.keys().isdisjoint(records),
-                is_durable=not repeat,
-            )
-        except LogUnavailable:
-            if not call.is_sent:
-                raise
-        except OutcomeUnknown:
-            if sender is self._transactions and not call.replies:
-                raise
-            call.is_sent = True
-        else:
-            call.is_sent = True
-
-    async def _read(self) -> None:
+    async def _read(self, inbox: Inbox) -> None:
         while True:
-            for reply in await self._inbox.read(timeout=_READ_TIMEOUT):
+            for reply in await inbox.read(timeout=_READ_TIMEOUT):
                 if not isinstance(reply, Reply):
                     continue
-                known = self._positions.get(reply.partition, reply.sequence)
-                self._positions[reply.partition] = max(known, reply.sequence)
+                known = self.written.get(reply.partition, reply.sequence)
+                self.written[reply.partition] = max(known, reply.sequence)
                 call = None if reply.command_id is None else self._calls.pop(reply.command_id, None)
                 # Without a call, the reply is late or a duplicate.
                 if call is not None and reply.command_id is not None:

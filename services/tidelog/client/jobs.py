@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Final, Literal, Protocol, TypedDict, Unpack
+from typing import Final, Literal, TypedDict, Unpack
 
 import msgspec
 
 from tidelog.client.checking import check_queue
+from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_reply
 from tidelog.client.ids import new_id
 from tidelog.client.newjob import TagLike, encoded_tags
+from tidelog.client.reading import Reads
 from tidelog.client.snapshot import Snapshot
 from tidelog.formatting import plural
 from tidelog_events import identity
@@ -25,7 +27,7 @@ from tidelog_events.instants import Instant, NotAnInstant, from_datetime
 from tidelog_events.replies import Reply, Result
 from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
-from tidelog_events.wire import Tag, read_tag
+from tidelog_events.wire import Tag, plain, read_tag
 from tidelog_projections.jobs import JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.paging import DEFAULT_PAGE, MAX_PAGE
 
@@ -121,34 +123,6 @@ PURGE: Final = BulkAction(Purge, TERMINAL_STATES, frozenset({Result.PURGED}), Re
 ACTIONS: Final = {action.command.TYPE: action for action in (CANCEL, REQUEUE, PURGE)}
 
 
-class ReadPage(Protocol):
-    """Reads a page of jobs from Postgres."""
-
-    async def __call__(
-        self, filters: JobFilter, *, limit: int, after: str | None, timeout: float
-    ) -> JobPage: ...
-
-
-class ReadPositions(Protocol):
-    """Reads the sequence of the last event that Postgres has of each partition."""
-
-    async def __call__(self, *, timeout: float) -> Mapping[identity.Partition, identity.Sequence]: ...
-
-
-class ControlAll(Protocol):
-    """Sends a command about each job, with no effect on those that have changed. Returns the replies."""
-
-    async def __call__(
-        self,
-        cls: type[Cancel | Requeue | Purge],
-        jobs: Sequence[JobSummary],
-        actor: str | None,
-        timeout: float,
-        *,
-        bulk_id: str,
-    ) -> Sequence[Reply]: ...
-
-
 class JobList:
     """The jobs that match some filters, without payloads and outputs. `Client.jobs` returns it.
 
@@ -159,13 +133,11 @@ class JobList:
     ```
     """
 
-    def __init__(
-        self, filters: JobFilter, read: ReadPage, control: ControlAll, positions: ReadPositions
-    ) -> None:
-        self._positions = positions
+    def __init__(self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads) -> None:
         self._filters = filters
-        self._read = read
-        self._control = control
+        self._dispatcher = dispatcher
+        self._reads = reads
+        self._partition = None if filters.queue is None else dispatcher.partition(filters.queue)
 
     async def __aiter__(self) -> AsyncIterator[JobSummary]:
         """Every job, read page by page. Those that change meanwhile may be missing.
@@ -239,6 +211,20 @@ class JobList:
         """Delete all jobs of the list that have ended. Options and errors as for `cancel`."""
         return await self._apply(PURGE, **options)
 
+    async def _read(self, filters: JobFilter, *, limit: int, after: str | None, timeout: float) -> JobPage:
+        """Only the first page waits for the effects of the client's commands."""
+        if after is None:
+            await self._reads.catch_up(self._partition, timeout)
+        page = await (await self._reads.model()).page(filters, limit=limit, after=after)
+        return JobPage(list(map(plain, page.jobs)), page.after)
+
+    async def _positions(self, timeout: float) -> dict[identity.Partition, identity.Sequence]:
+        """The last event that can be read, in each partition of the list."""
+        found = await (await self._reads.current(self._partition, timeout)).positions()
+        return {
+            each: position.sequence for each, position in found.items() if self._partition in {None, each}
+        }
+
     async def _apply(
         self,
         action: BulkAction,
@@ -259,7 +245,7 @@ class JobList:
         selection: _Selection
         if dry_run:
             if known is None:
-                positions = await self._positions(timeout=timeout)
+                positions = await self._positions(timeout)
                 known = Snapshot.take(action.command.TYPE, filters, positions, start=after)
             selection = _Counting(known, after)
         else:
@@ -272,7 +258,7 @@ class JobList:
             replies: Sequence[Reply] = ()
             if not dry_run:
                 try:
-                    replies = await self._control(
+                    replies = await self._dispatcher.control_all(
                         action.command, jobs, actor, timeout, bulk_id=f"{total.bulk_id}-"
                     )
                 except TidelogError as error:

@@ -1,14 +1,17 @@
-"""`enqueue_many`: jobs that may be parents of each other, and the result of each job."""
+"""The results of enqueues, and the order in which jobs that may be parents of each other are sent."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
-from typing import Final, Protocol, TypeVar
+from typing import Final, Literal, Protocol, TypeAlias, TypeVar, get_args
 
 from tidelog.client.errors import (
+    BatchIncomplete,
     BatchNotOpen,
+    BatchUnconfirmed,
     ClientClosed,
     CommandRefused,
     Conflict,
@@ -20,15 +23,27 @@ from tidelog.client.errors import (
     WireNameTooLong,
     unexpected_reply,
 )
+from tidelog.client.metrics import counted
 from tidelog.client.newjob import NewJob
-from tidelog.log.port import LogUnavailable
+from tidelog.client.tracing import send_span
+from tidelog.formatting import plural
+from tidelog.log.port import LogUnavailable, OutcomeUnknown
 from tidelog_events.errors import TidelogError
 from tidelog_events.replies import EnqueueReply, Reply, Result
+from tidelog_events.states import REQUEUEABLE_STATES
 
 _YIELD_INTERVAL: Final = 500
 """How many jobs are checked or encoded before other tasks on the event loop can run."""
 
+_logger = logging.getLogger("tidelog.client.client")  # the name by which applications filter these warnings
+
 T = TypeVar("T")
+OnDuplicate: TypeAlias = Literal["return", "raise"]
+"""What an enqueue does if the job already exists: return its id, or raise `Duplicate`."""
+Results: TypeAlias = dict[str, str | TidelogError]
+"""The id or the error of each job, by job id."""
+Submit: TypeAlias = Callable[[Sequence[NewJob], float], Awaitable[Results]]
+"""Sends jobs together with a timeout: `Dispatcher.enqueue` or `Dispatcher.send`."""
 
 
 async def without_blocking(jobs: Iterable[T] | AsyncIterable[T]) -> AsyncIterator[T]:
@@ -51,18 +66,73 @@ class _HasParents(Protocol):
 JobT = TypeVar("JobT", bound=_HasParents)
 
 
-async def enqueue_in_order(
-    jobs: Sequence[NewJob],
-    enqueue: Callable[[Sequence[NewJob]], Awaitable[Mapping[str, str | TidelogError]]],
-    *,
-    atomic: bool,
-) -> list[str | TidelogError]:
-    """Enqueue jobs that may be parents of each other. Returns the id or exception of each, in input order.
+def check_on_duplicate(on_duplicate: str) -> None:
+    """Raise `ValueError` unless it is one of `OnDuplicate`."""
+    if on_duplicate not in get_args(OnDuplicate):
+        raise ValueError(f"on_duplicate is {on_duplicate!r}; it must be 'return' or 'raise'")
 
-    Args:
-        jobs: of several with the same id, only the first is sent.
-        enqueue: sends jobs together, and returns their results by id.
-        atomic: send all jobs together, and parents before their children.
+
+async def submit_one(
+    submit: Submit, job: NewJob, timeout: float, on_duplicate: OnDuplicate = "return"
+) -> str:
+    """Submit a job within a span, and return its id or raise its error."""
+    with send_span([job]):
+        results = await counted([job], submit([job], timeout))
+        [result] = _accept_duplicates([results[job.job_id]], on_duplicate)
+        if isinstance(result, TidelogError):
+            raise result
+    return result
+
+
+async def submit_many(
+    submit: Submit,
+    jobs: Sequence[NewJob],
+    timeout: float,
+    on_duplicate: OnDuplicate = "return",
+    *,
+    together: bool = False,
+) -> list[str]:
+    """Submit jobs within a span, and return their ids in input order.
+
+    Raises:
+        BatchIncomplete: a job has an error instead of an id.
+        BatchUnconfirmed: the outcome of an atomic append is unknown.
+    """
+    try:
+        with send_span(jobs):
+            results = await _submit_in_order(submit, jobs, timeout, together=together)
+            results = _accept_duplicates(results, on_duplicate)
+            accepted = [result for result in results if not isinstance(result, TidelogError)]
+            if len(accepted) < len(results):
+                raise BatchIncomplete(results)
+    except OutcomeUnknown as error:
+        raise BatchUnconfirmed(jobs, timeout) from error
+    return accepted
+
+
+def _accept_duplicates(
+    results: list[str | TidelogError], on_duplicate: OnDuplicate
+) -> list[str | TidelogError]:
+    """The job id instead of each `Duplicate`, unless the caller wants them to be raised.
+
+    Logs a warning if existing jobs have failed, because the caller may expect them to run.
+    """
+    if on_duplicate == "raise":
+        return results
+    duplicates = [result for result in results if isinstance(result, Duplicate)]
+    if failed := [duplicate for duplicate in duplicates if duplicate.state in REQUEUEABLE_STATES]:
+        more = f" The same applies to {plural(len(failed) - 1, 'more job')}." if len(failed) > 1 else ""
+        _logger.warning("Nothing was enqueued: %s%s", failed[0], more)
+    return [result.job_id if isinstance(result, Duplicate) else result for result in results]
+
+
+async def _submit_in_order(
+    submit: Submit, jobs: Sequence[NewJob], timeout: float, *, together: bool
+) -> list[str | TidelogError]:
+    """Submit parents before their children. Returns the id or the error of each job, in input order.
+
+    Each generation takes a call of `submit`, unless they are sent `together`. Of several jobs with the same
+    id, only the first is sent.
 
     Raises:
         UnknownParent: the jobs have a circular dependency.
@@ -76,16 +146,16 @@ async def enqueue_in_order(
     if len({job.command_id for job in by_id.values()}) < len(by_id):
         raise ValueError("two jobs have the same command_id; omit it for a random one")
     in_order = generations(by_id)
-    if atomic:
+    if together:
         in_order = [[job for generation in in_order for job in generation]]
-    results: dict[str, str | TidelogError] = {}
+    results: Results = {}
     has_unconfirmed = False
     for generation in filter(None, in_order):
         if has_unconfirmed:  # a parent may be missing
             results |= {job.job_id: NotSent(job.job_id) for job in generation}
             continue
         try:
-            results |= (latest := await enqueue(generation))
+            results |= (latest := await counted(generation, submit(generation, timeout)))
         except (LogUnavailable, ClientClosed) as error:
             if not results:
                 raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import reprlib
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -12,15 +13,15 @@ from typing import Final, Literal, TypeAlias, TypedDict, get_args
 from msgspec.structs import replace
 
 from tidelog.client.checking import check_command, check_queue
-from tidelog.client.errors import (
+from tidelog.client.ids import new_id, now
+from tidelog.client.invalid import (
     InvalidCommand,
     PayloadTooLarge,
     TooManyParents,
     WireNameTooLong,
 )
-from tidelog.client.ids import new_id, now
-from tidelog.client.tracing import current_context
-from tidelog.handler.jobs import JobDefinition, JobRequest, Retry, policy_of
+from tidelog.client.job_request import JobRequest
+from tidelog.retry import Retry, policy_of
 from tidelog_events import identity
 from tidelog_events.bounds import MAX_KEY_CHARS, MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.commands import Enqueue
@@ -223,7 +224,7 @@ class NewJob:
             reply_to=reply_to,
             job_id=self.job_id,
             payload=self._payload,
-            trace_context=current_context() if context is None else context,
+            trace_context=_current_trace_context() if context is None else context,
         )
 
     def __repr__(self) -> str:
@@ -286,7 +287,7 @@ def request_of(job: object, payload: object) -> JobRequest:
     """
     if isinstance(job, str):
         return JobRequest(job, _payload_of(payload), DEFAULT_QUEUE, DEFAULT_RETRY)
-    if isinstance(job, JobDefinition):
+    if callable(job) and hasattr(job, "wire_name"):
         raise TypeError(f"{job!r} is a handler. Pass the result of its .job(...), with the job's arguments")
     if not isinstance(job, JobRequest):
         raise TypeError(
@@ -371,3 +372,14 @@ def _check_limits(job: NewJob, payload: bytes) -> JsonBytes:
     if len(job.parents) > MAX_PARENTS:
         raise TooManyParents(job.job_id, len(job.parents))
     return JsonBytes(payload)
+
+
+def _current_trace_context() -> str | None:
+    """The context of the current span, for the jobs that are enqueued in it. None without one."""
+    if "opentelemetry.trace" not in sys.modules:
+        return None
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    carrier: dict[str, str] = {}
+    TraceContextTextMapPropagator().inject(carrier)
+    return carrier.get("traceparent")

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from tidelog.client.checking import check_command
 from tidelog.client.errors import InvalidCommand, shown
 from tidelog.client.ids import now
+from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import PriorityName, TagLike, encoded_tags, priority_number, request_of
-from tidelog.handler.jobs import JobRequest, Retry, policy_of
+from tidelog.retry import Retry, policy_of
 from tidelog_events.commands import PutSchedule
 from tidelog_events.cron import read_cron
 from tidelog_events.identity import QueueName, ScheduleId, queue_of

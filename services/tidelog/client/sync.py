@@ -9,13 +9,14 @@ from types import TracebackType
 from typing import Protocol, Self, Unpack
 
 from tidelog.client.blocking import BlockingClient
-from tidelog.client.client import CancelResult, Client, OnDuplicate
+from tidelog.client.client import CancelResult, Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.job_request import JobRequest
 from tidelog.client.jobs import BulkOptions, BulkResult, JobFilters
+from tidelog.client.many import OnDuplicate
 from tidelog.client.newjob import JobOptions, NewJob
 from tidelog.client.schedule import Schedule
 from tidelog.client.workflow import Repair, Workflow
-from tidelog.handler.jobs import JobRequest
 from tidelog.why import Why
 from tidelog_events.commands import Command, Enqueue
 from tidelog_events.identity import DEFAULT_QUEUE, ClientId

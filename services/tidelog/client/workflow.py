@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from typing import NamedTuple, Unpack
 
 from tidelog.client.ids import new_id
+from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import NewJob, StepOptions, request_of
-from tidelog.handler.jobs import JOIN, JobRequest
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.specs import DEFAULT_PRIORITY
 from tidelog_events.states import DependencyMode
+from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 
 class Workflow:
@@ -75,7 +76,8 @@ class Workflow:
             parents = [
                 self.add(
                     f"{name}.join-{len(self.jobs)}",
-                    JOIN.job(),
+                    JOIN_WIRE_NAME,
+                    {},
                     after=parents[start : start + MAX_PARENTS],
                     queue=options.get("queue") or request.queue,
                     mode=mode,

@@ -33,9 +33,9 @@ from tidelog_events.wire import Tag
 
 if TYPE_CHECKING:
     from tidelog.client.client import Client
+    from tidelog.client.job_request import JobRequest
     from tidelog.client.newjob import FollowUpOptions
     from tidelog.client.sync import SyncClient
-    from tidelog.handler.jobs import JobRequest
     from tidelog_events.record import JobRecord
 else:  # with this function, type checkers would accept any name
     __getattr__ = context_attribute

@@ -11,24 +11,14 @@ import math
 import traceback
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum
 from types import FrameType, TracebackType
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply
+from tidelog.retry import BY_POLICY, NextDue
 from tidelog_events.bounds import MAX_TEXT_BYTES, cut_text
 from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds, later
 from tidelog_events.spellings import in_seconds
-
-
-class _ByPolicy(Enum):
-    BY_POLICY = "by the job's retry policy"
-
-
-BY_POLICY: Final = _ByPolicy.BY_POLICY
-
-NextDue: TypeAlias = Instant | Literal[_ByPolicy.BY_POLICY] | None
-"""When a failed job runs again. None for never."""
 
 
 class GiveUp(Exception):

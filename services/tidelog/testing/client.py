@@ -6,10 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from hashlib import blake2b
 from operator import gt, lt
-from typing import TypeVar
 
-from tidelog.client.errors import WaitTimeout
-from tidelog.log.port import NewRecord
+from tidelog.client.exchange import Request
 from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.timers import Attempt, current_attempt
 from tidelog_events.identity import (
@@ -33,10 +31,8 @@ from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.failures import FailureChanges
 from tidelog_projections.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.paging import check_limit, read_cursor, write_cursor
+from tidelog_projections.position import ProjectionPosition
 from tidelog_projections.statistics import NameLimit
-
-CLIENT_ID = ClientId("harness-client")
-T = TypeVar("T")
 
 PassTime = Callable[[Callable[[], bool], float], Awaitable[None]]
 """Lets virtual time pass until a condition holds, for at most a number of seconds."""
@@ -61,7 +57,8 @@ class VirtualChannel:
     def __init__(self, engine: VirtualEngine) -> None:
         self._engine = engine
         self._replies: dict[CommandId, Reply] = {}
-        engine.open_inbox(CLIENT_ID, self._answered)
+        self.client_id = ClientId("harness-client")
+        engine.open_inbox(self.client_id, self._answered)
 
     @property
     def pending(self) -> int:
@@ -71,139 +68,58 @@ class VirtualChannel:
     def is_closed(self) -> bool:
         return False
 
-    async def request(
-        self,
-        what: str,  # noqa: ARG002 - only needed for errors of a log
-        commands: Mapping[CommandId, T],
-        encode: Callable[[T], NewRecord],
-        *,
-        timeout: float,  # noqa: ARG002
-        atomic: bool = False,  # noqa: ARG002
-        repeat: bool = True,  # noqa: ARG002
-    ) -> Mapping[CommandId, Reply]:
+    async def request(self, request: Request) -> Mapping[CommandId, Reply]:
         self._replies = {}
-        for command in commands.values():
-            self._engine.decide(encode(command).value or b"")
+        await self.send(request)
         return self._replies
 
-    async def send(
-        self,
-        what: str,  # noqa: ARG002
-        records: list[NewRecord],
-        *,
-        timeout: float,  # noqa: ARG002
-    ) -> None:
-        for record in records:
-            self._engine.decide(record.value or b"")
+    async def send(self, request: Request) -> None:
+        for command_id in request.command_ids:
+            self._engine.decide(request.encode(command_id).value or b"")
 
     def _answered(self, answer: AnyReply) -> None:
         if isinstance(answer, Reply) and answer.command_id is not None:
             self._replies[answer.command_id] = answer
 
 
-class VirtualJobs:
-    """Reads jobs and schedules from the ledger."""
+class VirtualReadModel:
+    """The `ReadModel` of a harness. It reads the ledger, so it never lags."""
 
     def __init__(self, engine: VirtualEngine, pass_time: PassTime) -> None:
         self._engine = engine
         self._pass_time = pass_time
 
-    async def get(
-        self,
-        job_id: JobId,
-        partition: Partition,  # noqa: ARG002
-        *,
-        timeout: float,  # noqa: ARG002
-    ) -> JobRecord | None:
-        """A job. None if it does not exist."""
+    async def job(self, job_id: JobId) -> JobRecord | None:
         return self._engine.ledger.job(job_id)
 
-    async def wait(
-        self,
-        job_id: JobId,
-        partition: Partition,  # noqa: ARG002
-        *,
-        timeout: float,
-    ) -> JobRecord:
-        """Let virtual time pass until a job has ended. In a handler, wait until the test lets time pass.
-
-        Raises:
-            WaitTimeout: the job did not end within `timeout` seconds of virtual time.
-        """
+    async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:
+        """Let virtual time pass until a job has ended. In a handler, wait until the test lets time pass."""
         if not self._has_ended(job_id):
             attempt = current_attempt.get()
             if attempt is None:
                 await self._pass_time(lambda: self._has_ended(job_id), timeout)
             else:
                 await self._wait_in_handler(attempt, job_id, timeout)
-        record = self._engine.ledger.job(job_id)
-        if record is None or not record.state.is_terminal:
-            raise WaitTimeout(job_id, timeout, record)
-        return record
+        return self._engine.ledger.job(job_id) if self._has_ended(job_id) else None
 
-    async def members(
-        self,
-        batch_id: JobId,
-        partition: Partition,  # noqa: ARG002
-        *,
-        after: Sequence,
-        sequence: Sequence,  # noqa: ARG002
-        timeout: float,  # noqa: ARG002
-    ) -> list[JobRecord]:
-        """The members of a batch that were enqueued after `after`."""
-        members = (job for job in self._engine.ledger.jobs() if job.member_of == batch_id)
+    async def members(self, batch: JobRecord, *, after: Sequence) -> list[JobRecord]:
+        members = (job for job in self._engine.ledger.jobs() if job.member_of == batch.job_id)
         return [member for member in members if member.enqueue_sequence > after]
 
-    async def schedule(
-        self,
-        schedule_id: ScheduleId,
-        partition: Partition,  # noqa: ARG002
-        *,
-        timeout: float,  # noqa: ARG002
-    ) -> ScheduleView | None:
-        """A schedule. None if it does not exist."""
+    async def schedule(self, schedule_id: ScheduleId) -> ScheduleView | None:
         return self._engine.ledger.schedule(schedule_id)
 
-    async def schedules(
-        self,
-        queue: QueueName | None,
-        partition: Partition | None,  # noqa: ARG002
-        *,
-        timeout: float,  # noqa: ARG002
-    ) -> list[ScheduleView]:
-        """The schedules of one queue or of all, ordered by id."""
+    async def schedules(self, queue: QueueName | None = None) -> list[ScheduleView]:
         return self._engine.ledger.schedules(queue)
 
-    async def workflow(
-        self,
-        workflow_id: str,
-        *,
-        timeout: float,  # noqa: ARG002
-    ) -> WorkflowRecord | None:
-        """A workflow. None if it has no jobs."""
+    async def workflow(self, workflow_id: str) -> WorkflowRecord | None:
         jobs = self._engine.ledger.workflow_jobs(workflow_id, frozenset(JobState))
         return WorkflowRecord.of(workflow_id, jobs) if jobs else None
 
-    async def workflow_jobs(
-        self,
-        workflow_id: str,
-        states: Collection[JobState],
-        *,
-        timeout: float,  # noqa: ARG002
-    ) -> list[WorkflowJob]:
-        """The jobs of a workflow in some states, in the order of their enqueues."""
+    async def workflow_jobs(self, workflow_id: str, states: Collection[JobState]) -> list[WorkflowJob]:
         return self._engine.ledger.workflow_jobs(workflow_id, states)
 
-    async def page(
-        self,
-        filters: JobFilter,
-        partition: Partition | None,  # noqa: ARG002
-        *,
-        limit: int,
-        after: str | None,
-        timeout: float,  # noqa: ARG002
-    ) -> JobPage:
-        """A page of jobs."""
+    async def page(self, filters: JobFilter, *, limit: int, after: str | None) -> JobPage:
         check_limit(limit)
         ledger, is_latest = self._engine.ledger, filters.order is JobOrder.LATEST
         summaries = (_summary(record, ledger.steps(record.job_id)) for record in ledger.jobs())
@@ -221,14 +137,9 @@ class VirtualJobs:
             cursor = write_cursor((found[limit - 1].at, found[limit - 1].job_id), filters)
         return JobPage(found[:limit], cursor)
 
-    async def positions(
-        self,
-        partition: Partition | None,  # noqa: ARG002
-        *,
-        timeout: float,  # noqa: ARG002
-    ) -> dict[Partition, Sequence]:
-        """The last event of each partition."""
-        return {event.partition: event.sequence for event in self._engine.ledger.events}
+    async def positions(self) -> dict[Partition, ProjectionPosition]:
+        last = {event.partition: event.sequence for event in self._engine.ledger.events}
+        return {each: ProjectionPosition(each, sequence=sequence) for each, sequence in last.items()}
 
     def _has_ended(self, job_id: JobId) -> bool:
         record = self._engine.ledger.job(job_id)

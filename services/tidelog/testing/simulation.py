@@ -9,11 +9,13 @@ from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
 from tidelog.client.client import Client
+from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.ids import ids_from
+from tidelog.client.reading import Reads
 from tidelog.client.waiting import wait_in_thread
 from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
-from tidelog.testing.client import CLIENT_ID, VirtualChannel, VirtualIds, VirtualJobs
+from tidelog.testing.client import VirtualChannel, VirtualIds, VirtualReadModel
 from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.failures import Failures, HarnessError, Raised
 from tidelog.testing.handlers import VirtualExecutor
@@ -64,11 +66,8 @@ class Simulation:
         self._patience = patience
         self.engine = VirtualEngine(partitions, start, remember)
         self.client = Client(
-            VirtualChannel(self.engine),
-            VirtualJobs(self.engine, self.pass_time_until),
-            Topics().commands,
-            partitions,
-            CLIENT_ID,
+            Dispatcher(VirtualChannel(self.engine), Topics().commands, partitions),
+            Reads(VirtualReadModel(self.engine, self.pass_time_until)),
             wait_in_thread=self.wait_in_thread,
         )
         self.ids = VirtualIds(lambda: self.engine.now)

@@ -11,7 +11,8 @@ from typing import assert_never
 
 from tidelog.formatting import first_few
 from tidelog.handler.context import ReadProgress
-from tidelog.handler.failure import BY_POLICY, FailureText, NextDue
+from tidelog.handler.failure import FailureText
+from tidelog.retry import BY_POLICY, NextDue
 from tidelog.worker import outcomes
 from tidelog.worker.leases import Heartbeats, HeldLease, Phase
 from tidelog.worker.messages import Action, Extend, LeaseKey, Outgoing, Start, Stop, StopReason

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
-from tidelog.handler.failure import BY_POLICY
 from tidelog.metrics import definitions
 from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES
 from tidelog.metrics.serving import Limited, counter, gauge, histogram
+from tidelog.retry import BY_POLICY
 from tidelog.worker.outcomes import is_last
 from tidelog_events.commands import Failure
 from tidelog_projections.statistics import OTHER

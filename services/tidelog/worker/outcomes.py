@@ -10,9 +10,10 @@ from contextlib import suppress
 from typing import Final, assert_never
 
 from tidelog.formatting import escape
-from tidelog.handler.failure import BY_POLICY, FailureText, NextDue
+from tidelog.handler.failure import FailureText
 from tidelog.handler.tracebacks import redact_error
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
+from tidelog.retry import BY_POLICY, NextDue
 from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_OUTPUT_BYTES, cut_text
 from tidelog_events.causes import attempt_timed_out

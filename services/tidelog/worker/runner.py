@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, Any, TypeVar, assert_never
 from tidelog.client.client import Client
 from tidelog.client.newjob import new_follow_up
 from tidelog.client.sync import SyncClient
-from tidelog.client.tracing import tracing_middleware
 from tidelog.clock import wall_clock
 from tidelog.formatting import escape
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.django_connections import around_async_handler
-from tidelog.handler.failure import BY_POLICY, failure_text, next_due
+from tidelog.handler.failure import failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.jobs import AnyJobDefinition
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
 from tidelog.redaction import Redact, redacted
+from tidelog.retry import BY_POLICY
 from tidelog.shell import suggest
 from tidelog.threads import CallQueue, DaemonThreads, Work
 from tidelog.worker import outcomes
@@ -47,6 +47,7 @@ from tidelog.worker.messages import (
 from tidelog.worker.outcomes import job_fields, log_failure, logger
 from tidelog.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
 from tidelog.worker.stalls import THREAD_PREFIX
+from tidelog.worker.tracing import tracing_middleware
 from tidelog_events.commands import Failure, Outcome
 from tidelog_events.instants import Instant, from_seconds, later
 from tidelog_events.replies import Grant

@@ -1,0 +1,97 @@
+"""Exceptions for malformed commands, which the client raises before it sends. `errors` exports them too."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
+from tidelog_events.errors import TidelogError
+from tidelog_events.replies import Result
+
+_SHOWN_CHARS: Final = 60
+
+
+def shown(text: str) -> str:
+    """A text for an error message: quoted and truncated."""
+    return repr(text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}…")
+
+
+class CommandRefused(TidelogError):
+    """The client or an engine rejected a command. Nothing changed."""
+
+    result: ClassVar[Result]
+    """The result in the contract."""
+
+
+class InvalidCommand(CommandRefused):
+    """A field of a command is malformed.
+
+    Attributes:
+        field: the path of the field, such as `tags[3]`.
+        message: what is wrong with it.
+    """
+
+    result = Result.INVALID
+
+    def __init__(self, field: str, message: str) -> None:
+        super().__init__(f"Invalid command: {message}")
+        self.field = field
+        self.message = message
+
+
+class PayloadTooLarge(CommandRefused):
+    """The payload is over the limit.
+
+    Attributes:
+        size: bytes of compact UTF-8 JSON.
+        bound: the limit.
+    """
+
+    result = Result.PAYLOAD_TOO_LARGE
+
+    def __init__(self, job_id: str, size: int) -> None:
+        super().__init__(
+            f"The payload of {job_id} has {size} bytes of compact JSON; the limit is {MAX_PAYLOAD_BYTES}. "
+            "Store the data elsewhere and enqueue a reference to it."
+        )
+        self.job_id = job_id
+        self.size = size
+        self.bound = MAX_PAYLOAD_BYTES
+
+
+class WireNameTooLong(CommandRefused):
+    """The wire name is over the limit.
+
+    Attributes:
+        bound: the limit, in characters.
+    """
+
+    result = Result.WIRE_NAME_TOO_LONG
+
+    def __init__(self, job_id: str, wire_name: str) -> None:
+        super().__init__(
+            f"The wire name {shown(wire_name)} of {job_id} has {len(wire_name)} characters; "
+            f"the limit is {MAX_WIRE_NAME_CHARS}."
+        )
+        self.job_id = job_id
+        self.wire_name = wire_name
+        self.bound = MAX_WIRE_NAME_CHARS
+
+
+class TooManyParents(CommandRefused):
+    """The job has too many parents.
+
+    Attributes:
+        count: distinct parents of the job.
+        bound: the limit.
+    """
+
+    result = Result.TOO_MANY_PARENTS
+
+    def __init__(self, job_id: str, count: int) -> None:
+        super().__init__(
+            f"{job_id} has {count} parents; the limit is {MAX_PARENTS}. A step of a `Workflow` can have more."
+        )
+        self.job_id = job_id
+        self.count = count
+        self.bound = MAX_PARENTS

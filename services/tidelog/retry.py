@@ -1,0 +1,104 @@
+"""`Retry`: the retry policy that handlers, enqueues, schedules and observers take."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from enum import Enum
+from math import isfinite
+from typing import Final, Literal, TypeAlias
+from zlib import crc32
+
+from msgspec import UNSET
+
+from tidelog_events.instants import MAX_SECONDS, Instant, Micros, from_seconds, later
+from tidelog_events.replies import Grant
+from tidelog_events.retry import DEFAULT_MAX_ATTEMPTS, RetryPolicy
+from tidelog_events.spellings import in_seconds
+
+
+class _ByPolicy(Enum):
+    BY_POLICY = "by the job's retry policy"
+
+
+BY_POLICY: Final = _ByPolicy.BY_POLICY
+
+NextDue: TypeAlias = Instant | Literal[_ByPolicy.BY_POLICY] | None
+"""When a failed job runs again. None for never."""
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """A retry policy.
+
+    Attributes:
+        max_attempts: including the first one, 1 to 1,000.
+        delays: seconds to wait after the 1st, 2nd, … failure. The last one repeats. By default 2, 4, 8, … up
+            to 300.
+        max_expiries: how often the job may lose its worker, 0 to 1,000. These attempts do not count, and the
+            job is due again at once. By default each one counts as a failed attempt.
+        jitter: makes each delay longer by a random share of it, up to this one. Only in the declaration of a
+            handler.
+        give_up_on: exceptions after which another attempt is of no use. Only in the declaration of a handler.
+
+    Raises:
+        ValueError: a number is out of range.
+    """
+
+    max_attempts: int = DEFAULT_MAX_ATTEMPTS
+    delays: Sequence[float | timedelta] | None = None
+    max_expiries: int | None = None
+    jitter: float = 0.0
+    give_up_on: tuple[type[Exception], ...] = ()
+
+    def __post_init__(self) -> None:
+        _ = self.policy  # raises `ValueError` here instead of at the enqueue
+        if not 0 <= self.jitter <= 1:
+            raise ValueError(f"jitter is {self.jitter}; it must be 0 to 1")
+
+    @property
+    def policy(self) -> RetryPolicy:
+        """The policy as commands carry it."""
+        delays = None if self.delays is None else [in_seconds(delay) for delay in self.delays]
+        for delay in delays or ():
+            if not isfinite(delay):
+                raise ValueError(f"a delay is {delay}; it must be 0 to {MAX_SECONDS} s")
+        return RetryPolicy(
+            self.max_attempts,
+            None if delays is None else tuple(from_seconds(delay) for delay in delays),
+            UNSET if self.max_expiries is None else self.max_expiries,
+        )
+
+    def due_after(self, error: BaseException, grant: Grant, now: Instant) -> NextDue:
+        """When a job is retried after an exception of its handler. The engine does not apply this."""
+        if issubclass(type(error), self.give_up_on):
+            return None
+        if not self.jitter or grant.retry.is_exhausted(grant.charged):
+            return BY_POLICY
+        # The same for the same attempt, so that tests can be repeated.
+        share = crc32(f"{grant.job_id}:{grant.lease}".encode()) / 2**32
+        delay = grant.retry.delay_after(grant.charged)
+        return later(now, Micros(round(delay * (1 + self.jitter * share))))
+
+
+def policy_of(retry: object, otherwise: RetryPolicy) -> RetryPolicy:
+    """The policy of a `retry=` argument, or `otherwise` if it is None.
+
+    Raises:
+        TypeError: it is not a `Retry`.
+        ValueError: it has a field that only the declaration of a handler may have.
+    """
+    if retry is None:
+        return otherwise
+    checked = check_retry(retry)
+    if checked.jitter or checked.give_up_on:
+        raise ValueError("jitter and give_up_on belong in the declaration of the handler: @app.job(retry=…)")
+    return checked.policy
+
+
+def check_retry(retry: object) -> Retry:
+    """Raise `TypeError` unless it is a `Retry`."""
+    if not isinstance(retry, Retry):
+        raise TypeError(f"retry is {retry!r}; write Retry(max_attempts=…, delays=[…])")
+    return retry
