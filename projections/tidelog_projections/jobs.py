@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, Literal
 
-from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, WorkerId
+from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.states import REQUEUEABLE_STATES, STATE_ORDINALS, TERMINAL_STATES, JobState
 from tidelog_events.wire import Message, Tag, Tags
@@ -119,10 +119,10 @@ class JobSummary(Message):
     schedule_id: ScheduleId | None
     workflow_id: str | None
     member_of: JobId | None
-    partition: Partition
-    sequence: Sequence
     version: Sequence
     tags: Tags
+    partition: Partition = Partition(0)
+    sequence: Sequence = NO_SEQUENCE
 
 
 @dataclass(frozen=True, slots=True)
