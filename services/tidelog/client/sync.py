@@ -378,7 +378,8 @@ class SyncClient(BlockingClient):
     ) -> None:
         """Delete a job that has ended, before its retention time is over. Takes the arguments of `cancel`.
 
-        If a job that has not ended depends on it, it is deleted when that one has ended.
+        If a job that has not ended depends on it, it is deleted when that one has ended. The log keeps its
+        events, with payload, output and errors, until its own retention ends (`tidelog retention`).
 
         Raises:
             NotPurgeable: the job has not ended or does not exist.

@@ -41,6 +41,7 @@ class Finding:
         advice: what to do; None if there is nothing to do.
         unreachable: whether a service did not answer.
         queue, failure_group: the queue or the failures that it is about, if it is about one.
+        error: the text of an application that the message ends with, if it quotes one.
     """
 
     check: str
@@ -50,6 +51,7 @@ class Finding:
     unreachable: bool = False
     queue: QueueName | None = None
     failure_group: str | None = None
+    error: str | None = None
 
 
 def worst(findings: Collection[Finding]) -> Health:

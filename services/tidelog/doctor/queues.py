@@ -134,6 +134,7 @@ def judge_failing(
                 f"{reason.error.rstrip('.')}",
                 f"See the jobs: {suggest('jobs', failure=reason.failure_group)}.",
                 failure_group=reason.failure_group,
+                error=reason.error.rstrip("."),
             )
         )
     return _summarise(findings, "job types fail more often than usual")

@@ -231,6 +231,7 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
             f"{observer} fails in {listed([position.partition])}: {(position.failing or '')[:_ERROR_CHARS]}",
             "Fix the cause. Later events of this partition wait until this one is delivered or becomes a "
             "dead letter.",
+            error=(position.failing or "")[:_ERROR_CHARS],
         )
         for position in status.failing
     ]
@@ -242,6 +243,7 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
                 f"{observer} has {plural(status.dead_letters, 'dead letter')}. The newest: "
                 f"{(status.last_error or '')[:_ERROR_CHARS]}",
                 f"Fix the cause, then deliver them again: {suggest('observers redrive', observer)}.",
+                error=(status.last_error or "")[:_ERROR_CHARS],
             )
         )
     return findings

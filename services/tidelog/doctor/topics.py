@@ -198,6 +198,7 @@ def judge_rejected_commands(topic: str, count: int, newest: list[Record]) -> Fin
         Health.WARNING,
         f"{plural(count, 'invalid command')}{more}. The newest, {where}: {headers.get('reason', '?')}",
         f"Correct the program that sent it. The original records are in {topic}, until its retention ends.",
+        error=headers.get("reason"),
     )
 
 
@@ -211,4 +212,5 @@ def judge_rejected_events(postgres: Inspection) -> Finding:
         f"Postgres could not store {plural(postgres.rejects, 'event')}. The newest: "
         f"{(postgres.newest_reject or '')[:_REASON_CHARS]}",
         "The jobs are shown without them. For details, query the table tidelog.projection_rejects.",
+        error=(postgres.newest_reject or "")[:_REASON_CHARS],
     )

@@ -22,6 +22,7 @@ from functools import reduce
 from pathlib import Path
 from typing import Any, Final, Literal, Self, TypeAlias
 
+from tidelog.private import create_folder, protect_own_folder
 from tidelog_events.bounds import MAX_ACTOR_CHARS
 from tidelog_events.errors import TidelogError
 
@@ -48,7 +49,7 @@ class Scope(StrEnum):
 
     VIEW = "view"
     SENSITIVE = "sensitive"
-    """See payloads, outputs and failure details, and filter by them."""
+    """See payloads, outputs, tracebacks and whole errors, and filter by them."""
     ENQUEUE = "enqueue"
     CANCEL = "cancel"
     REQUEUE = "requeue"
@@ -141,6 +142,7 @@ class Access:
             sites can make a browser send its cookies, but not a token in a header.
         session: the id in the session cookie. Empty if something else told who they are.
         is_signed_in: whether the name is known.
+        sees_messages: whether they see more of an error than its class, without the scope `sensitive`.
     """
 
     name: str
@@ -148,6 +150,7 @@ class Access:
     channel: Channel = "web"
     session: str = ""
     is_signed_in: bool = True
+    sees_messages: bool = True
 
     @classmethod
     def of(cls, name: str, scopes: str, channel: Channel = "web") -> Self:
@@ -299,6 +302,8 @@ class AccessFile:
         Raises:
             MonitorError: the file is malformed, and was never read.
         """
+        if self._version is None:
+            protect_own_folder(self.path)
         if self._version is None and not self.path.exists():
             self._create()
         try:
@@ -350,7 +355,7 @@ class AccessFile:
         """Create the file with a new secret, unless another process has just done so."""
         written = self.path.with_name(f"{self.path.name}.{os.getpid()}")
         try:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
+            create_folder(self.path.parent)
             written.touch(0o600)
             written.write_text(
                 "# Who may use `tidelog monitor`. All its replicas need the same file.\n"

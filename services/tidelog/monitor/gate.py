@@ -230,7 +230,7 @@ class Gate:
             found = Access("anonymous", VIEW if is_open else NOTHING, is_signed_in=False)
         if self._settings.monitor_sensitive:
             return found
-        return replace(found, grants=found.grants.without(Scope.SENSITIVE))
+        return replace(found, grants=found.grants.without(Scope.SENSITIVE), sees_messages=False)
 
     async def _signed_in(self, request: Request, rules: AccessRules) -> Access | None:
         if self._authorize is not None:

@@ -20,6 +20,7 @@ from tidelog.doctor.findings import Finding
 from tidelog.formatting import plural, seconds, span
 from tidelog.monitor.access import Scope
 from tidelog.monitor.connections import Connections
+from tidelog.monitor.error_texts import visible_errors
 from tidelog.monitor.gate import (
     API,
     address_of,
@@ -52,6 +53,8 @@ _MAX_NOTICE_CHARS: Final = 600
 _CSRF: Final = secrets.token_hex(16)
 """Stands for the CSRF token while a page is rendered: live updates are rendered once for all sessions."""
 
+_CODE: Final = re.compile(r"`([^`\s](?:[^`]*[^`\s])?)`")
+"""Without blanks at its ends, so that a single backtick in a user's text does not pair with one of ours."""
 _GENERATED: Final = re.compile(r"[0-9a-f]{32}")
 _INSTANT: Final = re.compile(r"\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z")
 _BIDI_CONTROL: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")
@@ -77,7 +80,7 @@ def _with_code(text: str) -> Markup:
         f"<code>{escape(part)}</code>"
         if number % 2
         else _INSTANT.sub(r'<time datetime="\g<0>" data-show="full">\g<0></time>', str(escape(part)))
-        for number, part in enumerate(text.split("`"))
+        for number, part in enumerate(_CODE.split(text))
     ]
     return Markup("").join(map(Markup, parts))
 
@@ -200,7 +203,8 @@ class Page:
     @property
     def problems(self) -> list[Finding] | None:
         """What is wrong now, the worst first. None: not known yet, or not to be seen by this user."""
-        return self.connections.problems() if self.allows(Scope.VIEW) else None
+        found = self.connections.problems() if self.allows(Scope.VIEW) else None
+        return visible_errors(self.visit.access, found)
 
     def allows(self, scope: str, queue: str | None = None) -> bool:
         """Whether the user may do something in a queue. None: in all queues."""
@@ -236,8 +240,10 @@ class Page:
         return self.url(static_path(name))
 
     def render(self, template: str, variables: Variables) -> str:
-        """Render a template."""
-        return _show_bidi_controls(_environment.get_template(template).render(page=self, **variables))
+        """Render a template, with the errors in its variables as the user may see them."""
+        access, queue = self.visit.access, self.request.path_params.get("queue")
+        shown = {name: visible_errors(access, value, queue) for name, value in variables.items()}
+        return _show_bidi_controls(_environment.get_template(template).render(page=self, **shown))
 
     def empty_state(self, caller: Callable[[], Markup]) -> Markup:
         """For `{% call %}` around the text for an empty list, which may be wrong if Postgres is behind."""

@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from tidelog.monitor.access import Access, Scope
+from tidelog.monitor.error_texts import visible_error, visible_errors, visible_progress
+from tidelog.why import ask_why
 from tidelog_events.identity import JobId, queue_of
 from tidelog_events.wire import WireObject, encode
 
 if TYPE_CHECKING:
+    from tidelog.monitor.connections import Connections
     from tidelog.why import Why
     from tidelog_events.jsontext import Json
 
@@ -34,6 +37,7 @@ def visible(access: Access, document: WireObject, queue: str) -> WireObject:
         shown["parent_id"] = None
     if access.allows(Scope.SENSITIVE, queue):
         return shown
+    shown |= _errors(access, shown, queue)
     hidden = {}
     signal = shown.get("signal")
     if isinstance(signal, dict) and signal.get("payload") is not None:
@@ -44,6 +48,34 @@ def visible(access: Access, document: WireObject, queue: str) -> WireObject:
             hidden[name] = _size(shown[name])
             shown[name] = None
     return {**shown, "hidden": hidden} if hidden else shown
+
+
+def _errors(access: Access, document: WireObject, queue: str) -> WireObject:
+    """The errors and the progress of a job, an event or a step, as the user may see them."""
+    if "job_id" not in document:
+        return {}
+    shown: WireObject = {
+        name: visible_error(access, text, queue, state=document.get("state"))
+        for name in ("error", "terminal_cause", "reason")
+        if isinstance(text := document.get(name), str)
+    }
+    if isinstance(last := document.get("last_error"), dict):
+        shown["last_error"] = {**last, "error": visible_error(access, last["error"], queue)}
+    if isinstance(progress := document.get("progress"), dict) and "message" in progress:
+        shown["progress"] = {**progress, "message": visible_progress(access, progress["message"], queue)}
+    return shown
+
+
+async def ask_why_as(access: Access, connections: Connections, job_id: JobId) -> dict[str, Json]:
+    """Why a job is not running, as the user may see it. Raises what `ask_why` raises."""
+    answer = await ask_why(
+        await connections.log(),
+        connections.settings.topics,
+        await connections.projection(),
+        job_id,
+        visible=lambda diagnostics: visible_errors(access, diagnostics, queue_of(job_id)),
+    )
+    return visible_why(access, answer)
 
 
 def visible_why(access: Access, answer: Why) -> dict[str, Json]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidelog.clock import Clock, wall_clock
@@ -31,9 +32,17 @@ class HasDiagnostics(HasPositions, Protocol):
 
 
 async def ask_why(
-    log: Log, topics: Topics, projection: HasDiagnostics, job_id: JobId, *, clock: Clock = wall_clock
+    log: Log,
+    topics: Topics,
+    projection: HasDiagnostics,
+    job_id: JobId,
+    *,
+    clock: Clock = wall_clock,
+    visible: Callable[[JobDiagnostics], JobDiagnostics] = lambda found: found,
 ) -> Why:
     """Explain why a job is not running, or say that it is. Takes a few seconds at most.
+
+    `visible` removes what the answer must not quote.
 
     Raises:
         LogUnavailable, UnknownTopic: the log does not answer, or has no topics.
@@ -42,7 +51,7 @@ async def ask_why(
     queue = queue_of(job_id)
     partition = partition_of(queue, await log.partitions(topics.transitions))
     is_behind = bool(await wait_until_fresh(log, topics.transitions, projection, queue))
-    diagnostics = await projection.diagnose(job_id)
+    diagnostics = visible(await projection.diagnose(job_id))
     job = diagnostics.job
     # An unknown id may be a job whose enqueue waits for an engine.
     needs_engine = diagnostics.archived is None if job is None else not job.state.is_terminal

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from math import ceil
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
 from fastapi import Depends, Query, Request
@@ -28,7 +28,8 @@ from tidelog.monitor.api.common import (
     permitted,
     returns,
 )
-from tidelog.monitor.gate import require
+from tidelog.monitor.error_texts import visible_errors
+from tidelog.monitor.gate import require, visit_of
 from tidelog.monitor.operations import OPERATIONS
 from tidelog.monitor.problems import Problem
 from tidelog.views import ActivityView, QueueView
@@ -51,6 +52,8 @@ from tidelog_projections.upcoming import FutureRun
 _HOUR: Final = 3_600 * SECOND
 _MAX_TAGS: Final = 500
 _MAX_WINDOWS: Final = 2_000
+T = TypeVar("T")
+
 _MAX_WITH_VALUES: Final = 100
 """The most jobs with payloads and outputs in a response. Each may have 128 KB of them."""
 _TIME: Final = {"format": "date-time"}
@@ -79,6 +82,10 @@ def _datetime(name: str, text: str | None) -> datetime | None:
     return None if instant is None else to_datetime(instant)
 
 
+def _visible(request: Request, rows: T) -> T:
+    return visible_errors(visit_of(request).access, rows)
+
+
 def _page_response(
     request: Request, page: JobPage | SchedulePage | AuditPage | Queues, content: object = None
 ) -> Response:
@@ -88,7 +95,7 @@ def _page_response(
         query = [pair for pair in request.query_params.multi_items() if pair[0] != "after"]
         address = f"{quote(request.scope['path'])}?{urlencode([*query, ('after', page.after)])}"
         headers["Link"] = f'<{address}>; rel="next"'
-    return json_response(content or page, headers=headers)
+    return json_response(content or _visible(request, page), headers=headers)
 
 
 # --- Jobs
@@ -171,7 +178,7 @@ async def list_jobs(
         return _page_response(request, page)
     missing = dict.fromkeys(fields)  # for jobs that were deleted since the first query
     found = await projection.read(jobs.values, [job.job_id for job in page.jobs], missing)
-    listed = [to_wire(job) | found.get(job.job_id, missing) for job in page.jobs]
+    listed = [to_wire(job) | found.get(job.job_id, missing) for job in _visible(request, page.jobs)]
     return _page_response(request, page, {"jobs": listed, "after": page.after})
 
 
@@ -245,7 +252,7 @@ async def list_upcoming(
     due = await projection.read(upcoming.due, now, queue=name, limit=limit)
     later = await projection.read(upcoming.later, now, end, queue=name, limit=limit)
     has_more = later.last_job is not None or later.last_run is not None
-    return json_response(Upcoming(due, later.entries, has_more))
+    return json_response(_visible(request, Upcoming(due, later.entries, has_more)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,7 +273,7 @@ async def list_failures(
     """Failed jobs in groups: those of one type that failed for the same reason."""
     projection = await connections_of(request).projection()
     found = await projection.read(failures.groups, state, queue=_queue(queue), limit=limit)
-    return json_response(Failures(found))
+    return json_response(Failures(_visible(request, found)))
 
 
 # --- Queues
@@ -404,7 +411,7 @@ async def workflow(workflow_id: str, request: Request, _access: Viewer) -> Respo
     found = await (await connections_of(request).client()).workflow(workflow_id)
     if found is None:
         raise Problem(404, f"There are no jobs of a workflow {workflow_id}.")
-    return json_response(found)
+    return json_response(_visible(request, found))
 
 
 @V1.get("/audit", operation_id="audit", responses=returns(AuditPage))

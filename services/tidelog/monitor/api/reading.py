@@ -24,8 +24,9 @@ from tidelog.monitor.api.common import (
     permitted,
     returns,
 )
+from tidelog.monitor.error_texts import visible_errors
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.visible import may_view, visible, visible_why
+from tidelog.monitor.visible import ask_why_as, may_view, visible
 from tidelog.observer.dead_letters import request_redrive
 from tidelog.observer.errors import UnknownObserver
 from tidelog.observer.status import consumer_group, observer_statuses
@@ -39,7 +40,6 @@ from tidelog.views import (
     job_view,
     schedule_view,
 )
-from tidelog.why import ask_why
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.record import JobRecord
@@ -64,7 +64,8 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
     """A job.
 
     Its record, with `parents`, `children`, `last_error` and `purged_at`. The ETag is its `version`. Without
-    the scope `sensitive`, payload and output are null, and `hidden` has their sizes in bytes.
+    the scope `sensitive`, payload and output are null, and `hidden` has their sizes in bytes. Errors
+    then have only their first line.
     """
     job_id = check_job_id(f"{queue}/{key}")
     view = job_view(await (await connections_of(request).projection()).diagnose(job_id))
@@ -99,11 +100,7 @@ async def history(queue: Queue, key: Key, request: Request, access: Viewer) -> R
 async def why(queue: Queue, key: Key, request: Request, access: Viewer) -> Response:
     """Why a job is not running: the reasons, the most important first."""
     job_id = check_job_id(f"{queue}/{key}")
-    connections = connections_of(request)
-    answer = await ask_why(
-        await connections.log(), connections.settings.topics, await connections.projection(), job_id
-    )
-    return json_response(visible_why(access, answer))
+    return json_response(await ask_why_as(access, connections_of(request), job_id))
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +119,8 @@ async def graph(queue: Queue, key: Key, request: Request, access: Viewer) -> Res
     if await projection.job(job_id) is None:
         raise _no_job(job_id)
     found = [await projection.read(query, job_id) for query in (queries.parents, queries.children)]
-    return json_response(Related(*([job for job in jobs if may_view(access, job.job_id)] for jobs in found)))
+    related = Related(*([job for job in jobs if may_view(access, job.job_id)] for jobs in found))
+    return json_response(visible_errors(access, related))
 
 
 async def _value_of(request: Request, queue: str, key: str, name: str) -> Response:
@@ -222,12 +220,14 @@ class Observers:
 
 
 @V1.get("/observers", operation_id="observers", responses=returns(Observers))
-async def observers(request: Request, _access: Viewer) -> Response:
+async def observers(request: Request, access: Viewer) -> Response:
     """All observers that have run, with their lag and their dead letters."""
     connections = connections_of(request)
     found = await observer_statuses(await connections.log(), connections.settings.topics)
     now = wall_clock()
-    return json_response(Observers([ObserverView.of(status, now) for status in found]))
+    return json_response(
+        Observers([ObserverView.of(status, now) for status in visible_errors(access, found)])
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,9 +258,9 @@ async def redrive(
 
 
 @V1.get("/problems", operation_id="problems", responses=returns(DoctorView))
-async def problems(request: Request, _access: Viewer) -> Response:
+async def problems(request: Request, access: Viewer) -> Response:
     """What `tidelog doctor` finds. At most ten seconds old."""
-    return json_response(DoctorView.of(await connections_of(request).findings()))
+    return json_response(DoctorView.of(visible_errors(access, await connections_of(request).findings())))
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,7 @@ from tidelog.monitor.access import Scope
 from tidelog.monitor.drawing import attempts
 from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.visible import may_view, visible_why
-from tidelog.why import ask_why
+from tidelog.monitor.visible import ask_why_as, may_view
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections import queries
 from tidelog_projections.archive import newest_archived
@@ -84,11 +83,6 @@ async def _related(
 @page("/jobs/{queue}/{key}/why", "why.html", interval=None)
 async def why(page: Page) -> Variables:
     """Why a job is not running. It reads the log, so the page loads it afterwards."""
-    path, connections = page.request.path_params, page.connections
-    answer = await ask_why(
-        await connections.log(),
-        connections.settings.topics,
-        await connections.projection(),
-        check_job_id(f"{path['queue']}/{path['key']}"),
-    )
-    return {"reasons": visible_why(page.visit.access, answer)["reasons"]}
+    path = page.request.path_params
+    job_id = check_job_id(f"{path['queue']}/{path['key']}")
+    return {"reasons": (await ask_why_as(page.visit.access, page.connections, job_id))["reasons"]}

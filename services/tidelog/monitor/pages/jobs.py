@@ -10,6 +10,7 @@ from starlette.datastructures import QueryParams
 from tidelog.client.jobs import ACTIONS
 from tidelog.clock import wall_clock
 from tidelog.monitor.api.lists import job_filter
+from tidelog.monitor.error_texts import visible_error
 from tidelog.monitor.operations import OPERATIONS
 from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
@@ -62,6 +63,7 @@ async def filters_in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
     if "failure_group" in found:
         projection = await page.connections.projection()
         reason = await projection.read(failures.reason, query["failure_group"], query.get("queue") or None)
+        reason = reason and visible_error(page.visit.access, reason, query.get("queue"))
         found["failure_group"] = "reason", [reason or query["failure_group"]]
     return found
 
