@@ -5,6 +5,9 @@ Each file of `schema/` runs once, in the order of their numbers. The highest num
 Readers and projectors of the previous release keep running during an upgrade. So a migration must not drop
 or rename anything, and a new column must be nullable or have a default. Any other change needs a
 `tidelog rebuild`.
+
+Workers of 0.2.0 refuse a log whose highest `version` is above theirs. So the log's later migrations get no
+row of their own: the number of the newest is in the column `extended_to`.
 """
 
 from __future__ import annotations
@@ -55,9 +58,15 @@ SCHEMA_VERSION: Final = max(_MIGRATIONS)
 
 
 async def ensure_schema(
-    connection: Connection, schema: str = SCHEMA, migrations: Mapping[int, str] | None = None
+    connection: Connection,
+    schema: str = SCHEMA,
+    migrations: Mapping[int, str] | None = None,
+    *,
+    last_row: int | None = None,
 ) -> None:
     """Create the schema, or upgrade an older one. The log has another schema, with its own migrations.
+
+    Migrations after the version `last_row` are recorded in its row.
 
     Raises:
         SchemaTooNew: a later release upgraded it.
@@ -74,7 +83,7 @@ async def ensure_schema(
             "SELECT pg_advisory_xact_lock($1)", MIGRATION_LOCK, timeout=_MIGRATION_SECONDS
         )
         version = await _supported_version(connection, schema, newest)
-        await migrate(connection, schema, version, migrations)
+        await migrate(connection, schema, version, migrations, last_row=last_row)
 
 
 async def find_version(connection: Connection, schema: str = SCHEMA) -> int:
@@ -88,7 +97,12 @@ async def find_version(connection: Connection, schema: str = SCHEMA) -> int:
 
 
 async def migrate(
-    connection: Connection, schema: str, version: int, migrations: Mapping[int, str] = _MIGRATIONS
+    connection: Connection,
+    schema: str,
+    version: int,
+    migrations: Mapping[int, str] = _MIGRATIONS,
+    *,
+    last_row: int | None = None,
 ) -> None:
     """Run the migrations after `version`, in the caller's transaction."""
     await _require_create(connection)
@@ -104,7 +118,17 @@ async def migrate(
         for number, script in migrations.items():
             if number > version:
                 await connection.execute(script, timeout=_MIGRATION_SECONDS)
-                await connection.execute("INSERT INTO schema_version (version) VALUES ($1)", number)
+                await _record_version(connection, number, last_row)
+
+
+async def _record_version(connection: Connection, number: int, last_row: int | None) -> None:
+    if last_row is None or number <= last_row:
+        await connection.execute("INSERT INTO schema_version (version) VALUES ($1)", number)
+    else:
+        await connection.execute("ALTER TABLE schema_version ADD COLUMN IF NOT EXISTS extended_to integer")
+        await connection.execute(
+            "UPDATE schema_version SET extended_to = $1 WHERE version = $2", number, last_row
+        )
 
 
 async def _require_create(connection: Connection) -> None:
@@ -121,7 +145,10 @@ async def _version(connection: Connection, schema: str) -> int:
     # Not `to_regclass`: in a transaction that began before the schema was created it may still find nothing.
     if not await connection.fetchval(_HAS_VERSION, schema):
         return 0
-    version: int | None = await connection.fetchval(f'SELECT max(version) FROM "{schema}".schema_version')  # noqa: S608  our own name
+    version: int | None = await connection.fetchval(
+        "SELECT max(greatest(version, (to_jsonb(v) ->> 'extended_to')::integer))"  # noqa: S608  our own name
+        f' FROM "{schema}".schema_version v'  # the column may be missing
+    )
     return version or 0
 
 

@@ -19,7 +19,7 @@ TICKS = "orders/every-minute@"
 THROUGHPUT = "SELECT * FROM public.throughput ORDER BY queue"
 
 
-@pytest.fixture(params=RELEASES[1:], ids=str)
+@pytest.fixture(params=RELEASES, ids=str)
 def release(request):
     return request.param
 
@@ -115,6 +115,8 @@ def test_a_stored_installation_opens_whole_and_its_waiting_jobs_run_once(release
 
     initialised = installation.run("init")
     assert initialised.exit_code == 0, initialised.output
+    # With a later version in this column, a worker of 0.2.0 would not start again during an upgrade.
+    assert asyncio.run(query(postgres_dsn, "SELECT max(version) FROM tidelog_log.schema_version")) == [(9,)]
     assert_reads_as_stored(installation, stored)
     assert set(throughput) <= set(asyncio.run(query(postgres_dsn, THROUGHPUT)))
 

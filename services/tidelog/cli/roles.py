@@ -411,7 +411,7 @@ async def _worker(
     ):
         worker = Worker(
             registry=app.registry,
-            open_log=lambda: open_address(app_settings.log, kafka=app_settings.kafka),
+            open_log=lambda: open_address(app_settings.log, kafka=app_settings.kafka, create=False),
             topics=app_settings.topics,
             settings=settings,
             client=client,

@@ -50,6 +50,8 @@ _QUIET_SECONDS: Final = 1.0
 """After so long without statements, the next ones do not keep other connections open."""
 _LONGEST_PAUSE_SECONDS: Final = 2.0
 _FIRST_REPEAT_SECONDS: Final = 0.01
+_VERSION_OF_0_2_0: Final = 9
+"""Its workers do not start if `schema_version` has a row with a later one."""
 _CREATE_ENQUEUE: Final = "FUNCTION tidelog.enqueue("
 """Part of each migration that creates or changes this function."""
 
@@ -518,7 +520,7 @@ async def transaction(connection: Connection) -> AsyncIterator[None]:
 
 async def _ensure_schema(connection: Connection) -> None:
     migrations = read_migrations("tidelog.log.postgres")
-    await ensure_schema(connection, SCHEMA, migrations)
+    await ensure_schema(connection, SCHEMA, migrations, last_row=_VERSION_OF_0_2_0)
     if await connection.fetchval("SELECT to_regproc('tidelog.enqueue') IS NULL"):
         # It was dropped with the schema `tidelog`, which has the projection.
         async with connection.transaction():
