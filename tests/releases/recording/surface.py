@@ -91,7 +91,7 @@ def routes():
 
     app = monitor_app()
     surface = {
-        f"page {route.path}": []
+        f"page {route.path_format}": []
         for route in app.routes
         if type(route).__name__ == "Route" and (route.path == "/mcp" or "GET" in route.methods)
     }

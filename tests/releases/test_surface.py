@@ -1,0 +1,56 @@
+"""Whatever a release has offered to programs is still there, and so are its migrations."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from tests.releases.checkout import ROOT
+from tests.releases.recording.surface import take
+from tests.releases.stored import RELEASES, migrations
+
+EDITED_IN_0_2_0 = (
+    "001_tables",
+    "002_workers",
+    "003_jobs_archive",
+    "004_schedules",
+    "005_queue_stats",
+    "007_last_record",
+)
+"""0.2.0 changed the comments of these migrations of 0.1.0, and in 001 the order of columns."""
+INTERNAL = {"0.1.0: import tidelog.JobRecord has lost begin", "0.1.0: call tidelog.JobRecord.begin is gone"}
+"""The engine's own method, which the reference of 0.1.0 showed by mistake."""
+
+
+def breaks(released, surface):
+    for subject, traits in released.items():
+        if subject not in surface:
+            yield f"{subject} is gone"
+            continue
+        offered, demanded = set(traits) - set(surface[subject]), set(surface[subject]) - set(traits)
+        yield from (f"{subject} has lost {trait}" for trait in sorted(offered) if not trait.startswith("!"))
+        yield from (f"{subject} now needs {trait[1:]}" for trait in sorted(demanded) if trait.startswith("!"))
+
+
+def test_the_surface_of_every_release_is_part_of_this_one(postgres_dsn, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TIDELOG_POSTGRES", postgres_dsn)
+    released = {release: release.json("surface.json") for release in RELEASES}
+    subjects = {subject for surface in released.values() for subject in surface}
+    names = {subject.removeprefix("import "): set() for subject in subjects if subject.startswith("import ")}
+
+    surface = take(names, postgres_dsn)
+
+    found = {f"{release}: {line}" for release in RELEASES for line in breaks(released[release], surface)}
+    assert found == INTERNAL, "\n".join(sorted(found - INTERNAL))
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_released_migrations_are_unchanged(release):
+    released = release.json("release.json")["migrations"]
+    if release.version == "0.1.0":
+        released = {
+            name: digest for name, digest in released.items() if Path(name).stem not in EDITED_IN_0_2_0
+        }
+    assert released
+    assert {name: migrations(ROOT).get(name) for name in released} == released
