@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 from tidelog.cli.commands import app
 
 READING = [
+    ["retention"],
     ["jobs"],
     ["jobs", "--archived"],
     ["job", "q/k"],
@@ -47,7 +48,7 @@ CHANGING = [
 ]
 ROLES = {"up", "engine", "worker", "projector", "observe", "monitor", "mcp"}
 """They wait for missing services, except `up`, which creates them."""
-OTHERS = {"init", "doctor", "rebuild", "move-log", "replay", "demo", "outbox"}
+OTHERS = {"init", "doctor", "rebuild", "move-log", "replay", "demo", "outbox", "stats"}
 
 
 def test_the_lists_above_are_complete() -> None:
