@@ -31,7 +31,7 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
-from tidelog.core.state import Retention
+from tidelog.core.retention import Retention
 from tidelog.log.kafka.options import (
     KafkaOptions,
     KafkaReplication,

@@ -11,7 +11,7 @@ from operator import attrgetter
 from tests.core.schedule_checker import ScheduleChecker
 from tests.fold import Folded
 
-from tidelog.core.state import Retention
+from tidelog.core.retention import Retention
 from tidelog_events.identity import (
     CommandId,
     JobId,

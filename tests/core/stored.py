@@ -12,14 +12,15 @@ from tidelog.core.changelog import (
     POSITION_KEY,
     InputPositions,
     Restored,
-    delayed_range,
+    dirty_range,
     position_change,
     restore,
     take_changes,
 )
+from tidelog.core.checkpoint import collect_deferred
 from tidelog.core.decision import Decision
-from tidelog.core.evolve import collect_delayed
-from tidelog.core.state import PartitionState, Retention
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog.engine.store import Store
 from tidelog.log.port import Log, TopicPartition
 from tidelog_events.cron import BUNDLED, ZoneDatabase
@@ -38,7 +39,7 @@ class StoredPartition:
 
     def commit(self, commands: int = 0, now: Instant = LAST_INSTANT) -> None:
         """Write the changes that are due by `now`, and the position after `commands`."""
-        self.state.write_delayed(now, NO_LIMIT)
+        self.state.checkpoint(now, NO_LIMIT)
         changes = (*take_changes(self.state), position_change(self.state, InputPositions(commands, 0)))
         for change in changes:
             if change.value is None:
@@ -61,11 +62,11 @@ class StoredPartition:
 
 def delayed_events(position: bytes | None, events: Iterable[Transition]) -> Iterable[JobEvent]:
     """Those of all events of a partition that the entries of jobs lack."""
-    missing = range(0) if position is None else delayed_range(position)
+    missing = range(0) if position is None else dirty_range(position)
     found: dict[JobId, list[JobEvent]] = {}
     for event in events:
         if event.sequence in missing:
-            collect_delayed(found, event)
+            collect_deferred(found, event)
     return chain.from_iterable(found.values())
 
 
@@ -94,7 +95,7 @@ class ArchivedPartition:
     def begin_commit(self, now: Instant = LAST_INSTANT) -> None:
         """Commit the transaction in flight, and begin one with the changes that are due by `now`."""
         self.store.commit()
-        self.state.write_delayed(now, NO_LIMIT)
+        self.state.checkpoint(now, NO_LIMIT)
         self.store.begin((*take_changes(self.state), position_change(self.state, InputPositions(0, 0))))
 
     def save(self) -> None:

@@ -84,7 +84,7 @@ def test_cancelled_jobs_do_not_stay_in_the_heap_of_their_queue() -> None:
     for number in range(1_000):
         for command in (enqueue(f"q/{number}", due_time=time_of(9)), cancel(f"q/{number}")):
             decide(state, parse_command(command), Instant(0), (number,))
-    assert sum(map(len, state.queue(QueueName("q")).ready.values())) < 200
+    assert state.queue(QueueName("q")).heap_size < 200
 
 
 def test_a_job_that_is_often_rescheduled_is_not_many_times_in_the_heap() -> None:
@@ -93,7 +93,7 @@ def test_a_job_that_is_often_rescheduled_is_not_many_times_in_the_heap() -> None
     for _ in range(1_000):
         same_time = {"type": "reschedule", "job_id": "q/1", "due_time": "2030-01-01T00:00:00Z"}
         decide(state, parse_command(same_time), Instant(0), (0,))
-    assert sum(map(len, state.queue(QueueName("q")).ready.values())) < 200
+    assert state.queue(QueueName("q")).heap_size < 200
 
 
 class TestParking:

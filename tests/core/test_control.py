@@ -42,7 +42,7 @@ def test_a_guard_accepts_a_job_whose_entry_has_no_version() -> None:
     stored.changelog["q/a"] = stored.changelog["q/a"].replace(b',"changed":0', b"")
     stored.restart()
     decide(stored.state, Cancel(job_id="q/a", if_version=0), 1, (0, 1))
-    assert stored.state.job("q/a").state == "Cancelled"
+    assert stored.state.jobs.load("q/a").state == "Cancelled"
 
 
 def test_an_actor_or_a_worker_cannot_make_a_cancelled_job_revivable() -> None:

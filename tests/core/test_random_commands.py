@@ -25,7 +25,9 @@ from tests.fold import Folded
 from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import decide, end_parked_waits, fire_timers
 from tidelog.core.decision import Decision, OutgoingReply
-from tidelog.core.state import Job, PartitionState, Retention
+from tidelog.core.entities import Job
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog_events.identity import CommandId, JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.parsing import Invalid, parse_command
@@ -88,15 +90,17 @@ class TwinMachine(RuleBasedStateMachine):
     @rule()
     def restart(self) -> None:
         state = self.stored.state
-        for queue in list(state.waiting_queues.values()):
+        for queue in list(state.parking.queues.values()):
             for parked in list(queue.parked.values()):
-                state.unpark(queue, parked)  # parked claims do not survive a restart
+                state.parking.unpark(queue, parked)  # parked claims do not survive a restart
         self.stored.commit(self.position, self.now)
         assert self.restarted.restart().positions == InputPositions(self.position, 0)
         assert durable_parts(self.restarted.state) == durable_parts(state)
         self.archived.commit(self.now)
         archived = self.archived.state
-        assert all(archived.is_needed(job) for job in archived.jobs.values() if job.state.is_terminal)
+        assert all(
+            archived.retained.is_needed(job) for job in archived.jobs.values() if job.state.is_terminal
+        )
         self.archived.restart(self.stored.events, self.now)
         assert +self.archived.state.failed == +state.failed
 
@@ -165,7 +169,7 @@ def durable_parts(state: PartitionState) -> object:
         {name: keys for name, queue in state.queues.items() if (keys := listed(queue.unique))},
         (state.settings, state.schedules),
         {parent_id: set(children) for parent_id, children in state.waiting_by_parent.items()},
-        state.references,
+        state.retained.references,
         (state.sequence, state.now),
         state.schedule_index.live,
     )
@@ -437,7 +441,7 @@ class JobMachine(TwinMachine):
 
     @invariant()
     def no_claim_is_parked_while_a_job_is_due(self) -> None:
-        for name in self.stored.state.waiting_queues:
+        for name in self.stored.state.parking.queues:
             assert self.log.grantable(name, self.now) == 0
 
     def success(self, data: st.DataObject, reporter: Folded) -> WireObject:

@@ -16,7 +16,7 @@ from tests.conformance.cluster import LOGS, SECONDS, Cluster, fold, read_count, 
 from tests.roles import at_work
 
 from tidelog.core.replay import START
-from tidelog.core.state import Retention
+from tidelog.core.retention import Retention
 from tidelog.engine import Engine, EngineSettings, ProcessorSettings
 from tidelog.engine.processor import Processor
 from tidelog.log.port import Log, NewRecord, Reader, Record, TopicPartition, TopicSpec

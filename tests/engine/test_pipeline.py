@@ -283,7 +283,7 @@ async def test_an_idle_partition_writes_nothing(house: House, cluster: Cluster) 
         house.clock.advance(3_600)
         await house.ask(claim("q", "w", command_id="2"))
         await house.send(claim("q", "w", wait_seconds=5, command_id="3"))
-        await eventually(lambda: engine.states[0].next_parking == 1)
+        await eventually(lambda: engine.states[0].parking.next_number == 1)
         await asyncio.sleep(0.5)
         assert engine.counters.stalled == 0, "being idle is not a hang"
         hello, *commands = transactions.seen

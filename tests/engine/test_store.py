@@ -18,7 +18,7 @@ from tests.core.playing import cancel, claim, dead, enqueue, report, requeue, re
 from tests.engine.house import REPLY_PARTITIONS, House, eventually
 
 from tidelog.core.changelog import InputPositions, relocate
-from tidelog.core.state import Retention
+from tidelog.core.retention import Retention
 from tidelog.engine import Engine
 from tidelog.engine.store import Mark, Store, StoreFailed
 from tidelog.engine.takeover import take_over

@@ -30,7 +30,8 @@ from tests.engine.house import FAST_PROCESSOR, House, eventually, on_every_log
 from tests.roles import at_work
 
 from tidelog.core.changelog import Restored, restore
-from tidelog.core.state import Job, PartitionState
+from tidelog.core.entities import Job
+from tidelog.core.state import PartitionState
 from tidelog.engine import EngineSettings
 from tidelog.log.port import Isolation, LogUnavailable, NewRecord, Reader, TopicPartition
 from tidelog_events.identity import partition_of
@@ -181,7 +182,7 @@ async def test_an_import_leaves_few_events_to_a_takeover(
 ) -> None:
     """Delayed entries are written meanwhile, in transactions that do not get too large."""
     jobs, in_array, delayed, max_bytes = 6_000, 250, 1_000, 4 * 1024 * 1024
-    monkeypatch.setattr("tidelog.core.state._DELAYED_EVENTS", delayed)
+    monkeypatch.setattr("tidelog.core.checkpoint._MAX_EVENTS", delayed)
     details = {"payload": "x" * 500, "tags": [f"{number}" + "\N{GRINNING FACE}" * 100 for number in range(5)]}
     for first in range(0, jobs, in_array):
         commands = [
@@ -206,7 +207,7 @@ async def test_entries_of_jobs_at_the_end_of_a_long_queue_are_not_delayed(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would all become due together, and slow down the queue for seconds."""
-    monkeypatch.setattr("tidelog.core.state._DELAYED_EVENTS", 10)
+    monkeypatch.setattr("tidelog.core.checkpoint._MAX_EVENTS", 10)
     job_ids = [*(f"long/{number}" for number in range(7)), "short/0"]
     async with at_work(await house.engine()) as task:
         for job_id in job_ids:

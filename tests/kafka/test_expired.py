@@ -13,7 +13,7 @@ from tests.conformance.cluster import SECONDS, KafkaCluster, append, record
 from tests.projection.story import Story, records_of
 from tests.roles import at_work
 
-from tidelog.core.state import Retention
+from tidelog.core.retention import Retention
 from tidelog.engine import Engine
 from tidelog.engine.takeover import take_over
 from tidelog.inspection import committed_lag

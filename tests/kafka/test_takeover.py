@@ -11,7 +11,8 @@ from aiokafka import AIOKafkaProducer
 from tests.conformance.cluster import SECONDS
 
 from tidelog.core.changelog import InputPositions, position_change
-from tidelog.core.state import PartitionState, Retention
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog.engine.takeover import Term, take_over
 from tidelog.log.port import Isolation, Log, NewRecord, TopicPartition
 from tidelog.log.topics import Topics

@@ -87,7 +87,7 @@ class Story:
 
     def changelog(self, topics: Topics, now: Instant = LAST_INSTANT) -> list[NewRecord]:
         """The records of the state topic that are due by `now`, since the last call."""
-        self.state.write_delayed(now, room=1 << 40)
+        self.state.checkpoint(now, room=1 << 40)
         positions = position_change(self.state, InputPositions(commands=self._commands, links=0))
         return [
             NewRecord(topics.state, self.state.partition, change.key.encode(), change.value)

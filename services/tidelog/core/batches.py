@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.dependencies import resolve_batch, resolve_dependents
-from tidelog.core.state import Job, PartitionState
+from tidelog.core.entities import Job
+from tidelog.core.state import PartitionState
 from tidelog_events.commands import CloseBatch, Enqueue
 from tidelog_events.identity import JobId, WorkerId
 from tidelog_events.replies import Result
@@ -30,10 +31,10 @@ def may_join(decision: Decision, batch_id: JobId, reporter: Job | None) -> bool:
         reporter: if the new job is a follow-up, the job that it follows. A member may add others until the
             batch is resolved.
     """
-    batch = decision.state.job(batch_id)
+    batch = decision.state.jobs.load(batch_id)
     if batch is None or batch.batch is None:
         return False
-    is_member = reporter is not None and decision.state.batch_of(reporter) is batch
+    is_member = reporter is not None and decision.state.jobs.batch_of(reporter) is batch
     return batch.batch.open or (is_member and batch.state is JobState.AWAITING_PARENT)
 
 
@@ -51,7 +52,7 @@ def close_batch(decision: Decision, command: CloseBatch) -> None:
         if last.hold(command):
             state.pending.changed[last.job_id] = None
             return
-    closed = close(decision, state.job(command.job_id), actor=command.actor)
+    closed = close(decision, state.jobs.load(command.job_id), actor=command.actor)
     decision.reply(command, Result.CLOSED if closed else Result.NOT_OPEN)
 
 
@@ -86,7 +87,7 @@ def counts_after_revival(state: PartitionState, batch: Job) -> BatchCounts | Non
     if batch.batch is None:
         return None
     missing = recovered = 0
-    for job in state.members(batch):
+    for job in state.jobs.members(batch):
         if job.state is JobState.SUCCEEDED:
             recovered += job.last_end >= batch.revived_at
             continue

@@ -12,16 +12,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from tidelog.core.evolve import apply_delayed, index_job, index_live_job
-from tidelog.core.state import (
-    REMOTE_DEPENDENTS,
-    Archive,
-    Job,
-    PartitionState,
-    RemoteDependent,
-    Retention,
-    Table,
-)
+from tidelog.core.archive import Archive
+from tidelog.core.entities import REMOTE_DEPENDENTS, Job, RemoteDependent, Table
+from tidelog.core.evolve import index_job, index_live_job
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog_events.cron import BUNDLED, ZoneDatabase
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence
@@ -56,7 +51,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
         sequence, now, next_pending_number, terms: as in `PartitionState`.
         commands, links, decided: as in `InputPositions`.
         zones: the release of the time zone database that the next ticks were computed with.
-        first_delayed: the entries of jobs may lack events from this one on. None if they have all.
+        first_dirty: the entries of jobs may lack events from this one on. None if they have all.
     """
 
     sequence: Sequence
@@ -67,7 +62,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
     zones: str | None = None
     terms: tuple[tuple[str, Sequence], ...] = ()
     decided: int = 0
-    first_delayed: Sequence | None = None
+    first_dirty: Sequence | None = msgspec.field(default=None, name="first_delayed")
 
 
 class JobIndex(Message, tag_field="version", tag=Job.__struct_config__.tag):
@@ -90,8 +85,7 @@ class Change(NamedTuple):
 def take_changes(state: PartitionState) -> list[Change]:
     """The entries to write in this transaction."""
     changes: list[Change] = []
-    for job_id in state.jobs.changed:
-        state.delayed.discard(job_id)
+    state.dirty.clean_changed()
     for table in state.tables:
         for key in table.changed:
             entity = table.get(key)
@@ -111,7 +105,7 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
         zones=state.schedule_index.release,
         terms=state.terms,
         decided=positions.decided,
-        first_delayed=state.delayed.first_event,
+        first_dirty=state.dirty.first_event,
     )
     return Change(POSITION_KEY, encode(position))
 
@@ -128,14 +122,14 @@ def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
     return InputPositions(position.commands, position.links)
 
 
-def delayed_range(raw: bytes) -> range:
+def dirty_range(raw: bytes) -> range:
     """The sequences of the events that entries may lack. Raises `UnreadableState`.
 
     Args:
         raw: the entry of the position.
     """
     position = _decode(_Position, "the position", raw)
-    first = position.sequence if position.first_delayed is None else position.first_delayed
+    first = position.sequence if position.first_dirty is None else position.first_dirty
     return range(first, position.sequence)
 
 
@@ -237,7 +231,7 @@ def restore(
         table = by_prefix.get(key[0], without_prefix)
         entity = _decode(table.cls, key, value)
         table[table.key(entity)] = entity
-    apply_delayed(state, events)
+    state.dirty.recover(events)
     _rebuild_indexes(state)
     return Restored(state, positions)
 
@@ -264,22 +258,22 @@ def _decode(cls: type[MessageT], what: str, raw: bytes) -> MessageT:
 
 
 def _rebuild_indexes(state: PartitionState) -> None:
-    state.index_purged()
+    state.jobs.purged.reindex()
     jobs = sorted(state.jobs.values(), key=lambda job: job.enqueue_sequence)
     for job in jobs:
         index_job(state, job)
         if not job.state.is_terminal:
             index_live_job(state, job)
-        elif state.archive is not None:
-            state.unused.add(job.job_id)
+        elif state.jobs.archive is not None:
+            state.jobs.evictable.add(job.job_id)
         if job.schedule_id is not None:
             state.schedule_index.job_changed(job.schedule_id, was_ended=True, is_ended=job.state.is_terminal)
     for schedule in state.schedules.values():
         state.schedule_index.set_timer(schedule.schedule_id, schedule.next_due)
     for pending in sorted(state.pending.values(), key=lambda pending: pending.number):
         for job_id in pending.kept_jobs:
-            state.job(job_id)  # reads it into memory
-            state.add_reference(job_id)
+            state.jobs.load(job_id)  # reads it into memory
+            state.retained.add_reference(job_id)
         for parent_id, parent in pending.parents.items():
             if parent is None and parent_id in state.pending:
                 state.pending_by_parent.setdefault(parent_id, {})[pending.job_id] = None

@@ -7,8 +7,9 @@ from heapq import heapify, heappop, heapreplace
 from msgspec import UNSET
 
 from tidelog.core.decision import Decision
+from tidelog.core.entities import Job
 from tidelog.core.lease import renew
-from tidelog.core.state import Job, ParkedClaim, Queue
+from tidelog.core.queue import ParkedClaim, Queue
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.instants import later
@@ -32,13 +33,13 @@ def claim(decision: Decision, command: Claim) -> None:
         _reply(decision, queue, command, granted)
         return
     if replaced is not None:
-        decision.state.unpark(queue, replaced)
+        decision.state.parking.unpark(queue, replaced)
         _reply(decision, queue, replaced.claim, [])
     grants = _grant(decision, queue, command)
     if grants or not command.wait_seconds:
         _reply(decision, queue, command, grants)
     else:
-        decision.state.park(queue, command, later(decision.now, command.wait_seconds))
+        decision.state.parking.park(queue, command, later(decision.now, command.wait_seconds), decision.now)
 
 
 def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
@@ -70,12 +71,12 @@ def serve_parked(decision: Decision) -> None:
     heapify(waiting)
     while waiting:
         queue = waiting[0][1]
-        if not state.has_due_work(queue):
-            state.set_queue_timer(queue)
+        if not queue.has_due_work(decision.now):
+            state.parking.set_queue_timer(queue, decision.now)
             heappop(waiting)
             continue
         parked = _first(queue)
-        state.unpark(queue, parked)
+        state.parking.unpark(queue, parked)
         _reply(decision, queue, parked.claim, _grant(decision, queue, parked.claim))
         if queue.parked:
             heapreplace(waiting, (_first(queue).number, queue))
@@ -85,17 +86,17 @@ def serve_parked(decision: Decision) -> None:
 
 def wake_due_queues(decision: Decision) -> None:
     """Wake the parked claims of queues in which a job has become due."""
-    for name in decision.state.queue_timers.take_due(decision.now):
+    for name in decision.state.parking.queue_timers.take_due(decision.now):
         decision.wake_claims(name)
 
 
 def end_waits(decision: Decision) -> None:
     """Reply to the parked claims whose wait is over, in the order of parking."""
     state = decision.state
-    for _, name, worker_id in state.wait_timers.take_due(decision.now):
+    for _, name, worker_id in state.parking.wait_timers.take_due(decision.now):
         queue = state.queue(name)
         parked = queue.parked[worker_id]
-        state.unpark(queue, parked)
+        state.parking.unpark(queue, parked)
         _reply(decision, queue, parked.claim, [])
 
 
@@ -105,14 +106,12 @@ def _first(queue: Queue) -> ParkedClaim:
 
 def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
     """Lease due jobs in claim order: as many as the claim asks for, and as the queue has room for."""
-    state = decision.state
     expiry = later(decision.now, command.lease_seconds)
     grants: list[Grant] = []
     for _ in range(min(command.max_jobs, MAX_CLAIMED_JOBS, queue.room_at(decision.now))):
-        ready = state.find_due(queue)
-        if ready is None:
+        job = queue.take_due(decision.now)
+        if job is None:
             break
-        job = state.jobs[heappop(ready)[2]]
         fields = decision.transition_fields(job)
         # A parked claim is served in the decision of another command, which is not the cause of the lease.
         fields["cause_command_id"] = command.command_id
@@ -158,5 +157,5 @@ def _grant_of(job: Job) -> Grant:
 
 
 def _reply(decision: Decision, queue: Queue, command: Claim, grants: list[Grant]) -> None:
-    next_due, is_due = decision.state.next_due(queue)
+    next_due, is_due = queue.next_due(decision.now)
     decision.reply_in_parts(command, ClaimReply, "jobs", grants, next_due=next_due, more_due=is_due or None)

@@ -8,8 +8,8 @@ from typing import Any, Final
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.enqueue import revive_job
+from tidelog.core.entities import Job
 from tidelog.core.gates import SIGNAL
-from tidelog.core.state import Job
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import (
     Cancel,
@@ -57,7 +57,7 @@ def _find(
     if pending is not None and pending.hold(command):
         state.pending.changed[command.job_id] = None
         return None
-    job = state.job(command.job_id)
+    job = state.jobs.load(command.job_id)
     # The entries of 0.1.0 have no version, although a later projector may have given the job's row one.
     accepted = (command.if_version, NO_SEQUENCE)
     if command.if_version is not None and (job is None or job.version not in accepted):
@@ -107,7 +107,7 @@ def requeue(decision: Decision, command: Requeue) -> None:
     job = _find(decision, command, REQUEUEABLE_STATES, Result.NOT_REQUEUEABLE)
     if job is None:
         return
-    if job.unique_key is not None and decision.state.holders(job.queue, job.unique_key):
+    if job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
         decision.reply(command, Result.NOT_REQUEUEABLE)
         return
     decision.emit(
@@ -180,7 +180,7 @@ def purge(decision: Decision, command: Purge) -> None:
     if job is None:
         return
     decision.emit(PurgeRequested(**_fact_fields(decision, command, job)))
-    if not decision.state.is_needed(job) and decision.state.keeping_batch(job) is None:
+    if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:
         decision.purge(job)
     decision.reply(command, Result.PURGED)
 

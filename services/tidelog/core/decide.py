@@ -114,7 +114,7 @@ def fire_timers(state: PartitionState, now: Instant, limit: int = _NO_LIMIT) -> 
         expire_signals(decision, limit)
     if state.schedules:
         tick_schedules(decision, limit)
-    for job in state.take_due_purges(limit):
+    for job in state.retained.take_due(state.now, limit):
         decision.purge(job)
     expire_deadlines(decision)
     wake_due_queues(decision)

@@ -6,9 +6,11 @@ from collections.abc import Callable, Mapping
 from collections.abc import Sequence as Rows
 from typing import Any, NamedTuple, TypeAlias, TypedDict
 
+from tidelog.core.entities import HeldCommand, Job
 from tidelog.core.evolve import evolve
 from tidelog.core.messages import DependentEnded, DependentRequeued, PartitionMessage
-from tidelog.core.state import HeldCommand, Job, PartitionState, Queue
+from tidelog.core.queue import Queue
+from tidelog.core.state import PartitionState
 from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import Command
@@ -198,7 +200,7 @@ class Decision:
 
     def wake_claims(self, queue: QueueName) -> None:
         """Serve the parked claims of a queue, if there are any, at the end of the decision."""
-        waiting = self.state.waiting_queues.get(queue)
+        waiting = self.state.parking.queues.get(queue)
         if waiting is not None:
             self.woken[queue] = waiting
 

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tidelog.core.decision import Decision
+from tidelog.core.entities import Job, PendingEnqueue, RemoteDependent
 from tidelog.core.gates import MEMBERS, PARENTS, fails, failure_cause, opens, waits
 from tidelog.core.messages import (
     DependencyMessage,
@@ -22,7 +23,6 @@ from tidelog.core.messages import (
     ParentEnded,
     ParentLinked,
 )
-from tidelog.core.state import Job, PendingEnqueue, RemoteDependent
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Micros, later
@@ -105,7 +105,7 @@ def _resolve(decision: Decision, child: Job, parent_id: JobId, parent_state: Job
 
 def _count_member(decision: Decision, member: Job) -> Job | None:
     """Count an ended member, unless its batch has ended already. Returns the batch if it was counted."""
-    batch = decision.state.batch_of(member)
+    batch = decision.state.jobs.batch_of(member)
     if batch is None or batch.state is not JobState.AWAITING_PARENT or member.last_end >= batch.revived_at:
         return None
     if batch.batch is None:
@@ -152,7 +152,7 @@ def link_parent(decision: Decision, message: LinkParent, until: int | None) -> N
     state = decision.state
     dependent = state.remote_dependents[message.key] = RemoteDependent(link=message)
     state.remote_dependents.changed[message.key] = None
-    parent = state.job(message.parent_id)
+    parent = state.jobs.load(message.parent_id)
     pending = state.pending.get(message.parent_id)
     if parent is None and pending is None and until is not None:
         dependent.until = until
@@ -219,14 +219,14 @@ def dependent_ended(decision: Decision, message: DependentEnded) -> None:
         return
     _forget(decision, message)
     state.remote_dependents.changed[message.key] = None
-    parent = state.job(message.parent_id)
+    parent = state.jobs.load(message.parent_id)
     if parent is not None:
-        state.purge_if_due(parent)
+        state.retained.purge_if_due(parent, state.now)
 
 
 def dependent_requeued(decision: Decision, message: DependentRequeued) -> None:
     """Keep the parent of a job in another partition that was requeued, if the parent still exists."""
-    parent = decision.state.find(message.parent_id, message.parent_sequence)
+    parent = decision.state.jobs.find(message.parent_id, message.parent_sequence)
     if parent is not None:
         keep_parent(decision, derive(LinkParent, message), parent)
 

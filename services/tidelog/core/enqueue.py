@@ -18,9 +18,9 @@ from tidelog.core.dependencies import (
     resolve_remote_parent,
     set_deadline,
 )
+from tidelog.core.entities import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
 from tidelog.core.gates import GATES, PARENTS, SIGNAL, ParentStates
 from tidelog.core.messages import DependentEnded, LinkParent, ParentEnded, ParentLinked
-from tidelog.core.state import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
 from tidelog.core.unique import replace_waiting
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.causes import CancelCause
@@ -61,7 +61,7 @@ def enqueue(decision: Decision, command: Enqueue) -> None:
         else:
             decision.reply(command, Result.DUPLICATE, EnqueueReply, job_id=job_id)
         return
-    existing = state.job(job_id)
+    existing = state.jobs.load(job_id)
     if existing is not None:
         is_repeat = command.command_id is not None and command.command_id == existing.enqueue_command_id
         if is_repeat:
@@ -115,7 +115,7 @@ def create_job(
     has_gates = bool(parents) or command.signal is not None or command.batch
     cause = _failure(command, parents) if has_gates else None
     if command.unique_key is not None and cause is None:
-        holders = decision.state.holders(command.target_queue, command.unique_key)
+        holders = decision.state.queue(command.target_queue).holders(command.unique_key)
         holders = [holder for holder in holders if holder is not reporter]
         if holders and command.on_conflict is OnConflict.REJECT:
             message = f"{holders[0].job_id} has the unique key {command.unique_key!r}"
@@ -204,7 +204,7 @@ def _find_parents(decision: Decision, parent_ids: Iterable[JobId]) -> dict[JobId
     state = decision.state
     parents: dict[JobId, ParentState | None] = {}
     for parent_id in parent_ids:
-        parent = state.job(parent_id)
+        parent = state.jobs.load(parent_id)
         if parent is not None:
             parents[parent_id] = ParentState(state=parent.state, sequence=parent.enqueue_sequence)
         elif parent_id in state.pending or not state.owns(parent_id):
@@ -242,7 +242,7 @@ def _revive(decision: Decision, command: Revive, job: Job, parents: Parents) -> 
     """Revive a job whose parents are known. Returns False if that is not possible."""
     states = _states(parents)
     counts = counts_after_revival(decision.state, job)
-    is_taken = job.unique_key is not None and bool(decision.state.holders(job.queue, job.unique_key))
+    is_taken = job.unique_key is not None and bool(decision.state.queue(job.queue).holders(job.unique_key))
     lacks_member = job.batch is not None and counts is None
     if len(states) < len(parents) or PARENTS.failure(job, states) is not None or is_taken or lacks_member:
         decision.reply(command, Result.NOT_REVIVABLE)
@@ -295,7 +295,7 @@ def _wait_for_parents(
 def _hold(decision: Decision, pending: PendingEnqueue, job_id: JobId) -> None:
     """Keep a parent in this partition, or the job to be revived, while the command is pending."""
     pending.kept_jobs.append(job_id)
-    decision.state.add_reference(job_id)
+    decision.state.retained.add_reference(job_id)
 
 
 def parent_linked(decision: Decision, message: ParentLinked) -> None:
@@ -383,7 +383,7 @@ def _complete(decision: Decision, pending: PendingEnqueue) -> None:
     if not needs_parents:
         _release_remote_parents(decision, pending, parents)
     for job_id in pending.kept_jobs:
-        state.remove_reference(state.jobs[job_id])
+        state.retained.remove_reference(state.jobs[job_id], state.now)
     del state.pending[pending.job_id]
     state.deadlines.pop(pending.job_id, None)
     state.pending.changed[pending.job_id] = None
@@ -396,7 +396,7 @@ def _current_parents(decision: Decision, pending: PendingEnqueue) -> dict[JobId,
     """The state of parents in this partition, and the last reported state of the others."""
     parents: dict[JobId, ParentState] = {}
     for parent_id, reported in pending.parents.items():
-        job = decision.state.job(parent_id)
+        job = decision.state.jobs.load(parent_id)
         if job is not None:
             parents[parent_id] = ParentState(state=job.state, sequence=job.enqueue_sequence)
         else:
@@ -414,6 +414,6 @@ def _release_remote_parents(decision: Decision, pending: PendingEnqueue, parents
 
 def _reply_to_links(decision: Decision, job_id: JobId) -> None:
     """Send the state of a job, or that there is none, to the partitions that asked about it."""
-    job = decision.state.job(job_id)
+    job = decision.state.jobs.load(job_id)
     for dependent in list(decision.state.remote_by_parent.get(job_id, {}).values()):
         reply_to_link(decision, dependent, job)

@@ -7,21 +7,22 @@ updates the indexes.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from operator import attrgetter
+from typing import Final
 
+from tidelog.core.checkpoint import outlasts_checkpoint
+from tidelog.core.entities import Job
 from tidelog.core.gates import GATES, PARENTS, SIGNAL
+from tidelog.core.queue import ORDER_FIELDS
 from tidelog.core.rate import TokenBucket
 from tidelog.core.schedule_index import Schedule
-from tidelog.core.state import Job, PartitionState
+from tidelog.core.state import PartitionState
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated
-from tidelog_events.instants import Instant, later
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.transitions import (
+    JOB_EVENT_CLASSES,
     ConcurrencyLimitSet,
     Enqueued,
     JobEvent,
-    JobPaused,
-    JobResumed,
     JobTransition,
     KeyLimitSet,
     Leased,
@@ -35,7 +36,6 @@ from tidelog_events.transitions import (
     QueueResumed,
     RateLimitSet,
     Requeued,
-    Rescheduled,
     Revived,
     ScheduleEvent,
     SchedulePut,
@@ -43,6 +43,9 @@ from tidelog_events.transitions import (
     Signalled,
     Transition,
 )
+
+_REORDERING: Final = frozenset(cls for cls in JOB_EVENT_CLASSES if not ORDER_FIELDS.isdisjoint(cls.CHANGES))
+"""The events that may move a job in the claim order."""
 
 
 class ImpossibleEvent(RuntimeError):
@@ -73,7 +76,7 @@ def index_job(state: PartitionState, job: Job) -> None:
     """Add a job to the indexes that its state needs."""
     match job.state:
         case JobState.SCHEDULED:
-            state.add_ready(job)
+            state.queue(job.queue).add_ready(job)
         case JobState.LEASED:
             state.queue(job.queue).add_lease(job)
             state.lease_timers.set(job.timer_key, job.lease_expiry)
@@ -81,9 +84,9 @@ def index_job(state: PartitionState, job: Job) -> None:
             for gate in GATES:
                 gate.watch(state, job)
         case _:
-            due = state.retained_until(job)
+            due = state.retained.retained_until(job)
             if due is not None:
-                state.add_purge_timer(job, due)
+                state.retained.add_timer(job, due)
             if job.state in REQUEUEABLE_STATES:
                 state.failed[job.queue, job.state] += 1
 
@@ -91,77 +94,19 @@ def index_job(state: PartitionState, job: Job) -> None:
 def index_live_job(state: PartitionState, job: Job) -> None:
     """Keep the parents and the unique key of a job that has not ended."""
     if job.parents:
-        for parent in state.local_parents(job):
-            state.add_reference(parent.job_id)
+        for parent in state.jobs.local_parents(job):
+            state.retained.add_reference(parent.job_id)
     if job.unique_key is not None:
-        state.index_key(job, is_live=True)
-
-
-def _note_change(state: PartitionState, event: JobEvent) -> None:
-    """Note that the entry of a job must be written: in the next transaction, or later if that is enough."""
-    if not _is_delayed(event):
-        state.jobs.changed[event.job_id] = None
-    elif event.job_id not in state.jobs.changed:
-        state.delayed.add(event)
-
-
-def _is_delayed(event: Transition) -> bool:
-    """Whether the entry of the job may lack this event, because `apply_delayed` can apply it."""
-    if type(event) is Enqueued:
-        return not event.parents and not event.state.is_terminal
-    return type(event) is Leased or type(event) is LeaseRenewed
-
-
-def collect_delayed(found: dict[JobId, list[JobEvent]], event: Transition) -> None:
-    """Add an event to those that the entry of its job may lack. Call it for all events, in order."""
-    if not isinstance(event, JobEvent):
-        return
-    if _is_delayed(event):
-        found.setdefault(event.job_id, []).append(event)
-    else:
-        found.pop(event.job_id, None)  # the entry was written with this event
-
-
-def apply_delayed(state: PartitionState, events: Iterable[JobEvent]) -> None:
-    """Apply the events that `collect_delayed` has found to the restored jobs, unless their entry is newer.
-
-    Their entries stay delayed. Indexes are built after this.
-    """
-    for event in sorted(events, key=attrgetter("sequence")):
-        job = state.jobs.get(event.job_id)
-        if job is not None and job.sequence >= event.sequence:
-            continue
-        if isinstance(event, Enqueued):
-            state.jobs[event.job_id] = _new_job(event)
-        elif job is None:
-            continue  # retention has deleted its first event
-        else:
-            job.apply(event)
-            if isinstance(event, Leased):
-                job.ordinal = event.ordinal
-                _set_lease(job, event)
-        state.delayed.add(event)
-
-
-def _new_job(event: Enqueued) -> Job:
-    job = Job.created(event, parents={}, enqueue_command_id=event.cause_command_id)
-    if job.signal is not None:
-        _start_signal_timeout(job, event.at)
-    return job
-
-
-def _set_lease(job: Job, event: Leased) -> None:
-    job.lease = event.sequence
-    job.lease_command_id = event.cause_command_id
-    job.lease_reply_to = event.reply_to
+        state.queue(job.queue).add_holder(job.unique_key, job.job_id)
 
 
 def _create_job(state: PartitionState, event: Enqueued) -> None:
-    job = _new_job(event)
+    job = Job.enqueued(event)
     state.jobs[job.job_id] = job
-    if state.has_many_ahead(job):
+    queue = state.queues.get(job.queue)
+    if queue is not None and outlasts_checkpoint(job, queue):
         state.jobs.changed[job.job_id] = None
-    _note_change(state, event)
+    state.dirty.track(event)
     if job.schedule_id is not None:  # a new job counts like one that had ended
         state.schedule_index.job_changed(job.schedule_id, was_ended=True, is_ended=job.state.is_terminal)
     if event.parents:
@@ -182,7 +127,7 @@ def _set_parents(state: PartitionState, job: Job, parents: Iterable[JobId]) -> N
     if pending is not None:
         job.pending_number = pending.number
     for parent_id in parents:
-        parent = state.job(parent_id)
+        parent = state.jobs.load(parent_id)
         if parent is not None:
             sequence, is_open = parent.enqueue_sequence, not parent.state.is_terminal
         else:
@@ -195,17 +140,11 @@ def _set_parents(state: PartitionState, job: Job, parents: Iterable[JobId]) -> N
             job.open_parents[parent_id] = None
 
 
-def _start_signal_timeout(job: Job, now: Instant) -> None:
-    """Set the deadline of a job that waits only for its signal."""
-    if job.signal is not None and job.signal.timeout_seconds is not None and not job.parents_remaining:
-        job.signal_deadline = later(now, job.signal.timeout_seconds)
-
-
 def _change_job(state: PartitionState, event: JobEvent) -> None:
     job = state.jobs[event.job_id]
     before, owner, version = job.state, job.lease_owner, job.version
     job.apply(event)
-    _note_change(state, event)
+    state.dirty.track(event)
     if isinstance(event, JobTransition):
         job.ordinal = event.ordinal
         if before.is_terminal:
@@ -216,21 +155,21 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
                 job.schedule_id, was_ended=before.is_terminal, is_ended=job.state.is_terminal
             )
         if isinstance(event, Leased):
-            _set_lease(job, event)
+            job.set_lease(event)
             if event.queue in state.settings:
                 _take_token(state, event)
         elif isinstance(event, Requeued | Revived):
             _restart(state, job, event)
         index_job(state, job)
         if job.concurrency_key is not None:
-            state.unblock_next(state.queue(job.queue), job.concurrency_key)
+            state.queue(job.queue).unblock_next(job.concurrency_key)
         if job.state.is_terminal:
-            for parent in state.local_parents(job):
-                state.remove_reference(parent)
+            for parent in state.jobs.local_parents(job):
+                state.retained.remove_reference(parent, state.now)
             if job.unique_key is not None:
-                state.index_key(job, is_live=False)
+                state.queue(job.queue).remove_holder(job.unique_key, job.job_id)
             if job.batch is not None:
-                state.release_members(job)
+                state.retained.release_members(job)
     else:
         _apply_fact(state, job, event)
 
@@ -241,7 +180,7 @@ def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None
     if isinstance(event, Revived):
         _set_parents(state, job, tuple(job.parents))
         job.member_failure, job.revived_at = None, event.sequence
-    _start_signal_timeout(job, event.at)
+    job.start_signal_timeout(event.at)
     index_live_job(state, job)
 
 
@@ -253,21 +192,17 @@ def _apply_fact(state: PartitionState, job: Job, event: JobEvent) -> None:
         job.open_parents.pop(event.parent_id, None)
         if not job.parents_remaining:
             PARENTS.unwatch(state, job)
-            _start_signal_timeout(job, event.at)
+            job.start_signal_timeout(event.at)
             SIGNAL.watch(state, job)
     elif isinstance(event, Signalled):
         SIGNAL.unwatch(state, job)
     elif isinstance(event, PurgeRequested):
         job.purge_requested = True
-        state.add_purge_timer(job, event.at)
-    elif isinstance(event, MemberEnded):
-        if job.member_failure is None and event.member_state is not JobState.SUCCEEDED:
-            job.member_failure = event.member_state
-    elif isinstance(event, JobPaused | JobResumed | Rescheduled) and job.state is JobState.SCHEDULED:
-        state.count_stale(state.queue(job.queue))
-        state.add_ready(job)
-        if job.concurrency_key is not None:
-            state.unblock_next(state.queue(job.queue), job.concurrency_key)
+        state.retained.add_timer(job, event.at)
+    elif isinstance(event, MemberEnded) and event.member_state is not JobState.SUCCEEDED:
+        job.member_failure = job.member_failure or event.member_state
+    if type(event) in _REORDERING and job.state is JobState.SCHEDULED:
+        state.queue(job.queue).reorder(job)
 
 
 def _take_token(state: PartitionState, event: Leased) -> None:
@@ -290,7 +225,7 @@ def _unindex_job(state: PartitionState, job: Job, before: JobState, owner: Worke
             for gate in GATES:
                 gate.unwatch(state, job)
         case JobState.SCHEDULED if job.state is not JobState.LEASED:  # a claim has removed those
-            state.count_stale(state.queue(job.queue))
+            state.queue(job.queue).count_stale()
         case JobState.DEAD_LETTERED | JobState.QUARANTINED:
             state.failed[job.queue, before] -= 1
 
@@ -301,7 +236,7 @@ def _purge(state: PartitionState, job_id: JobId) -> None:
     if job.state in REQUEUEABLE_STATES:
         state.failed[job.queue, job.state] -= 1
     if state.retention.remember and not job.purge_requested and not is_generated(job_id.partition("/")[2]):
-        state.remember_purged(job)
+        state.jobs.purged.remember(job_id, state.last_sequence, state.now)
 
 
 def _set_schedule(state: PartitionState, event: ScheduleEvent) -> None:
@@ -332,13 +267,13 @@ def _set_queue(state: PartitionState, event: QueueEvent) -> None:
             settings.limit = event.limit
         case KeyLimitSet():
             settings.key_limit = event.limit
-            queue = state.queue(event.queue)
-            for key in list(queue.over_key_limit):
-                state.unblock_next(queue, key)
+            state.queue(event.queue).unblock_all_keys()
         case RateLimitSet():
             settings.rate = None
             if event.limit is not None and event.window_seconds is not None and event.burst is not None:
                 settings.rate = TokenBucket.full(event.limit, event.window_seconds, event.burst, event.at)
+        case _:
+            raise ImpossibleEvent(f"no setting of a queue is changed by {event.TYPE}")
     state.settings.changed[event.queue] = None
     if settings.is_default:
         state.settings.pop(event.queue, None)

@@ -14,8 +14,8 @@ from tidelog.core.batches import close
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import keep_parent
 from tidelog.core.enqueue import create_job, exceeded_limit
+from tidelog.core.entities import Job, ParentState, PendingEnqueue
 from tidelog.core.messages import DependentEnded, FollowUp, FollowUpsSent, LinkParent
-from tidelog.core.state import Job, ParentState, PendingEnqueue
 from tidelog_events.bounds import MAX_FOLLOW_UPS, MAX_FOLLOW_UPS_BYTES
 from tidelog_events.commands import Command, Enqueue, Report, Success
 from tidelog_events.identity import JobId, WorkerId, derived_key, partition_of, queue_of
@@ -132,7 +132,7 @@ def follow_up(decision: Decision, message: FollowUp) -> None:
         if not state.is_taken(job_id):
             create_job(decision, command, job_id, {}, worker_id=message.worker_id)
         return
-    existing = state.job(job_id)
+    existing = state.jobs.load(job_id)
     if existing is not None and (existing.pending_number, [*existing.parents]) == (
         link.pending_number,
         [link.parent_id],
@@ -157,6 +157,6 @@ def follow_up(decision: Decision, message: FollowUp) -> None:
 
 def follow_ups_sent(decision: Decision, message: FollowUpsSent) -> None:
     """Close a batch among the follow-ups of a job in another partition, unless it was skipped."""
-    batch = decision.state.job(message.batch_id)
+    batch = decision.state.jobs.load(message.batch_id)
     if batch is not None and batch.enqueue_command_id == message.cause_command_id:
         close(decision, batch, actor=message.actor, worker_id=message.worker_id)

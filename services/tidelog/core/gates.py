@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, Protocol, TypeAlias
 
-from tidelog.core.state import Job, PartitionState
+from tidelog.core.entities import Job
+from tidelog.core.state import PartitionState
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import JobId

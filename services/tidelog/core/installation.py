@@ -11,8 +11,10 @@ from collections.abc import Iterator
 
 from tidelog.core.decide import decide, end_parked_waits, fire_timers, partition_for, receive
 from tidelog.core.decision import Decision, Output, Position
+from tidelog.core.entities import Job
 from tidelog.core.messages import PartitionMessage, target_of
-from tidelog.core.state import Job, PartitionState, Retention
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog_events.commands import Command
 from tidelog_events.identity import JobId, Partition, QueueName, partition_of, queue_of
 from tidelog_events.instants import FIRST_INSTANT, Instant
@@ -64,7 +66,7 @@ class Installation:
         """When a claim can be granted a job; None if the queue is paused, full or has no scheduled job."""
         state = self._state_of(queue)
         found = state.queues.get(queue)
-        return None if found is None else state.next_grant(found)
+        return None if found is None else found.next_grant(state.now)
 
     def next_timer(self) -> Instant | None:
         """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""

@@ -6,7 +6,7 @@ from msgspec import UNSET
 
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
-from tidelog.core.state import Job
+from tidelog.core.entities import Job
 from tidelog.core.unique import yield_to_newer
 from tidelog_events.causes import lease_expired, too_many_expiries
 from tidelog_events.commands import Claim, Heartbeat, LeaseRow
@@ -20,7 +20,7 @@ from tidelog_events.transitions import LeaseExpired, LeaseRenewed
 
 def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow) -> Job | None:
     """The fence: the job, if the worker still holds the lease that the row names; otherwise None."""
-    job = decision.state.job(row.job_id)
+    job = decision.state.jobs.load(row.job_id)
     if (
         job is None
         or job.state is not JobState.LEASED

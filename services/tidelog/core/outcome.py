@@ -8,9 +8,9 @@ from msgspec import UNSET
 
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
+from tidelog.core.entities import Job
 from tidelog.core.followups import start_follow_ups
 from tidelog.core.lease import leased_job
-from tidelog.core.state import Job
 from tidelog.core.unique import yield_to_newer
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
 from tidelog_events.causes import CancelCause

@@ -122,7 +122,7 @@ def _is_repeat(state: PartitionState, command: TriggerSchedule, job_id: JobId) -
     """Whether the same command has created the job that has this id."""
     if command.command_id is None:
         return False
-    job = state.job(job_id)
+    job = state.jobs.load(job_id)
     return state.was_purged(job_id) if job is None else job.enqueue_command_id == command.command_id
 
 

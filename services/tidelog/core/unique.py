@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
-from tidelog.core.state import Job
+from tidelog.core.entities import Job
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.states import WAITING_STATES, JobState

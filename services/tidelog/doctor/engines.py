@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidelog.core.changelog import POSITION_KEY, restore
-from tidelog.core.state import Retention
+from tidelog.core.retention import Retention
 from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health
 from tidelog.formatting import listed, plural
 from tidelog.log.port import GroupDescription, TopicPartition

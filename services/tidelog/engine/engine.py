@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tidelog.clock import Backoff, Clock, Reminder, pause, wall_clock
-from tidelog.core.state import PartitionState, Retention
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog.engine.processor import Processor, ProcessorSettings
 from tidelog.formatting import listed
 from tidelog.log.port import Fenced, Log, LogError, LogMoved, Member, OutcomeUnknown, TopicPartition

@@ -22,7 +22,9 @@ from tidelog_projections.statistics import OTHER
 
 if TYPE_CHECKING:
     from tidelog.core.decision import Decision
-    from tidelog.core.state import Job, PartitionState, Queue
+    from tidelog.core.entities import Job
+    from tidelog.core.queue import Queue
+    from tidelog.core.state import PartitionState
     from tidelog.engine.engine import Engine
     from tidelog.metrics.serving import Reading
     from tidelog_events.identity import QueueName

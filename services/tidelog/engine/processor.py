@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 from tidelog.clock import Clock, PartitionClock, wall_clock
 from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
-from tidelog.core.state import PartitionState, Retention
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog.engine.batch import Batch
 from tidelog.engine.intake import Intake, commands_in, is_message
 from tidelog.engine.pipeline import Pipeline
@@ -337,11 +338,11 @@ class Processor:
 
         Their jobs may end soon. So a busy engine waits until a takeover would take too long without them.
         """
-        is_urgent = self._stopping or state.delayed.is_urgent(now, state.sequence)
+        is_urgent = self._stopping or state.dirty.is_urgent(now, state.sequence)
         if not is_urgent and pipeline.commit_began is not None:
             return False
         batch = pipeline.batch
-        size = state.write_delayed(now, self._settings.max_bytes // (2 if is_urgent else 8) - batch.size)
+        size = state.checkpoint(now, self._settings.max_bytes // (2 if is_urgent else 8) - batch.size)
         batch.size += size
         batch.has_changes = batch.has_changes or size > 0
         return size > 0

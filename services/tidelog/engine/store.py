@@ -43,7 +43,8 @@ from tidelog.core.changelog import (
     decode_job,
     is_job_key,
 )
-from tidelog.core.state import PURGED_JOBS, Job, PartitionState, PurgedJobs, id_digest
+from tidelog.core.entities import PURGED_JOBS, Job, PurgedJobs, id_digest
+from tidelog.core.state import PartitionState
 from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.private import create_folder, make_private
 from tidelog_events.errors import TidelogError
@@ -219,7 +220,11 @@ class Store:
             return waiting >= _MAX_UNSAVED
         # The claims of idle workers change only the position. So do duplicates, but they also read jobs into
         # memory, which a save removes again.
-        is_idle = self._unsaved.keys() <= {POSITION_KEY} and not state.unused and not state.purged_at
+        is_idle = (
+            self._unsaved.keys() <= {POSITION_KEY}
+            and not state.jobs.evictable
+            and not state.jobs.purged.purged_at
+        )
         longest = _REFRESH_SECONDS if is_idle else _SAVE_SECONDS
         is_full = waiting >= _SAVE_ENTRIES and not self._has_failed
         return is_full or time.monotonic() - self._saved_at >= longest
@@ -243,7 +248,7 @@ class Store:
         else:
             saved, self._saving = self._saving, {}
             self._has_failed = False
-            state.forget_archived([JobId(key) for key in saved if is_job_key(key)])
+            state.retained.evict([JobId(key) for key in saved if is_job_key(key)], state.now)
         finally:
             self._saved_at = time.monotonic()
             self._is_saving = False
@@ -296,7 +301,7 @@ class Store:
         for _, value in self._scan(b"l"):
             yield _ANY_JOB, value
 
-    # `tidelog.core.state.Archive`. These methods may raise `StoreFailed`
+    # `tidelog.core.archive.Archive`. These methods may raise `StoreFailed`
 
     def find(self, job_id: JobId) -> Job | Instant | None:
         for changes in (self._in_flight, self._unsaved, self._saving):

@@ -18,9 +18,10 @@ from threading import Lock
 from typing import ParamSpec, TypeVar
 from uuid import uuid4
 
-from tidelog.core.changelog import POSITION_KEY, InputPositions, Restored, continues, delayed_range, restore
-from tidelog.core.evolve import collect_delayed
-from tidelog.core.state import PartitionState, Retention
+from tidelog.core.changelog import POSITION_KEY, InputPositions, Restored, continues, dirty_range, restore
+from tidelog.core.checkpoint import collect_deferred
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog.engine.store import Store, is_usable
 from tidelog.log.port import Isolation, Log, TopicPartition, Writer
 from tidelog.log.scan import scan, scan_events
@@ -181,14 +182,14 @@ async def _update(store: Store, log: Log, source: TopicPartition, end: int) -> N
 
 async def _read_delayed(log: Log, source: TopicPartition, position: bytes | None) -> list[JobEvent]:
     """Read the events that the entries of jobs lack."""
-    wanted = range(0) if position is None else delayed_range(position)
+    wanted = range(0) if position is None else dirty_range(position)
     found: dict[JobId, list[JobEvent]] = {}
     count = 0
     async with aclosing(scan_events(log, source, wanted)) as parts:
         async for events in parts:
             count += len(events)
             for event in events:
-                collect_delayed(found, event)
+                collect_deferred(found, event)
     if count < len(wanted):
         logger.error(_LOST_EVENTS, *source, len(wanted) - count)
     return list(chain.from_iterable(found.values()))

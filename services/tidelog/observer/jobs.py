@@ -14,7 +14,7 @@ from contextlib import aclosing
 from copy import copy
 from typing import Final
 
-from tidelog.core.changelog import POSITION_KEY, decode_job, delayed_range, is_job_key
+from tidelog.core.changelog import POSITION_KEY, decode_job, dirty_range, is_job_key
 from tidelog.log.port import Isolation, Log, Record, TopicPartition
 from tidelog.log.scan import scan, scan_events
 from tidelog.log.topics import Topics
@@ -118,7 +118,7 @@ class PartitionJobs:
                     if record.sequence >= last or not _is_final(record):
                         jobs[record.job_id] = record
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
-        missing = range(0) if position is None else delayed_range(position)
+        missing = range(0) if position is None else dirty_range(position)
         missing = range(missing.start, min(missing.stop, last + 1))
         async with aclosing(scan_events(self._log, self._transitions, missing)) as parts:
             async for events in parts:

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tidelog.core.changelog import decode_job, is_job_key, restore
-from tidelog.core.state import PURGED_JOBS, Job, PartitionState, Retention
+from tidelog.core.entities import PURGED_JOBS, Job
+from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog.log.scan import scan
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Partition

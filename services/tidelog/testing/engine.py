@@ -11,7 +11,7 @@ import orjson
 
 from tidelog.core.decision import OutgoingReply, Output
 from tidelog.core.installation import Installation
-from tidelog.core.state import Retention
+from tidelog.core.retention import Retention
 from tidelog_events.codec import decode_reply, encode_reply
 from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId
 from tidelog_events.instants import Instant, Micros, format_instant
