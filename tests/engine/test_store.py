@@ -20,7 +20,7 @@ from tests.engine.house import REPLY_PARTITIONS, House, eventually
 from tidelog.core.changelog import InputPositions, relocate
 from tidelog.core.retention import Retention
 from tidelog.engine import Engine
-from tidelog.engine.store import Mark, Store, StoreFailed
+from tidelog.engine.store import Store, StoreCheckpoint, StoreFailed
 from tidelog.engine.takeover import take_over
 from tidelog.log.port import LogUnavailable, NewRecord, TopicPartition
 from tidelog.log.scan import scan
@@ -45,7 +45,7 @@ def begins(monkeypatch: pytest.MonkeyPatch) -> list[int | None]:
         found.append(begin)
         return scan(*arguments, begin=begin)
 
-    monkeypatch.setattr("tidelog.engine.takeover.scan", recorded)
+    monkeypatch.setattr("tidelog.state_reader.scan", recorded)
     return found
 
 
@@ -352,18 +352,18 @@ async def test_a_store_is_used_only_while_the_log_has_its_tombstones(
     house: House, tmp_path: Path, begins: list[int | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Postgres keeps them for an hour. So an engine without work saves from time to time, too."""
-    house.store, marks = tmp_path, list[Mark | None]()
+    house.store, checkpoints = tmp_path, list[StoreCheckpoint | None]()
     write = Store.write
 
-    def recorded(store: Store, changes: Any, mark: Mark | None = None) -> None:
-        marks.append(mark)
-        write(store, changes, mark)
+    def recorded(store: Store, changes: Any, checkpoint: StoreCheckpoint | None = None) -> None:
+        checkpoints.append(checkpoint)
+        write(store, changes, checkpoint)
 
     monkeypatch.setattr(Store, "write", recorded)
     monkeypatch.setattr("tidelog.engine.store._REFRESH_SECONDS", 0.0)
     async with house.running():
-        await eventually(lambda: len(marks) > 5)
-    assert None not in marks[-3:]
+        await eventually(lambda: len(checkpoints) > 5)
+    assert None not in checkpoints[-3:]
     now = time.time()
     monkeypatch.setattr("tidelog.engine.store.time.time", lambda: now + 3_500)
     async with house.running():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
-from typing import get_type_hints
+from typing import get_args, get_type_hints
 
 import pytest
 from msgspec.structs import replace
@@ -13,13 +13,15 @@ from tests.events.samples import TRANSITIONS
 
 from tidelog import NewJob
 from tidelog.client.newjob import JobOptions
+from tidelog.core.entities import HeldCommand
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
 from tidelog_events.commands import COMMANDS_BY_TYPE
-from tidelog_events.record import JobRecord
+from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.specs import BatchCounts, JobSpec
 from tidelog_events.transitions import (
     ALWAYS_CHANGED,
+    CHANGING_FIELDS,
     JOB_EVENT_CLASSES,
     TRANSITION_CLASSES,
     Enqueued,
@@ -93,6 +95,25 @@ def test_each_queue_event_reaches_the_row_of_its_queue_and_the_audit(name):
     (row,) = changes.audit
     own_fields = {*event.__struct_fields__} - {*QueueEvent.__struct_fields__}
     assert json.loads(row.detail or "{}") == {field: TRANSITIONS[name][field] for field in own_fields}
+
+
+def test_no_event_changes_a_field_that_is_the_key_of_an_index():
+    """`evolve` would have to move the job in that index. It does so only for `ORDER_FIELDS`."""
+    keys = {
+        "job_id",
+        "queue",
+        "enqueue_sequence",
+        "unique_key",
+        "concurrency_key",
+        "schedule_id",
+        "member_of",
+    }
+    assert CHANGING_FIELDS.issubset({*RECORD_FIELDS} - keys)
+
+
+def test_each_command_with_a_guard_can_be_held_for_a_pending_enqueue():
+    guarded = {cls for cls in COMMANDS_BY_TYPE.values() if "if_version" in cls.__struct_fields__}
+    assert guarded <= {*get_args(HeldCommand)}
 
 
 STORED_CAUSES = {

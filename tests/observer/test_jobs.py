@@ -191,7 +191,7 @@ async def test_jobs_may_change_while_they_are_loaded(
         async for events in scan_events(*arguments):
             yield events
 
-    monkeypatch.setattr("tidelog.observer.jobs.scan_events", change_first)
+    monkeypatch.setattr("tidelog.state_reader.scan_events", change_first)
     found = Found()
     async with stage.observing(found.find, share=1):
         await eventually(lambda: len(found) == 8)
@@ -271,7 +271,7 @@ async def test_a_handler_that_times_out_does_not_stop_the_loading(
         async for events in scan_events(*arguments):
             yield events
 
-    monkeypatch.setattr("tidelog.observer.jobs.scan_events", load_slowly)
+    monkeypatch.setattr("tidelog.state_reader.scan_events", load_slowly)
     found = Found()
 
     async def find_late(context: ObserverContext) -> None:

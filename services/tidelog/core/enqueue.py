@@ -35,7 +35,7 @@ Parents: TypeAlias = Mapping[JobId, ParentState | None]
 """The parents of a new job, in the order of its command. None if the state of a parent is not known yet."""
 
 
-class Refusal(NamedTuple):
+class EnqueueRefusal(NamedTuple):
     """Why a job was not created. `job_id` is the one that has its unique key."""
 
     result: Result
@@ -99,7 +99,7 @@ def create_job(
     *,
     reporter: Job | None = None,
     worker_id: WorkerId | None = None,
-) -> Refusal | None:
+) -> EnqueueRefusal | None:
     """Create a job whose parents are known. Returns why, if it cannot be created.
 
     Args:
@@ -111,7 +111,7 @@ def create_job(
         worker_id: for a follow-up, who reported the success.
     """
     if command.member_of is not None and not may_join(decision, command.member_of, reporter):
-        return Refusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
+        return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
     has_gates = bool(parents) or command.signal is not None or command.batch
     cause = _failure(command, parents) if has_gates else None
     if command.unique_key is not None and cause is None:
@@ -119,7 +119,7 @@ def create_job(
         holders = [holder for holder in holders if holder is not reporter]
         if holders and command.on_conflict is OnConflict.REJECT:
             message = f"{holders[0].job_id} has the unique key {command.unique_key!r}"
-            return Refusal(Result.CONFLICT, message, holders[0].job_id)
+            return EnqueueRefusal(Result.CONFLICT, message, holders[0].job_id)
         replace_waiting(decision, holders, job_id)
         jobs = decision.state.jobs  # a parent may have been cancelled
         parents = {id_: jobs[id_].state if id_ in jobs else state for id_, state in parents.items()}
@@ -178,22 +178,22 @@ def _failure(command: Enqueue, parents: ParentStates) -> CancelCause | None:
     return None
 
 
-def exceeded_limit(command: Enqueue) -> Refusal | None:
+def exceeded_limit(command: Enqueue) -> EnqueueRefusal | None:
     """The first limit that a job exceeds."""
     size = len(command.payload)
     if size > MAX_PAYLOAD_BYTES:
-        return Refusal(
+        return EnqueueRefusal(
             Result.PAYLOAD_TOO_LARGE,
             f"the payload has {size} bytes of compact JSON; at most {MAX_PAYLOAD_BYTES} are allowed",
         )
     length = len(command.wire_name)
     if length > MAX_WIRE_NAME_CHARS:
-        return Refusal(
+        return EnqueueRefusal(
             Result.WIRE_NAME_TOO_LONG,
             f"the wire name has {length} characters; at most {MAX_WIRE_NAME_CHARS} are allowed",
         )
     if len(command.parents) > MAX_PARENTS:
-        return Refusal(
+        return EnqueueRefusal(
             Result.TOO_MANY_PARENTS,
             f"the job has {len(command.parents)} distinct parents; at most {MAX_PARENTS} are allowed",
         )

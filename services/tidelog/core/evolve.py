@@ -14,7 +14,7 @@ from tidelog.core.entities import Job
 from tidelog.core.gates import GATES, PARENTS, SIGNAL
 from tidelog.core.queue import ORDER_FIELDS
 from tidelog.core.rate import TokenBucket
-from tidelog.core.schedule_index import Schedule
+from tidelog.core.schedule_index import ScheduleEntry
 from tidelog.core.state import PartitionState
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
@@ -244,7 +244,7 @@ def _set_schedule(state: PartitionState, event: ScheduleEvent) -> None:
     state.schedules.changed[schedule_id] = None
     schedule = state.schedules.get(schedule_id)
     if isinstance(event, SchedulePut) and schedule is None:
-        schedule = state.schedules[schedule_id] = Schedule.put(event)
+        schedule = state.schedules[schedule_id] = ScheduleEntry.put(event)
     elif schedule is None:
         raise ImpossibleEvent(f"{event.TYPE} for {schedule_id}, which does not exist")
     elif isinstance(event, ScheduleRemoved):

@@ -21,7 +21,7 @@ ParentStates: TypeAlias = Mapping[JobId, JobState]
 """The state of each parent of a new job, in the order of its command."""
 
 
-class Gate(Protocol):
+class JobGate(Protocol):
     """A condition that a job waits for."""
 
     def failure(self, command: Enqueue, parents: ParentStates) -> CancelCause | None:
@@ -141,10 +141,10 @@ class MemberGate:
 PARENTS: Final = ParentGate()
 SIGNAL: Final = SignalGate()
 MEMBERS: Final = MemberGate()
-GATES: Final[tuple[Gate, ...]] = (PARENTS, SIGNAL, MEMBERS)
+GATES: Final[tuple[JobGate, ...]] = (PARENTS, SIGNAL, MEMBERS)
 
 
-def waits(job: Job, *, besides: Gate) -> bool:
+def waits(job: Job, *, besides: JobGate) -> bool:
     """Whether a job waits for a gate other than `besides`."""
     return any(gate.is_closed(job) for gate in GATES if gate is not besides)
 

@@ -15,7 +15,7 @@ from tidelog_events.schedule_record import ScheduleRecord
 _TRIGGER_MARK: Final = "@trigger-"
 
 
-class Schedule(ScheduleRecord, tag_field="version", tag=1):
+class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
     """A schedule, as the engine stores it in the changelog."""
 
 

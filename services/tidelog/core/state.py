@@ -28,7 +28,7 @@ from tidelog.core.entities import (
 from tidelog.core.messages import DependencyKey
 from tidelog.core.queue import Parking, Queue
 from tidelog.core.retention import RetainedJobs, Retention
-from tidelog.core.schedule_index import Schedule, ScheduleIndex
+from tidelog.core.schedule_index import ScheduleEntry, ScheduleIndex
 from tidelog.core.timers import Timers
 from tidelog_events.identity import (
     JobId,
@@ -86,7 +86,9 @@ class PartitionState:
             RemoteDependent, REMOTE_DEPENDENTS, attrgetter("link.key")
         )
         """Each has its own key, since a parent may have thousands."""
-        self.schedules: Table[ScheduleId, Schedule] = Table(Schedule, "%", attrgetter("schedule_id"))
+        self.schedules: Table[ScheduleId, ScheduleEntry] = Table(
+            ScheduleEntry, "%", attrgetter("schedule_id")
+        )
 
         # Dependencies
         self.waiting_by_parent: dict[JobId, dict[JobId, None]] = {}

@@ -21,7 +21,7 @@ from tidelog.core.decision import Decision, OutgoingReply
 from tidelog.core.state import PartitionState
 from tidelog.demo import shop
 from tidelog.demo.run import make_home
-from tidelog.engine.batch import Batch
+from tidelog.engine.batch import CommitBatch
 from tidelog.handler.failure import failure_text
 from tidelog.settings import PREFIX, Settings
 from tidelog.worker.outcomes import failed, succeeded
@@ -89,7 +89,7 @@ async def _write_day(settings: Settings) -> None:
         writer = await log.writer(settings.topics.transactional_id(_PARTITION))
         try:
             while day.state.now < day.end:
-                batch = Batch(settings.topics, _PARTITION, 1, replies)
+                batch = CommitBatch(settings.topics, _PARTITION, 1, replies)
                 day.run(batch)
                 await writer.append(batch.records(day.state, InputPositions(0, 0)), timeout=30)
         finally:
@@ -119,7 +119,7 @@ class _Day:
         """Send a command so many seconds after the start."""
         heappush(self._planned, (Instant(self._start + from_seconds(seconds)), next(self._numbers), command))
 
-    def run(self, batch: Batch) -> None:
+    def run(self, batch: CommitBatch) -> None:
         """Continue until the day is over or the batch is full."""
         while batch.size < _TRANSACTION_BYTES and self.state.now < self.end:
             planned = self._planned[0][0] if self._planned else self.end
@@ -133,7 +133,7 @@ class _Day:
             else:
                 self.state.now = self.end
 
-    def _add(self, batch: Batch, decision: Decision) -> None:
+    def _add(self, batch: CommitBatch, decision: Decision) -> None:
         batch.add(decision)
         for output in decision.outputs:
             if isinstance(output, OutgoingReply) and isinstance(output.answer, ClaimReply):

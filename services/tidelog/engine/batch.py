@@ -23,7 +23,7 @@ MESSAGE = ("message", b"1")
 """The header of a message between partitions. Forwarded commands in `links` do not have it."""
 
 
-class Batch:
+class CommitBatch:
     """Collects the records of one transaction.
 
     Attributes:
@@ -32,7 +32,7 @@ class Batch:
         inputs: how many input records the transaction processes.
         parked: how many of them are claims that now wait.
         has_changes: whether state must be written even if the batch has no records. True when an input
-            position has moved past offsets that hold no records, or when delayed state entries are due.
+            position has moved past offsets that hold no records, or when dirty jobs are checkpointed.
         changes: the entries that it writes to the state topic, once `records` was called.
         tally: counts what it does, for the metrics; None without `--metrics`.
     """

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tidelog.core.decide import decide, partition_for, receive
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state import PartitionState
-from tidelog.engine.batch import MESSAGE, Batch
+from tidelog.engine.batch import MESSAGE, CommitBatch
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog_events.bounds import cut_text
@@ -56,7 +56,7 @@ class Intake:
         self._state = state
         self._partitions = partitions
 
-    def decide_message(self, batch: Batch, record: Record, now: Instant, commands_end: int) -> None:
+    def decide_message(self, batch: CommitBatch, record: Record, now: Instant, commands_end: int) -> None:
         """Decide a message of another partition.
 
         If it asks about an unknown job, a command that creates this job may still be unread, since `commands`
@@ -70,7 +70,9 @@ class Intake:
             return
         batch.add(receive(self._state, message, now, until=commands_end))
 
-    def decide_command(self, batch: Batch, record: Record, now: Instant, index: int | None = None) -> None:
+    def decide_command(
+        self, batch: CommitBatch, record: Record, now: Instant, index: int | None = None
+    ) -> None:
         """Decide a command, forward it to its partition, or reject a record that is not a command.
 
         `index` is the place of a command in an array. Its reply is then in an array, too.
@@ -102,7 +104,7 @@ class Intake:
             batch.parked += 1
         batch.add(decision, None if index is None else command.reply_to)
 
-    def _forward(self, batch: Batch, record: Record, command: Command, target: int) -> None:
+    def _forward(self, batch: CommitBatch, record: Record, command: Command, target: int) -> None:
         """Forward a command to its partition. One that was forwarded before is rejected."""
         if record.topic != self._commands_topic:
             self._reject(
@@ -118,7 +120,7 @@ class Intake:
         else:
             batch.forward(record, target)
 
-    def _reject(self, batch: Batch, record: Record, reason: str) -> None:
+    def _reject(self, batch: CommitBatch, record: Record, reason: str) -> None:
         reason = cut_text(reason)  # it may quote the record, and must fit into a header
         logger.warning("Rejected %s[%d] offset %d: %s", record.topic, record.partition, record.offset, reason)
         batch.reject(record, reason)

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from tidelog.core.changelog import InputPositions
 from tidelog.core.state import PartitionState
-from tidelog.engine.batch import Batch
+from tidelog.engine.batch import CommitBatch
 from tidelog.engine.takeover import Term
 
 _YIELD_SECONDS = 0.02
@@ -31,7 +31,7 @@ class Pipeline:
         commit_began: the monotonic time at which the transaction in flight began; None if there is none.
     """
 
-    def __init__(self, term: Term, new_batch: Callable[[], Batch], commit_seconds: float) -> None:
+    def __init__(self, term: Term, new_batch: Callable[[], CommitBatch], commit_seconds: float) -> None:
         self.batch = new_batch()
         self.commit_began: float | None = None
         self._term = term

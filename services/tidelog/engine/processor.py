@@ -15,7 +15,7 @@ from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
-from tidelog.engine.batch import Batch
+from tidelog.engine.batch import CommitBatch
 from tidelog.engine.intake import Intake, commands_in, is_message
 from tidelog.engine.pipeline import Pipeline
 from tidelog.engine.takeover import Term, release_free_memory, take_over
@@ -193,7 +193,7 @@ class Processor:
                 if term.store.is_due(term.state):
                     await self._save_changes(term)
             await pipeline.flush()
-            while self._write_delayed(term.state, pipeline, LAST_INSTANT):
+            while self._checkpoint(term.state, pipeline, LAST_INSTANT):
                 await pipeline.flush()  # the next engine then need not read these events
                 if term.store.is_due(term.state):
                     await self._save_changes(term)
@@ -216,7 +216,7 @@ class Processor:
         now = self._clock()
         self._check_clock(now)
         self._fire_timers(state, pipeline.batch, now)
-        self._write_delayed(state, pipeline, now)
+        self._checkpoint(state, pipeline, now)
         commands_end = 0
         if any(map(is_message, records)):
             commands_end = await self._log.end_offset(self._commands, Isolation.UNCOMMITTED)
@@ -249,7 +249,7 @@ class Processor:
             if is_from_clients and index and pipeline.batch.size >= self._settings.max_bytes:
                 term.positions.commands, term.positions.decided = record.offset, index
                 await pipeline.flush()
-                self._write_delayed(term.state, pipeline, now)
+                self._checkpoint(term.state, pipeline, now)
             if len(command.value or b"") > _LARGE_BYTES:
                 await pipeline.yield_to_commit()
             self._step_began = time.monotonic()
@@ -279,10 +279,10 @@ class Processor:
         if self._save is not None:
             await asyncio.shield(self._save)  # a cancelled task would not wait for its thread
 
-    def _is_full(self, batch: Batch) -> bool:
+    def _is_full(self, batch: CommitBatch) -> bool:
         return batch.size >= self._settings.max_bytes or batch.inputs >= self._settings.max_commands
 
-    def _pass_gaps(self, term: Term, reader: Reader, batch: Batch) -> None:
+    def _pass_gaps(self, term: Term, reader: Reader, batch: CommitBatch) -> None:
         """Advance the positions past transaction markers and aborted transactions, which have no records.
 
         Retention may delete them before the next record arrives. A takeover would then report them as
@@ -329,14 +329,14 @@ class Processor:
             )
         self._warned_of_clock = ahead > _CLOCK_TOLERANCE
 
-    def _new_batch(self) -> Batch:
+    def _new_batch(self) -> CommitBatch:
         tally = None if self._metrics is None else self._metrics.tally()
-        return Batch(self._topics, self._partition, self._partitions, self._reply_partitions, tally)
+        return CommitBatch(self._topics, self._partition, self._partitions, self._reply_partitions, tally)
 
-    def _write_delayed(self, state: PartitionState, pipeline: Pipeline, now: Instant) -> bool:
-        """Add delayed entries that are due to the next transaction. Returns whether it added any.
+    def _checkpoint(self, state: PartitionState, pipeline: Pipeline, now: Instant) -> bool:
+        """Add the dirty jobs that are due to the next transaction. Returns whether it added any.
 
-        Their jobs may end soon. So a busy engine waits until a takeover would take too long without them.
+        They may end soon. So a busy engine waits until a takeover would take too long without them.
         """
         is_urgent = self._stopping or state.dirty.is_urgent(now, state.sequence)
         if not is_urgent and pipeline.commit_began is not None:
@@ -347,7 +347,7 @@ class Processor:
         batch.has_changes = batch.has_changes or size > 0
         return size > 0
 
-    def _fire_timers(self, state: PartitionState, batch: Batch, now: Instant) -> None:
+    def _fire_timers(self, state: PartitionState, batch: CommitBatch, now: Instant) -> None:
         due = state.next_timer()
         if due is not None and due <= now:
             batch.add(fire_timers(state, now, self._settings.max_timers))

@@ -13,7 +13,7 @@ Keys, where D is the digest of a job id:
 | `e` state, time, D | the id of a job that ended in this state at this time |
 | `m` D of the batch, D | the id of an ended member that did not succeed at once |
 | `t` key | any other entry of the changelog |
-| `@` | the `Mark` |
+| `@` | the `StoreCheckpoint` |
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ logger = logging.getLogger("tidelog.engine")
 _FORMAT: Final = 2
 _SAVE_SECONDS: Final = 1.0
 _SAVE_ENTRIES: Final = 10_000
-"""Changes are saved after one second, or earlier if there are so many."""
+"""Changes are saved after one second or 10,000 entries, whichever comes first."""
 _MAX_UNSAVED: Final = 100_000
-"""The engine waits for the disk before it decides more."""
+"""Backpressure: with this many unsaved entries, the engine waits for the disk."""
 _SLICE: Final = 25
 """The entries that are written at once. The event loop waits for one slice after each of its system calls,
 because this thread then has the interpreter lock."""
@@ -76,10 +76,10 @@ _STATES: Final = sorted(TERMINAL_STATES)
 _STATE_NUMBERS: Final = {state: bytes([number]) for number, state in enumerate(_STATES)}
 _TIME: Final = struct.Struct(">Q")
 _PURGED: Final = struct.Struct(">cQQ")
-_PURGED_MARK: Final = PURGED_JOBS.encode()
-_MARK_KEY: Final = b"@"
+_PURGED_PREFIX: Final = PURGED_JOBS.encode()
+_CHECKPOINT_KEY: Final = b"@"
 _ANY_JOB: Final = "queue/job"
-"""Stands for the key of any job, because the entry has the id, too."""
+"""A placeholder key for the entries of jobs. `restore` takes the id from the entry."""
 _ENDED: Final = b'"terminal_at":'
 """The entry of every ended job contains this. Searching for it is faster than decoding the entry."""
 
@@ -96,11 +96,11 @@ class StoreFailed(TidelogError):
     """The store cannot be read or written. It is deleted, and the partition taken over again."""
 
 
-class Mark(msgspec.Struct):
-    """Says that a store has all entries before an offset of `tidelog.state`.
+class StoreCheckpoint(msgspec.Struct):
+    """How far a store is complete: it has every entry of `tidelog.state` before `offset`.
 
     Attributes:
-        format: of the store.
+        format: the version of the store's layout.
         source: the log's address, the topic and the partition.
         offset: entries after it may be missing.
         saved_at: the time of the last save, in seconds since 1970.
@@ -116,11 +116,11 @@ class Store:
     """An open store. `save` and `close` use a thread. The other methods block for a moment.
 
     Attributes:
-        mark: as it was when the store was opened; None if it is empty.
+        checkpoint: as it was when the store was opened; None if it is empty.
     """
 
     def __init__(self, folder: Path) -> None:
-        self.mark: Mark | None = None
+        self.checkpoint: StoreCheckpoint | None = None
         self._folder = folder
         self._db = _open_database(folder)
         self._is_disposable = False
@@ -131,15 +131,15 @@ class Store:
         self._in_flight: dict[str, bytes | None] = {}
         self._unsaved: dict[str, bytes | None] = {}
         self._saving: dict[str, bytes | None] = {}
-        self._next_mark_at = (0, 0)
-        """The offset of the next mark, and how many transactions must be committed before it is written."""
+        self._next_checkpoint_at = (0, 0)
+        """The offset of the next checkpoint, and how many transactions must be committed before it."""
         self._saved_at = time.monotonic()
         self._is_saving = False
         self._has_failed = False
         try:
-            raw = self._get(_MARK_KEY)
+            raw = self._get(_CHECKPOINT_KEY)
             if raw is not None:
-                self.mark = msgspec.json.decode(raw, type=Mark)
+                self.checkpoint = msgspec.json.decode(raw, type=StoreCheckpoint)
             self._find_first_ends()
         except Exception:
             self._db.close()  # releases the lock
@@ -191,7 +191,7 @@ class Store:
             Rdict.destroy(str(self._folder), _options())  # fails if another engine has just opened it
             create_folder(self._folder)
             self._db = _open_database(self._folder)
-            self.mark = None
+            self.checkpoint = None
 
     async def close(self) -> None:
         """Close it, and delete it if it is damaged or temporary."""
@@ -219,7 +219,7 @@ class Store:
         if self._is_saving:
             return waiting >= _MAX_UNSAVED
         # The claims of idle workers change only the position. So do duplicates, but they also read jobs into
-        # memory, which a save removes again.
+        # memory, which a save evicts again.
         is_idle = (
             self._unsaved.keys() <= {POSITION_KEY}
             and not state.jobs.evictable
@@ -230,15 +230,15 @@ class Store:
         return is_full or time.monotonic() - self._saved_at >= longest
 
     async def save(self, log: Log, source: TopicPartition, state: PartitionState) -> None:
-        """Save what was committed, and remove ended jobs from the state's memory.
+        """Save what was committed, and evict ended jobs from memory.
 
         If the disk is full, they stay in memory, and the next call tries again. Raises `LogError`.
         """
         self._is_saving = True
         try:
-            mark = await self._next_mark(log, source)
+            checkpoint = await self._next_checkpoint(log, source)
             self._saving, self._unsaved = self._unsaved, {}
-            await asyncio.to_thread(self.write, self._saving, mark)
+            await asyncio.to_thread(self.write, self._saving, checkpoint)
         except StoreFailed as error:
             self._saving.update(self._unsaved)
             self._unsaved, self._saving = self._saving, {}
@@ -253,26 +253,26 @@ class Store:
             self._saved_at = time.monotonic()
             self._is_saving = False
 
-    async def _next_mark(self, log: Log, source: TopicPartition) -> Mark | None:
-        """The mark to write with this save; None if it must wait. Raises `LogError`.
+    async def _next_checkpoint(self, log: Log, source: TopicPartition) -> StoreCheckpoint | None:
+        """The checkpoint to write with this save; None if it must wait. Raises `LogError`.
 
-        The transaction in flight may have records before the end offset. So a mark at that offset is written
-        by a later save, after all transactions that had begun by now.
+        The transaction in flight may have records before the end offset. So a checkpoint at that offset is
+        written by a later save, after all transactions that had begun by now.
         """
-        offset, begun = self._next_mark_at
+        offset, begun = self._next_checkpoint_at
         if self._committed < begun:
             return None
         end = await log.end_offset(source, Isolation.UNCOMMITTED)
-        self._next_mark_at = end, self._begun
-        return _mark(log, source, offset)
+        self._next_checkpoint_at = end, self._begun
+        return _checkpoint_at(log, source, offset)
 
     def complete(self, log: Log, source: TopicPartition, end: int) -> None:
         """Note that the store has all entries before an offset. Raises `StoreFailed`."""
-        self.write({}, _mark(log, source, end))
-        self._next_mark_at = end, 0
+        self.write({}, _checkpoint_at(log, source, end))
+        self._next_checkpoint_at = end, 0
 
-    def write(self, changes: Mapping[str, bytes | None], mark: Mark | None = None) -> None:
-        """Write entries of the changelog, then the mark. Raises `StoreFailed` or `UnreadableState`."""
+    def write(self, changes: Mapping[str, bytes | None], checkpoint: StoreCheckpoint | None = None) -> None:
+        """Write entries of the changelog, then the checkpoint. Raises `StoreFailed` or `UnreadableState`."""
         purges = [key for key in changes if key.startswith(PURGED_JOBS)]
         others = [key for key in changes if not key.startswith(PURGED_JOBS)]
         with self._failing():
@@ -283,8 +283,8 @@ class Store:
                         self._add(batch, key, changes[key])
                     self._db.write(batch)
                     time.sleep(0)
-            if mark is not None:
-                self._db.put(_MARK_KEY, msgspec.json.encode(mark))
+            if checkpoint is not None:
+                self._db.put(_CHECKPOINT_KEY, msgspec.json.encode(checkpoint))
             self._find_first_ends()
 
     # What a takeover reads
@@ -296,7 +296,7 @@ class Store:
     def entries(self) -> Iterator[tuple[str, bytes]]:
         """All entries except those that stay in the archive. Raises `StoreFailed`."""
         for key, value in self._scan(b"t"):
-            if not key.startswith(_PURGED_MARK, 1):
+            if not key.startswith(_PURGED_PREFIX, 1):
                 yield key[1:].decode(), value
         for _, value in self._scan(b"l"):
             yield _ANY_JOB, value
@@ -311,7 +311,7 @@ class Store:
         raw = self._get(b"j" + id_digest(job_id))
         if raw is None:
             return None
-        if raw.startswith(_PURGED_MARK):
+        if raw.startswith(_PURGED_PREFIX):
             return Instant(_PURGED.unpack(raw)[1])
         return decode_job(raw)
 
@@ -319,7 +319,7 @@ class Store:
         prefix = b"m" + id_digest(batch_id)
         for key, _ in self._scan(prefix):
             raw = self._get(b"j" + key[len(prefix) :])
-            if raw is not None and not raw.startswith(_PURGED_MARK):
+            if raw is not None and not raw.startswith(_PURGED_PREFIX):
                 job = decode_job(raw)
                 if self.is_saved(job.job_id):
                     yield job
@@ -349,7 +349,7 @@ class Store:
         return key not in self._in_flight and key not in self._unsaved and key not in self._saving
 
     def take_purges(self, until: Instant, limit: int) -> list[str]:
-        prefix = b"t" + _PURGED_MARK
+        prefix = b"t" + _PURGED_PREFIX
         found: list[str] = []
         for key, raw in self._scan(prefix, prefix + self._taken_purges.encode()):
             if len(found) == limit or decode(PurgedJobs, raw).at > until:
@@ -424,7 +424,7 @@ def _write_job(batch: WriteBatch, db: Rdict, job_id: JobId, value: bytes | None)
     old = db.get(b"j" + digest)
     if old is not None:
         batch.delete(b"j" + digest)
-        if not old.startswith(_PURGED_MARK):
+        if not old.startswith(_PURGED_PREFIX):
             for key in _index(digest, decode_index(old)):
                 batch.delete(key)
     if value is None:
@@ -464,17 +464,17 @@ def _write_purged(batch: WriteBatch, db: Rdict, key: bytes, value: bytes | None)
     if raw is None:
         return
     purged = decode(PurgedJobs, raw)
-    row = _PURGED.pack(_PURGED_MARK, purged.at, purged.first)
+    row = _PURGED.pack(_PURGED_PREFIX, purged.at, purged.first)
     for digest in purged.split():
         old = db.get(b"j" + digest)
         if value is None and old == row:
             batch.delete(b"j" + digest)
-        elif value is not None and (old is None or old.startswith(_PURGED_MARK)):
+        elif value is not None and (old is None or old.startswith(_PURGED_PREFIX)):
             batch.put(b"j" + digest, row)
 
 
-def _mark(log: Log, source: TopicPartition, offset: int) -> Mark:
-    return Mark(_FORMAT, f"{log.address} {source.topic} {source.partition}", offset, time.time())
+def _checkpoint_at(log: Log, source: TopicPartition, offset: int) -> StoreCheckpoint:
+    return StoreCheckpoint(_FORMAT, f"{log.address} {source.topic} {source.partition}", offset, time.time())
 
 
 def _stores_beside(folder: Path) -> Iterator[Path]:
@@ -491,13 +491,13 @@ def _delete_unused(folder: Path) -> None:
                 Rdict.destroy(str(file.parent), _options())
 
 
-def is_usable(mark: Mark, log: Log, source: TopicPartition, end: int) -> bool:
+def is_usable(checkpoint: StoreCheckpoint, log: Log, source: TopicPartition, end: int) -> bool:
     """Whether a store is young enough and may be a copy of this partition, which ends at `end`."""
-    wanted = _mark(log, source, mark.offset)
+    wanted = _checkpoint_at(log, source, checkpoint.offset)
     return (
-        (mark.format, mark.source) == (wanted.format, wanted.source)
-        and mark.offset <= end
-        and abs(wanted.saved_at - mark.saved_at) < _MAX_AGE
+        (checkpoint.format, checkpoint.source) == (wanted.format, wanted.source)
+        and checkpoint.offset <= end
+        and abs(wanted.saved_at - checkpoint.saved_at) < _MAX_AGE
     )
 
 

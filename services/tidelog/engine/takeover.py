@@ -12,22 +12,20 @@ import logging
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from threading import Lock
 from typing import ParamSpec, TypeVar
 from uuid import uuid4
 
-from tidelog.core.changelog import POSITION_KEY, InputPositions, Restored, continues, dirty_range, restore
-from tidelog.core.checkpoint import collect_deferred
+from tidelog.core.changelog import POSITION_KEY, InputPositions, Restored, continues, restore
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
 from tidelog.engine.store import Store, is_usable
-from tidelog.log.port import Isolation, Log, TopicPartition, Writer
-from tidelog.log.scan import scan, scan_events
+from tidelog.log.port import Log, TopicPartition, Writer
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
-from tidelog_events.identity import JobId, Partition
+from tidelog.state_reader import StateReader
+from tidelog_events.identity import Partition
 from tidelog_events.transitions import JobEvent
 
 logger = logging.getLogger("tidelog.engine")
@@ -89,8 +87,7 @@ async def take_over(
     """Fence the previous owner, then restore everything that it committed.
 
     The order matters. Once the new writer is open, no older one can commit. So the end offset of the state is
-    final if it is read after that. It is the *uncommitted* end, since an open transaction holds back the
-    committed one.
+    final if it is read after that.
 
     Args:
         log: the log.
@@ -114,12 +111,13 @@ async def take_over(
         return store
 
     try:
-        source = TopicPartition(topics.state, partition)
-        end = await log.end_offset(source, Isolation.UNCOMMITTED)
+        reader = StateReader(log, topics, partition)
+        end = await reader.end()
         store = await _in_thread(open_store)
-        await _update(store, log, source, end)
-        transitions = TopicPartition(topics.transitions, partition)
-        events = await _read_delayed(log, transitions, store.position())
+        await _update(store, log, reader, end)
+        events, lost = await reader.deferred_events(store.position())
+        if lost:
+            logger.error(_LOST_EVENTS, *reader.transitions, lost)
         # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
         restored = await _in_thread(_restore, store, events, partition, partitions, retention)
         saved = restored.positions
@@ -154,45 +152,29 @@ async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
         raise
 
 
-async def _update(store: Store, log: Log, source: TopicPartition, end: int) -> None:
+async def _update(store: Store, log: Log, reader: StateReader, end: int) -> None:
     """Read what the store lacks from the log: the newest entries, or all if it belongs to another log."""
-    begin = None
-    if store.mark is not None and is_usable(store.mark, log, source, end):
+    source, begin = reader.state, None
+    if store.checkpoint is not None and is_usable(store.checkpoint, log, source, end):
         newest = await newest_records(log, [source], timeout=_SEARCH_SECONDS, key=POSITION_KEY.encode())
         position, saved = newest.get(source), store.position()
         if position is not None and saved is not None and continues(position.value or b"", saved):
-            begin = store.mark.offset
+            begin = store.checkpoint.offset
     if begin is None:
         await _in_thread(store.clear)
     newest_values: dict[str, bytes | None] = {}
     size = 0
-    async with aclosing(scan(log, source, end, begin=begin)) as parts:
-        async for records, _ in parts:
-            for record in records:
-                key = (record.key or b"").decode()
+    async with aclosing(reader.entries(end, begin=begin)) as parts:
+        async for entries in parts:
+            for key, value in entries:
                 newest_values.pop(key, None)  # keeps the order of the log
-                newest_values[key] = record.value
-                size += len(key) + len(record.value or b"")
+                newest_values[key] = value
+                size += len(key) + len(value or b"")
             if size >= _SCANNED_BYTES:
                 await _in_thread(store.write, newest_values)
                 newest_values, size = {}, 0
     await _in_thread(store.write, newest_values)
     await _in_thread(store.complete, log, source, end)
-
-
-async def _read_delayed(log: Log, source: TopicPartition, position: bytes | None) -> list[JobEvent]:
-    """Read the events that the entries of jobs lack."""
-    wanted = range(0) if position is None else dirty_range(position)
-    found: dict[JobId, list[JobEvent]] = {}
-    count = 0
-    async with aclosing(scan_events(log, source, wanted)) as parts:
-        async for events in parts:
-            count += len(events)
-            for event in events:
-                collect_deferred(found, event)
-    if count < len(wanted):
-        logger.error(_LOST_EVENTS, *source, len(wanted) - count)
-    return list(chain.from_iterable(found.values()))
 
 
 def _restore(

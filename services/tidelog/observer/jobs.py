@@ -14,10 +14,12 @@ from contextlib import aclosing
 from copy import copy
 from typing import Final
 
-from tidelog.core.changelog import POSITION_KEY, decode_job, dirty_range, is_job_key
-from tidelog.log.port import Isolation, Log, Record, TopicPartition
-from tidelog.log.scan import scan, scan_events
+from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key
+from tidelog.core.checkpoint import replay
+from tidelog.log.port import Log, Record, TopicPartition
+from tidelog.log.scan import scan
 from tidelog.log.topics import Topics
+from tidelog.state_reader import StateReader
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.record import JobRecord
@@ -34,8 +36,7 @@ class PartitionJobs:
 
     def __init__(self, log: Log, topics: Topics, partition: int) -> None:
         self._log = log
-        self._state = TopicPartition(topics.state, partition)
-        self._transitions = TopicPartition(topics.transitions, partition)
+        self._reader = StateReader(log, topics, partition)
         self._jobs: dict[JobId, JobRecord] | None = None
         self._loading: asyncio.Task[None] | None = None
         self._changed: set[JobId] = set()
@@ -81,7 +82,7 @@ class PartitionJobs:
             and (record.sequence >= event.sequence or isinstance(event, Purged))
         ):
             return copy(record)
-        return await rebuild_job(self._log, self._transitions, event, offset)
+        return await rebuild_job(self._log, self._reader.transitions, event, offset)
 
     async def close(self) -> None:
         """Stop loading."""
@@ -96,41 +97,31 @@ class PartitionJobs:
             self._loading = None
 
     async def _load(self) -> dict[JobId, JobRecord]:
-        """The jobs as the last event left them, except those that can only be purged since before it."""
+        """The jobs as the last event left them, without those that were already final before it."""
         jobs: dict[JobId, JobRecord] = {}
         position: bytes | None = None
         last, end_of_events = self._sequence, self._offset + 1
         self._changed.clear()
-        # The uncommitted end, because entries may become visible later than the events of their transaction.
-        end = await self._log.end_offset(self._state, Isolation.UNCOMMITTED)
-        async with aclosing(scan(self._log, self._state, end)) as batches:
-            async for entries, _ in batches:
-                for entry in entries:
-                    key = (entry.key or b"").decode()
+        async with aclosing(self._reader.entries(await self._reader.end())) as parts:
+            async for entries in parts:
+                for key, value in entries:
                     if key == POSITION_KEY:
-                        position = entry.value
+                        position = value
                     if not is_job_key(key):
                         continue
                     jobs.pop(JobId(key), None)
-                    record = None if entry.value is None else derive(JobRecord, decode_job(entry.value))
+                    record = None if value is None else derive(JobRecord, decode_job(value))
                     if record is None or record.enqueue_sequence > last:
                         continue
                     if record.sequence >= last or not _is_final(record):
                         jobs[record.job_id] = record
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
-        missing = range(0) if position is None else dirty_range(position)
-        missing = range(missing.start, min(missing.stop, last + 1))
-        async with aclosing(scan_events(self._log, self._transitions, missing)) as parts:
-            async for events in parts:
-                for event in events:
-                    if (
-                        isinstance(event, (JobEvent, Purged))
-                        and _apply(jobs, event)
-                        and event.sequence < last
-                    ):
-                        del jobs[event.job_id]
+        deferred = await self._reader.deferred_events(position, last)
+        for number, _ in enumerate(replay(jobs, deferred.events, JobRecord.created), 1):
+            if number % _FIRST_WINDOW == 0:
+                await asyncio.sleep(0)
         ahead = [job_id for job_id, record in jobs.items() if record.sequence > last]
-        jobs |= await _rebuild_jobs(self._log, self._transitions, ahead, end_of_events)
+        jobs |= await _rebuild_jobs(self._log, self._reader.transitions, ahead, end_of_events)
         for job_id in self._changed:
             jobs.pop(job_id, None)
         return jobs

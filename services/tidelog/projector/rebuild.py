@@ -11,6 +11,7 @@ from tidelog.clock import Clock, wall_clock
 from tidelog.log.port import Isolation, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.projector.records import entry_of, store
+from tidelog.state_reader import StateReader
 from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import to_seconds
 from tidelog_events.record import JobRecord
@@ -103,9 +104,7 @@ async def rebuild(
         projection.postgres, projection.history_policy, archive=projection.keeps_archive, now=clock()
     ) as new:
         for partition in map(Partition, range(written.partitions)):
-            async with read_snapshot(
-                log, TopicPartition(topics.state, partition), written.partitions
-            ) as snapshot:
+            async with read_snapshot(StateReader(log, topics, partition), written.partitions) as snapshot:
                 await _rebuild_partition(
                     log, topics, new, snapshot, written, progress, archives=projection.keeps_archive
                 )

@@ -6,18 +6,14 @@ import sqlite3
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tidelog.core.changelog import decode_job, is_job_key, restore
 from tidelog.core.entities import PURGED_JOBS, Job
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
-from tidelog.log.scan import scan
+from tidelog.state_reader import StateReader
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Partition
-
-if TYPE_CHECKING:
-    from tidelog.log.port import Log, TopicPartition
 
 
 class SpoolFailed(TidelogError):
@@ -66,8 +62,10 @@ class Snapshot:
 
 
 @asynccontextmanager
-async def read_snapshot(log: Log, source: TopicPartition, partitions: int) -> AsyncIterator[Snapshot]:
+async def read_snapshot(reader: StateReader, partitions: int) -> AsyncIterator[Snapshot]:
     """Read a partition of the state topic up to its end. The jobs can be read within the block.
+
+    Dirty jobs lack their deferred events, or are missing. A rebuild applies all events afterwards anyway.
 
     Raises:
         SpoolFailed: the temporary folder is full or read-only.
@@ -78,20 +76,20 @@ async def read_snapshot(log: Log, source: TopicPartition, partitions: int) -> As
         with closing(sqlite3.connect("")) as database:
             jobs = SpooledJobs(database)
             others: dict[str, bytes] = {}
-            async with aclosing(scan(log, source, await log.end_offset(source))) as batches:
-                async for records, _ in batches:
-                    for record in records:
-                        key = (record.key or b"").decode()
+            async with aclosing(reader.entries(await reader.end())) as parts:
+                async for entries in parts:
+                    for key, value in entries:
                         if is_job_key(key):
-                            jobs.write(key, record.value)
-                        elif record.value is None:
+                            jobs.write(key, value)
+                        elif value is None:
                             others.pop(key, None)
                         elif not key.startswith(PURGED_JOBS):
-                            others[key] = record.value
-            restored = restore(others.items(), Partition(source.partition), partitions, Retention())
+                            others[key] = value
+            restored = restore(others.items(), Partition(reader.state.partition), partitions, Retention())
             yield Snapshot(restored.state, jobs)
     except sqlite3.OperationalError as error:
         raise SpoolFailed(
-            f"The rebuild cannot keep the jobs of partition {source.partition} in a temporary file: {error}. "
-            "The old tables stay. Set TMPDIR to a folder with about 1 KB for each job, plus its payload."
+            f"The rebuild cannot keep the jobs of partition {reader.state.partition} in a temporary file: "
+            f"{error}. The old tables stay. Set TMPDIR to a folder with about 1 KB for each job, plus its "
+            "payload."
         ) from error
