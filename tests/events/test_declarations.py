@@ -11,9 +11,10 @@ from msgspec.structs import replace
 from tests.core.playing import Script, claim, enqueue
 from tests.events.samples import TRANSITIONS
 
-from tidelog import NewJob
+from tidelog import Client, NewJob
 from tidelog.client.newjob import JobOptions
 from tidelog.core.entities import HeldCommand
+from tidelog.monitor.operations import OPERATIONS
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
 from tidelog_events.commands import COMMANDS_BY_TYPE
@@ -31,6 +32,7 @@ from tidelog_events.wire import Tags, to_wire
 from tidelog_projections.fold import Changes
 
 EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
+OF_OPERATORS = sorted(COMMANDS_BY_TYPE.keys() - {"enqueue", "claim", "heartbeat", "report"})
 JOB_FIELDS = {
     "payload": {"order": 17},
     "tags": ["urgent"],
@@ -84,7 +86,13 @@ def test_each_event_changes_exactly_the_fields_that_it_declares(cls):
 
 def test_each_command_of_an_operator_has_an_event_for_the_audit():
     audited = {cls.AUDIT.action for cls in TRANSITION_CLASSES if cls.AUDIT is not None}
-    assert audited == COMMANDS_BY_TYPE.keys() - {"enqueue", "claim", "heartbeat", "report"}
+    assert audited == {*OF_OPERATORS}
+
+
+@pytest.mark.parametrize("kind", OF_OPERATORS)
+def test_each_command_of_an_operator_is_in_the_api_and_the_client(kind):
+    assert COMMANDS_BY_TYPE[kind] in OPERATIONS
+    assert hasattr(Client, kind)
 
 
 @pytest.mark.parametrize("name", [name for name, event in EVENTS.items() if isinstance(event, QueueEvent)])
