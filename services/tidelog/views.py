@@ -1,22 +1,23 @@
-"""The JSON documents of queues, workers, observers, findings and jobs (docs/command-line.md).
+"""The JSON documents of `tidelog … --json` and the HTTP API that differ from the rows they show.
 
-`tidelog … --json` prints them, and the HTTP API returns them. Most are dataclasses, which orjson writes and
-the API's OpenAPI describes. Jobs and schedules are dicts, so that payloads and outputs stay as they are in
-the log, byte for byte.
+A row needs no view to be printed: `tidelog_events.wire.encode` writes any dataclass, with its times. The
+dataclasses here also name and describe their documents in the OpenAPI. Jobs and schedules are dicts, so that
+payloads and outputs stay as they are in the log, byte for byte.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
 
 from tidelog.doctor.findings import Finding, Health, worst
 from tidelog.inspection import Worker
 from tidelog.observer.status import ObserverStatus
 from tidelog_events.instants import Instant, format_instant
+from tidelog_events.jsontext import loads
 from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
-from tidelog_events.wire import WireObject, to_wire
+from tidelog_events.wire import WireObject, encode, to_wire
 from tidelog_projections.archive import ArchivedJob
 from tidelog_projections.diagnostics import JobDiagnostics
 from tidelog_projections.queries import ControlRequest, HistoryStep
@@ -26,22 +27,20 @@ from tidelog_projections.statistics import Activity
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-    from tidelog.log.postgres.outbox import OutboxStatus
-
 Time: TypeAlias = str
 """RFC 3339, in UTC."""
 
 ViewT = TypeVar("ViewT", bound="DataclassInstance")
 
 
-def _time(instant: Instant | None) -> Time | None:
-    return None if instant is None else format_instant(instant)
-
-
-def _view(cls: type[ViewT], row: object, **converted: Any) -> ViewT:
-    """A view with the row's fields of the same names, except for the converted ones."""
-    names = [field.name for field in fields(cls)]
-    return cls(**{name: converted[name] if name in converted else getattr(row, name) for name in names})
+def _view(cls: type[ViewT], row: object, **given: Any) -> ViewT:
+    """A view with the given fields, and the row's fields of the same names for the rest."""
+    values = {
+        each.name: given[each.name] if each.name in given else getattr(row, each.name) for each in fields(cls)
+    }
+    return cls(
+        **{name: format_instant(each) if isinstance(each, Instant) else each for name, each in values.items()}
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,16 +68,8 @@ class QueueView:
     @classmethod
     def of(cls, queue: QueueLoad) -> Self:
         """The view of a queue."""
-        settings = queue.settings
-        return _view(
-            cls,
-            settings,
-            paused_at=_time(settings.paused_at),
-            updated_at=_time(settings.updated_at),
-            due=queue.due.number,
-            oldest_due=_time(queue.oldest_due),
-            depths={state.value: count for state, count in queue.depths.items()},
-        )
+        depths = {state.value: count for state, count in queue.depths.items()}
+        return _view(cls, queue.settings, due=queue.due.number, oldest_due=queue.oldest_due, depths=depths)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +101,6 @@ class ActivityView:
         return _view(
             cls,
             activity,
-            start=_time(activity.start),
             **{
                 f"{name}_p{percent}": None if histogram is None else histogram.percentile(percent / 100)
                 for name, histogram in (("wait", activity.wait), ("run", activity.run))
@@ -137,13 +127,7 @@ class WorkerView:
     @classmethod
     def of(cls, worker: Worker) -> Self:
         """The view of a worker."""
-        return _view(
-            cls,
-            worker,
-            first_seen=_time(worker.first_seen),
-            last_seen=_time(worker.last_seen),
-            lease_expiry=_time(worker.lease_expiry),
-        )
+        return _view(cls, worker)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,31 +165,10 @@ class ObserverView:
             dead_letters=status.dead_letters,
             last_error=status.last_error,
             positions=[
-                _view(
-                    ObserverPositionView,
-                    position,
-                    lag_events=position.events,
-                    oldest=_time(position.oldest),
-                    in_log=position.is_in_log,
-                )
+                _view(ObserverPositionView, position, lag_events=position.events, in_log=position.is_in_log)
                 for position in status.positions
             ],
         )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutboxView:
-    """A database in which applications enqueue jobs, and what waits there to be forwarded."""
-
-    address: str
-    jobs: int | None
-    oldest: Time | None
-    error: str | None
-
-    @classmethod
-    def of(cls, status: OutboxStatus) -> Self:
-        """The view of an outbox."""
-        return _view(cls, status, oldest=_time(status.oldest))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -221,51 +184,13 @@ class DoctorView:
         return cls(health=worst(findings), findings=findings)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepView:
-    """A step in the history of a job: a row of `job_transitions` (contract section 10)."""
-
-    job_id: str
-    ordinal: int
-    at: Time
-    type: str
-    state: str
-    attempt: int
-    worker_id: str | None
-    actor: str | None
-    due_time: Time | None
-    lease_expiry: Time | None
-    error: str | None
-    failure_detail: str | None
-    terminal_cause: str | None
-    partition: int
-    sequence: int
-
-    @classmethod
-    def of(cls, step: HistoryStep) -> Self:
-        """The view of a step."""
-        return _view(
-            cls,
-            step,
-            at=_time(step.at),
-            due_time=_time(step.due_time),
-            lease_expiry=_time(step.lease_expiry),
-        )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CancelRequestView:
-    """A request to stop a running job."""
-
-    at: Time
-    actor: str | None
-    partition: int
-    sequence: int
-
-    @classmethod
-    def of(cls, request: ControlRequest) -> Self:
-        """The view of a request."""
-        return _view(cls, request, at=_time(request.at))
+def history_view(job_id: str, steps: Sequence[HistoryStep], requests: Sequence[ControlRequest]) -> WireObject:
+    """The steps of a job and the requests to stop it, as plain JSON values."""
+    cancel_requests = [request._asdict() for request in requests]
+    return cast(
+        "WireObject",
+        loads(encode({"job_id": job_id, "transitions": steps, "cancel_requests": cancel_requests})),
+    )
 
 
 def job_view(found: JobDiagnostics) -> WireObject | None:
@@ -282,17 +207,17 @@ def job_view(found: JobDiagnostics) -> WireObject | None:
         "children": found.children,
         "last_error": None
         if error is None
-        else {"attempt": error.attempt, "at": _time(error.at), "error": error.error},
+        else {"attempt": error.attempt, "at": format_instant(error.at), "error": error.error},
         "purged_at": None,
     }
 
 
 def archived_job_view(job: ArchivedJob) -> WireObject:
     """The last JobRecord of a purged job, with the ids of its parents."""
-    return {**to_wire(job.record), "parents": list(job.parents), "purged_at": _time(job.purged_at)}
+    return {**to_wire(job.record), "parents": list(job.parents), "purged_at": format_instant(job.purged_at)}
 
 
 def schedule_view(schedule: ScheduleView, skips: Sequence[ScheduleSkip]) -> WireObject:
     """A schedule with the ticks that it skipped."""
-    ticks = [{"tick": _time(skip.tick), "at": _time(skip.at)} for skip in skips]
+    ticks = [{"tick": format_instant(skip.tick), "at": format_instant(skip.at)} for skip in skips]
     return {**to_wire(schedule), "skips": ticks}

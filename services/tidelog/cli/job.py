@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -169,24 +168,24 @@ async def history(
 
 
 async def _history_from_postgres(settings: Settings, job_id: JobId, *, as_json: bool) -> None:
-    from tidelog.views import CancelRequestView, StepView
+    from tidelog.views import history_view
     from tidelog_events.identity import queue_of
 
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(job_id))
-        steps = [StepView.of(step) for step in await projection.history(job_id)]
+        steps = await projection.history(job_id)
         if not steps and await projection.job(job_id) is None:
             raise _not_found(job_id)
-        requests = [CancelRequestView.of(request) for request in await projection.cancel_requests(job_id)]
+        view = history_view(job_id, steps, await projection.cancel_requests(job_id))
     if not steps:
         print_message(
             f"tidelog: there is no history of {job_id}, because TIDELOG_HISTORY={settings.history}."
         )
     if as_json:
-        print_json({"job_id": job_id, "transitions": steps, "cancel_requests": requests})
+        print_json(view)
         return
-    events = [asdict(step) for step in steps]
-    events += [{"type": "cancel_requested", **asdict(request)} for request in requests]
+    requests = [{"type": "cancel_requested", **request} for request in view["cancel_requests"]]
+    events = [*view["transitions"], *requests]
     events.sort(key=lambda event: event["sequence"])
     print_table(_COLUMNS, map(_row, events), right=_NUMBERS)
 

@@ -30,13 +30,12 @@ async def _list(*, as_json: bool) -> None:
     from tidelog.clock import wall_clock
     from tidelog.doctor.outbox import outbox_statuses
     from tidelog.formatting import span
-    from tidelog.views import OutboxView
 
     settings = read_settings()
     found = await outbox_statuses(settings)
     now = wall_clock()
     if as_json:
-        print_json({"outboxes": [OutboxView.of(status) for status in found]})
+        print_json({"outboxes": found})
         return
     if not found:
         print_message("There is no outbox: the log is in Postgres, and jobs are enqueued there directly.")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar, get_type_hints
 
 from fastapi import APIRouter, Depends, Path, Request, Security
 from fastapi.security import HTTPBearer, SecurityScopes
@@ -17,12 +18,16 @@ from tidelog.monitor.gate import API, refuse, require, visit_of
 from tidelog.monitor.problems import MEDIA_TYPE, Problem
 from tidelog_events import schemas
 from tidelog_events.identity import JOB_ID_PATTERN, KNOWN_JOB_ID_PATTERN, QUEUE_PATTERN
+from tidelog_events.instants import Instant
+from tidelog_events.states import JobState
 from tidelog_events.wire import encode
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from tidelog_events.fields import Schema
+
+T = TypeVar("T")
 
 DESCRIPTION: Final = (
     "Responses to commands have the header `Tidelog-Position`. A GET request that sends it back waits until "
@@ -155,6 +160,20 @@ def returns(cls: type | None = None, status: int = 200) -> dict[int | str, dict[
         DEFINITIONS.update(_with_components(schemas.definitions([cls])))
         schema = schema_of(cls)
     return {status: {"description": "Done.", "content": {"application/json": {"schema": schema}}}}
+
+
+def describes(row: type) -> Callable[[type[T]], type[T]]:
+    """Give a class the fields of a row that prints itself. The class only names and describes it in OpenAPI.
+
+    Version 1 of the API describes the times and states of such rows as plain strings.
+    """
+    as_text = {Instant: str, Instant | None: str | None, JobState: str}
+
+    def decorate(cls: type[T]) -> type[T]:
+        cls.__annotations__ = {name: as_text.get(hint, hint) for name, hint in get_type_hints(row).items()}
+        return dataclass(cls)
+
+    return decorate
 
 
 def _with_components(value: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from itertools import islice
 from typing import Annotated
 
@@ -20,6 +20,7 @@ from tidelog.monitor.api.common import (
     Queue,
     Viewer,
     connections_of,
+    describes,
     json_response,
     permitted,
     returns,
@@ -31,12 +32,11 @@ from tidelog.observer.dead_letters import request_redrive
 from tidelog.observer.errors import UnknownObserver
 from tidelog.observer.status import consumer_group, observer_statuses
 from tidelog.views import (
-    CancelRequestView,
     DoctorView,
     ObserverView,
-    StepView,
     Time,
     WorkerView,
+    history_view,
     job_view,
     schedule_view,
 )
@@ -45,7 +45,7 @@ from tidelog_events.instants import Instant, format_instant
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_projections import queries
-from tidelog_projections.queries import RelatedJob
+from tidelog_projections.queries import ControlRequest, HistoryStep, RelatedJob
 from tidelog_projections.upcoming import ticks_from
 
 # --- One job
@@ -74,6 +74,16 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})
 
 
+@describes(HistoryStep)
+class StepView:
+    """A step in the history of a job: a row of `job_transitions` (contract section 10)."""
+
+
+@describes(ControlRequest)
+class CancelRequestView:
+    """A request to stop a running job."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
     """The newest 64 steps of a job, and the newest 64 requests to stop it."""
@@ -91,9 +101,10 @@ async def history(queue: Queue, key: Key, request: Request, access: Viewer) -> R
     steps = await projection.history(job_id)
     if not steps and await projection.job(job_id) is None:
         raise _no_job(job_id)
-    requests = [CancelRequestView.of(each) for each in await projection.cancel_requests(job_id)]
-    transitions = [visible(access, asdict(StepView.of(step)), queue) for step in steps]
-    return json_response({"job_id": job_id, "transitions": transitions, "cancel_requests": requests})
+    view = history_view(job_id, steps, await projection.cancel_requests(job_id))
+    return json_response(
+        {**view, "transitions": [visible(access, step, queue) for step in view["transitions"]]}
+    )
 
 
 @V1.get("/jobs/{queue}/{key}/why", operation_id="why", responses=returns())
