@@ -388,7 +388,7 @@ async def _worker(
 ) -> AsyncIterator[Role]:
     from tidelog.cli.processes import report_ready
     from tidelog.client.client import Client
-    from tidelog.client.connection import Connection
+    from tidelog.client.exchange import Exchange
     from tidelog.log.address import open_log as open_address
     from tidelog.worker.lifespan import Lifespan
     from tidelog.worker.worker import Worker
@@ -403,10 +403,10 @@ async def _worker(
     async with open_log(app_settings) as log:
         await require_topics(log, app_settings.topics)
         partitions = await log.partitions(app_settings.topics.commands)
-    connection = Connection(partial(open_log, app_settings), app_settings.topics)
+    exchange = Exchange(partial(open_log, app_settings), app_settings.topics)
     projection = partial(Projection.connect, app_settings.postgres)
     async with (
-        Client.using(connection, partitions, projection=projection) as client,
+        Client.using(exchange, partitions, projection=projection) as client,
         Lifespan(app.lifespan(app), app.registry.redact) as lifespan,
     ):
         worker = Worker(

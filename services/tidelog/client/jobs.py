@@ -16,7 +16,7 @@ from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_re
 from tidelog.client.ids import new_id
 from tidelog.client.newjob import TagLike, encoded_tags
 from tidelog.client.reading import Reads
-from tidelog.client.snapshot import Snapshot
+from tidelog.client.snapshot import BulkSnapshot
 from tidelog.formatting import plural
 from tidelog_events import identity
 from tidelog_events.bounds import MAX_TAG_CHARS
@@ -101,7 +101,7 @@ class BulkAction:
     """A command that can be sent to all jobs of a list.
 
     Attributes:
-        states: of the jobs to which it applies.
+        states: the states of the jobs to which it applies.
         done: the results if it had an effect.
         refused: the result if it did not apply.
     """
@@ -241,12 +241,12 @@ class JobList:
         timeout = in_seconds(timeout)
         filters = narrow(self._filters, action)
         total = BulkResult(after=after, bulk_id=new_id() if bulk_id is None else bulk_id)
-        known = None if snapshot is None else Snapshot.read(snapshot, action.command.TYPE, filters)
+        known = None if snapshot is None else BulkSnapshot.read(snapshot, action.command.TYPE, filters)
         selection: _Selection
         if dry_run:
             if known is None:
                 positions = await self._positions(timeout)
-                known = Snapshot.take(action.command.TYPE, filters, positions, start=after)
+                known = BulkSnapshot.take(action.command.TYPE, filters, positions, start=after)
             selection = _Counting(known, after)
         else:
             selection = _Selection(after) if known is None else _Confirmed(known, after)
@@ -290,9 +290,9 @@ class _Selection:
 
 
 class _Counting(_Selection):
-    """For a dry run: adds the jobs to a snapshot."""
+    """The selection of a dry run. It adds the jobs to a snapshot."""
 
-    def __init__(self, snapshot: Snapshot, after: str | None) -> None:
+    def __init__(self, snapshot: BulkSnapshot, after: str | None) -> None:
         super().__init__(snapshot.start if after is None else after)
         self._snapshot = snapshot
         self._count = 0 if after is None else snapshot.count or 0
@@ -316,10 +316,10 @@ class _Counting(_Selection):
 class _Confirmed(_Selection):
     """Only the jobs of a snapshot.
 
-    Those that have left the list are missed only at its end. So `after` carries the number found so far.
+    Jobs that have left the list are noticed only at its end, so the cursor carries the count so far.
     """
 
-    def __init__(self, snapshot: Snapshot, after: str | None) -> None:
+    def __init__(self, snapshot: BulkSnapshot, after: str | None) -> None:
         continued = _CONTINUED.fullmatch(after or "")
         super().__init__(snapshot.start if continued is None else continued[2])
         self._snapshot = snapshot

@@ -1,4 +1,4 @@
-"""`Snapshot`: which jobs a dry run has counted, so that the action after it touches no others.
+"""`BulkSnapshot`: which jobs a dry run has counted, so that the action after it touches no others.
 
 It has no ids, since there may be millions. It has the position of Postgres in each partition at the time of
 the count. A job whose version is not after that position was the same then, so it matched then if it matches
@@ -29,8 +29,8 @@ _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=int(FIRST_INSTANT), le=int(LAS
 _WAITING: Final = frozenset({JobState.SCHEDULED, JobState.AWAITING_PARENT})
 
 
-class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The jobs of a list at one moment. Users have it as an opaque text.
+class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    """The jobs of a list at one moment. Users see it as an opaque token.
 
     Attributes:
         question: a digest of the action and its filters, without the times.

@@ -52,7 +52,7 @@ class Workflow:
         """Add a step. Returns the id of its job, which other jobs need to read its output.
 
         Args:
-            name: of the step, unique in the workflow. The id of the job is `<queue>/<workflow id>:<name>`,
+            name: names the step, uniquely in the workflow. The job id is `<queue>/<workflow id>:<name>`,
                 with at most 100 characters after the queue.
             job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
             payload: any JSON value. Only with a wire name.

@@ -9,7 +9,7 @@ from operator import gt, lt
 
 from tidelog.client.exchange import Request
 from tidelog.testing.engine import VirtualEngine
-from tidelog.testing.timers import Attempt, current_attempt
+from tidelog.testing.timers import VirtualAttempt, current_attempt
 from tidelog_events.identity import (
     ClientId,
     CommandId,
@@ -145,7 +145,7 @@ class VirtualReadModel:
         record = self._engine.ledger.job(job_id)
         return record is not None and record.state.is_terminal
 
-    async def _wait_in_handler(self, attempt: Attempt, job_id: JobId, timeout: float) -> None:
+    async def _wait_in_handler(self, attempt: VirtualAttempt, job_id: JobId, timeout: float) -> None:
         loop = asyncio.get_running_loop()  # may be one that the handler started in its thread
         ended: asyncio.Future[None] = loop.create_future()
         with attempt.waiting() as stop_waiting:

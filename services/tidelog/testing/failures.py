@@ -40,7 +40,7 @@ class Raised:
     error: BaseException
 
 
-class Failures:
+class FailureCollector:
     """Matches the failed attempts in the log with the exceptions that handlers raised."""
 
     def __init__(self, ledger: Ledger) -> None:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from tidelog.handler.context import CancelSignal
 from tidelog.testing.failures import Raised
-from tidelog.testing.timers import Attempt, VirtualTimers, current_attempt, has_ready_callbacks
+from tidelog.testing.timers import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
 from tidelog.threads import DaemonThreads, Work
 from tidelog.worker.messages import Ended, HandlerEvent, LeaseKey
 from tidelog.worker.runner import HandlerExecutor
@@ -29,7 +29,7 @@ from tidelog_events.spellings import in_seconds
 _logger = logging.getLogger("tidelog.testing")
 
 _MAX_ITERATIONS = 5_000
-"""After this many iterations, the event loop is considered to be always busy."""
+"""An event loop that is still busy after this many iterations counts as never idle."""
 _CHECK_SECONDS = 0.005
 """How often to check a handler that waits for something real."""
 
@@ -54,10 +54,10 @@ class VirtualExecutor(HandlerExecutor):
         self._timers = timers
         self._patience = patience
         self._pool = DaemonThreads("tidelog-harness")
-        self._attempts: dict[LeaseKey | Attempt, Attempt] = {}
+        self._attempts: dict[LeaseKey | VirtualAttempt, VirtualAttempt] = {}
         self._count = 0
-        self._to_start: deque[tuple[Attempt, Work]] = deque()
-        self._in_threads: list[Attempt] = []
+        self._to_start: deque[tuple[VirtualAttempt, Work]] = deque()
+        self._in_threads: list[VirtualAttempt] = []
         self._events: deque[HandlerEvent] = deque()
 
         self._raised: list[tuple[int, Raised]] = []
@@ -95,24 +95,26 @@ class VirtualExecutor(HandlerExecutor):
 
     # For observers
 
-    def begin(self, what: str) -> Attempt:
+    def begin(self, what: str) -> VirtualAttempt:
         """Start an attempt that does not belong to a job. `end` ends it."""
         attempt = self._new_attempt(what)
         self._attempts[attempt] = attempt
         return attempt
 
-    def start_task(self, attempt: Attempt, handler: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    def start_task(
+        self, attempt: VirtualAttempt, handler: Coroutine[Any, Any, T], name: str
+    ) -> asyncio.Task[T]:
         """Run a coroutine on virtual time."""
         attempt.task = task = self._loop.create_task(
             handler, name=f"tidelog job {name}", context=_context_of(attempt)
         )
         return task
 
-    def start_thread(self, attempt: Attempt, work: Work) -> None:
+    def start_thread(self, attempt: VirtualAttempt, work: Work) -> None:
         """Run a plain function in a thread, after the functions that were added before."""
         self._to_start.append((attempt, work))
 
-    def end(self, attempt: Attempt) -> None:
+    def end(self, attempt: VirtualAttempt) -> None:
         """End an attempt that `begin` started."""
         attempt.is_over = True
         self._attempts.pop(attempt, None)
@@ -227,11 +229,11 @@ class VirtualExecutor(HandlerExecutor):
                 self._in_threads.append(attempt)
                 self._pool.submit(_in_context(attempt, work))
 
-    def _new_attempt(self, what: str) -> Attempt:
+    def _new_attempt(self, what: str) -> VirtualAttempt:
         self._count += 1
-        return Attempt(self._count, what, self._timers)
+        return VirtualAttempt(self._count, what, self._timers)
 
-    def _attempt(self, grant: Grant) -> Attempt:
+    def _attempt(self, grant: Grant) -> VirtualAttempt:
         return self._attempts[LeaseKey(grant.job_id, grant.lease)]
 
 
@@ -240,7 +242,7 @@ class _VirtualCancelSignal(CancelSignal):
 
     def __init__(
         self,
-        attempt: Attempt,
+        attempt: VirtualAttempt,
         loop: asyncio.AbstractEventLoop,
         timers: VirtualTimers,
         blocked: Callable[[], None],
@@ -280,11 +282,11 @@ class _VirtualCancelSignal(CancelSignal):
         self._blocked()
 
 
-def _context_of(attempt: Attempt) -> Context:
+def _context_of(attempt: VirtualAttempt) -> Context:
     context = Context()
     context.run(current_attempt.set, attempt)
     return context
 
 
-def _in_context(attempt: Attempt, work: Work) -> Work:
+def _in_context(attempt: VirtualAttempt, work: Work) -> Work:
     return lambda: _context_of(attempt).run(work)

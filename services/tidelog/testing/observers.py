@@ -12,7 +12,7 @@ from tidelog.observer.context import ObserverContext
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.testing.engine import Ledger
 from tidelog.testing.handlers import VirtualExecutor
-from tidelog.testing.timers import Attempt, VirtualTimers
+from tidelog.testing.timers import VirtualAttempt, VirtualTimers
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, from_datetime
 from tidelog_events.record import JobRecord
@@ -118,7 +118,9 @@ class VirtualObservers:
         else:
             self._executor.start_thread(attempt, lambda: self._call_in_thread(queue, attempt, context))
 
-    def _call_in_thread(self, queue: _PartitionQueue, attempt: Attempt, context: ObserverContext) -> None:
+    def _call_in_thread(
+        self, queue: _PartitionQueue, attempt: VirtualAttempt, context: ObserverContext
+    ) -> None:
         error: BaseException | None = None
         try:
             queue.definition.call_in_thread(context)
@@ -126,13 +128,13 @@ class VirtualObservers:
             error = raised
         self._loop.call_soon_threadsafe(self._end, queue, attempt, error)
 
-    def _time_out(self, queue: _PartitionQueue, attempt: Attempt) -> None:
+    def _time_out(self, queue: _PartitionQueue, attempt: VirtualAttempt) -> None:
         seconds = queue.definition.timeout
         self._end(queue, attempt, TimeoutError(f"the handler took longer than {seconds:g} s"))
         if attempt.task is not None:
             attempt.task.cancel()
 
-    def _end(self, queue: _PartitionQueue, attempt: Attempt, error: BaseException | None) -> None:
+    def _end(self, queue: _PartitionQueue, attempt: VirtualAttempt, error: BaseException | None) -> None:
         if attempt.is_over:  # it has timed out before
             return
         self._executor.end(attempt)

@@ -17,7 +17,7 @@ from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
 from tidelog.testing.client import VirtualChannel, VirtualIds, VirtualReadModel
 from tidelog.testing.engine import VirtualEngine
-from tidelog.testing.failures import Failures, HarnessError, Raised
+from tidelog.testing.failures import FailureCollector, HarnessError, Raised
 from tidelog.testing.handlers import VirtualExecutor
 from tidelog.testing.observers import ObserverFailure, VirtualObservers
 from tidelog.testing.timers import VirtualTimers, current_attempt, install, uninstall
@@ -74,7 +74,7 @@ class Simulation:
         self.raised: list[Raised] = []
         self.observer_failures: list[ObserverFailure] = []
         self.attempts = 0
-        self._failures = Failures(self.engine.ledger)
+        self._failures = FailureCollector(self.engine.ledger)
         self._timers = VirtualTimers(lambda: self.engine.now, start)
         self._turn = asyncio.Lock()
         self._is_blocked = False

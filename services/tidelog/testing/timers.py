@@ -19,11 +19,11 @@ from weakref import WeakKeyDictionary
 from tidelog.testing.failures import HarnessError
 from tidelog_events.instants import LAST_INSTANT, MAX_SECONDS, SECOND, Instant, from_seconds, later
 
-current_attempt: ContextVar[Attempt | None] = ContextVar("tidelog_testing_attempt", default=None)
+current_attempt: ContextVar[VirtualAttempt | None] = ContextVar("tidelog_testing_attempt", default=None)
 """The attempt whose handler is running, in its task or thread or in a task that it started."""
 
 
-class Attempt:
+class VirtualAttempt:
     """An attempt of a job, or a delivery to an observer.
 
     It is *waiting* if it sleeps, or waits for its cancellation or for another job: only virtual time or the
@@ -164,7 +164,7 @@ class VirtualTimers:
 
     def call_at(
         self,
-        attempt: Attempt,
+        attempt: VirtualAttempt,
         loop: asyncio.AbstractEventLoop,
         when: float,
         callback: Callable[..., Any],

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.ids import new_id
 from tidelog.client.jobs import ACTIONS, BulkAction, narrow
-from tidelog.client.snapshot import Snapshot
+from tidelog.client.snapshot import BulkSnapshot
 from tidelog.formatting import plural
 from tidelog.monitor.access import Scope
 from tidelog.monitor.gate import require
@@ -111,7 +111,7 @@ def _declare(kind: str, bulk: BulkAction) -> None:
         projection = await page.connections.projection()
         positions = {each: position.sequence for each, position in (await projection.positions()).items()}
         count = await projection.read(jobs.count, filters)
-        snapshot = Snapshot.take(kind, filters, positions, count=count.number if count.is_exact else None)
+        snapshot = BulkSnapshot.take(kind, filters, positions, count=count.number if count.is_exact else None)
         return {
             "verb": _VERBS[kind],
             "count": count,
