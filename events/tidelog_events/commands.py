@@ -343,7 +343,7 @@ class Requeue(JobCommand, VersionGuard):
 
 
 class Revive(JobCommand, VersionGuard):
-    """Make a job wait for its parents again that was cancelled because of one."""
+    """Revive a job that was cancelled because a parent or a member did not succeed."""
 
     TYPE = "revive"
 

@@ -24,6 +24,7 @@ from tests.core.playing import (
 )
 
 from tidelog.core.decide import decide
+from tidelog.core.queue import ORDER_FIELDS
 from tidelog.core.state import PartitionState
 from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.identity import Partition, QueueName
@@ -85,6 +86,18 @@ def test_cancelled_jobs_do_not_stay_in_the_heap_of_their_queue() -> None:
         for command in (enqueue(f"q/{number}", due_time=time_of(9)), cancel(f"q/{number}")):
             decide(state, parse_command(command), Instant(0), (number,))
     assert state.queue(QueueName("q")).heap_size < 200
+
+
+@pytest.mark.parametrize("field", sorted(ORDER_FIELDS))
+def test_the_old_heap_entry_of_a_changed_job_is_not_granted(field: str) -> None:
+    state = PartitionState(Partition(0), 1)
+    for job_id in ("q/first", "q/second"):
+        decide(state, parse_command(enqueue(job_id)), Instant(0), (0,))
+    queue, first = state.queue(QueueName("q")), state.jobs["q/first"]
+    setattr(first, field, {"due_time": 1, "priority": 0, "paused": True}[field])
+    queue.reorder(first)
+    taken = [job.job_id for job in iter(lambda: queue.take_due(Instant(1)), None)]
+    assert taken == (["q/second"] if first.paused else ["q/second", "q/first"])
 
 
 def test_a_job_that_is_often_rescheduled_is_not_many_times_in_the_heap() -> None:

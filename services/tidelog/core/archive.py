@@ -28,9 +28,9 @@ from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 
 _MAX_PURGED: Final = 4_096
-"""The ids in one entry of the changelog."""
+"""The most ids in one entry of the changelog."""
 _MAX_RELEASED: Final = 10
-"""At most so many entries are deleted in one step."""
+"""The most entries that one step deletes."""
 
 
 class Archive(Protocol):

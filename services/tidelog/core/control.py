@@ -124,7 +124,7 @@ def requeue(decision: Decision, command: Requeue) -> None:
 
 
 def revive(decision: Decision, command: Revive) -> None:
-    """Make a job wait for its parents or members again that was cancelled because of one."""
+    """Revive a job that was cancelled because a parent or a member did not succeed."""
     job = _find(decision, command, {JobState.CANCELLED}, Result.NOT_REVIVABLE)
     if job is None:
         return

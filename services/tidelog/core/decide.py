@@ -57,8 +57,8 @@ def decide(state: PartitionState, command: Command | Invalid, now: Instant, posi
     """Decide a command.
 
     Args:
-        state: of the partition that `partition_for` returns for the command.
-        command: as `parse_command` returned it.
+        state: the state of the partition that `partition_for` returns for the command.
+        command: the result of `parse_command`.
         now: the current time. If the last decision was later, its time is used.
         position: where the command is in its input.
     """
@@ -73,8 +73,8 @@ def receive(
     """Decide a message from another partition.
 
     Args:
-        state: of the partition that `target_of` returns for the message.
-        message: from another partition.
+        state: the state of the partition that `target_of` returns for the message.
+        message: the message from another partition.
         now: as for `decide`.
         until: where the partition's commands ended in the log when the message arrived; None if all are
             decided. Commands before that offset may still create a parent that is unknown now.

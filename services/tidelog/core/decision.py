@@ -87,7 +87,7 @@ class Decision:
         cause: the id of the command that led to this; None for a timer.
         position: where the command is in its input.
         outputs: events and replies, in the order of contract section 6.
-        messages: to other partitions, in the order in which to send them.
+        messages: the messages to other partitions, in the order in which to send them.
         next_commands: commands that were held for a pending enqueue, to be decided next.
         woken: queues whose parked claims are served at the end of the decision.
     """

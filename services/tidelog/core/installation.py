@@ -30,7 +30,7 @@ class Installation:
     Args:
         partitions: the number of partitions.
         now: the time at the start.
-        retention: of ended jobs.
+        retention: how long ended jobs are kept.
     """
 
     def __init__(

@@ -57,7 +57,7 @@ class RetainedJobs:
     Nothing here is stored. Timers may be stale, so `take_due` checks each job again.
 
     Args:
-        jobs: of the partition.
+        jobs: the jobs of the partition.
         retention: the retention times.
         remote_parents: the jobs that have dependents in other partitions.
 

@@ -44,7 +44,7 @@ class Intake:
 
     Args:
         topics: the topic names of the installation.
-        state: of the partition.
+        state: the state of the partition.
         partitions: the number of partitions.
         claims_from: claims with a lower offset get no jobs, because their workers may be dead. Those with
             `wait_seconds` get no reply either. Live workers resend them after the takeover.

@@ -48,8 +48,8 @@ class ProcessorSettings:
     """The limits of the work on one partition.
 
     Attributes:
-        max_commands: in one transaction. An array of commands is only divided if it exceeds `max_bytes`.
-        max_timers: of each kind that fire before the next commands are decided.
+        max_commands: the most commands in one transaction. An array is only divided above `max_bytes`.
+        max_timers: the most timers of each kind that fire before the next commands are decided.
         max_bytes: a batch of this size is committed, even if more commands are waiting. What was read counts
             as well as what will be written, so that a row of large invalid commands is interrupted, too.
         commit_seconds: the longest wait for a commit. After that its outcome is unknown.

@@ -116,7 +116,7 @@ class Store:
     """An open store. `save` and `close` use a thread. The other methods block for a moment.
 
     Attributes:
-        checkpoint: as it was when the store was opened; None if it is empty.
+        checkpoint: the one that the store had when it was opened; None if it was empty.
     """
 
     def __init__(self, folder: Path) -> None:

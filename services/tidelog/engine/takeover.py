@@ -91,11 +91,11 @@ async def take_over(
 
     Args:
         log: the log.
-        topics: of the installation.
-        partition: to take over.
+        topics: the topics of the installation.
+        partition: the partition to take over.
         partitions: how many there are.
-        retention: of ended jobs.
-        folder: of the stores of all partitions; None for a temporary one.
+        retention: how long ended jobs are kept.
+        folder: holds the stores of all partitions; None for a temporary one.
 
     Raises:
         LogError: the log failed, or the state could not be read to its end.

@@ -23,7 +23,7 @@ _YIELD_INTERVAL: Final = 100
 """After this many events the event loop gets a turn, even if the handler was not called."""
 
 
-class Progress(NamedTuple):
+class DeliveryPosition(NamedTuple):
     """The progress in a partition, as it is committed.
 
     Attributes:
@@ -49,8 +49,8 @@ class PartitionConsumer:
 
     def __init__(self, deliveries: Deliveries, partition: int, offset: int) -> None:
         self.partition = partition
-        self.progress = Progress(offset)
-        self.committed: Progress | None = None
+        self.progress = DeliveryPosition(offset)
+        self.committed: DeliveryPosition | None = None
         self.read_to = offset
         self.stopped: TidelogError | None = None
         self.is_paused = False
@@ -93,7 +93,7 @@ class PartitionConsumer:
         self._waiting_bytes += sum(len(record.value or b"") for record in records)
         self.read_to = read_to
         if not self._waiting:
-            self.progress = Progress(read_to)
+            self.progress = DeliveryPosition(read_to)
         self._arrived.set()
 
     def request_stop(self) -> None:
@@ -140,7 +140,7 @@ class PartitionConsumer:
                 return
             self._waiting.popleft()
             self._waiting_bytes -= len(record.value or b"")
-            self.progress = Progress(record.offset + 1 if self._waiting else self.read_to)
+            self.progress = DeliveryPosition(record.offset + 1 if self._waiting else self.read_to)
             count += 1
             if count % _YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
