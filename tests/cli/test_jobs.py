@@ -87,7 +87,13 @@ def test_all_jobs_that_match_are_requeued_and_purged(running: Installation) -> N
     wait_until(lambda: running.events(jobs[0]).count("quarantined") == 2)
     wait_until(lambda: len(running.json("jobs", *filters, "--state", "Quarantined")["jobs"]) == 3)
     assert running.run("cancel", *filters).stdout == "0 cancelled, 0 had changed, 0 refused\n"
-    assert running.run("purge", *filters).stdout == "3 purged, 0 had changed, 0 refused\n"
+    snapshot = running.run("purge", *filters, "--dry-run").stderr.split()[-2:]
+    running.enqueue("no-handler", "greetings/gone-later", None, "--tag", "gone")
+    running.ended("greetings/gone-later")
+    purged = running.run("purge", *filters, *snapshot)
+    assert purged.stdout == "3 purged, 0 had changed, 0 refused\n"
+    assert purged.stderr.endswith("since the dry run: 1\n")
+    assert running.run("purge", *filters).stdout == "1 purged, 0 had changed, 0 refused\n"
     assert running.json("jobs", *filters)["jobs"] == []
 
 

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import httpx
+import orjson
 from mcp import Client
 from mcp_types import TextContent
 from tests.monitor.conftest import Site
@@ -39,7 +40,14 @@ async def look_and_cancel(settings: Settings, job_id: str) -> None:
             assert MAX_REPLY_BYTES < len(shown) < MAX_REPLY_BYTES + 100
             assert "left out" in shown
             assert "has changed since" in await call(client, "cancel", job_id=job_id, if_version=-5)
+            tried = orjson.loads(await call(client, "cancel_jobs", queue="assistants", dry_run=True))
             assert "CancelledImmediately" in await call(client, "cancel", job_id=job_id)
+            later = {"queue": "assistants", "wire_name": "greet", "due_time": "2100-01-01T00:00:00Z"}
+            await call(client, "enqueue", **later)
+            done = orjson.loads(
+                await call(client, "cancel_jobs", queue="assistants", snapshot=tried["snapshot"])
+            )
+            assert (tried["matched"], done["done"], done["changed"], done["newer"]) == (1, 0, 1, 1)
             assert "error" in await call(client, "cancel", job_id="assistants/../../queues")
 
 

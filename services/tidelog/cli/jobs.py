@@ -274,20 +274,30 @@ def _for_many(
         dry_run: Annotated[
             bool, typer.Option("--dry-run", help="Only count the jobs that match the filters.")
         ] = False,
+        snapshot: Annotated[
+            str | None,
+            typer.Option(help="What --dry-run has printed. Then only the jobs that it counted are touched."),
+        ] = None,
         timeout: TimeoutOption = 10.0,
         as_json: JsonOption = False,
     ) -> None:
         filters = given_filters(
             state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until
         )
-        if (job_id is None) is not bool(filters) or (job_id is not None and (dry_run or limit)):
+        if (job_id is None) is not bool(filters) or (
+            job_id is not None and (dry_run or limit or snapshot is not None)
+        ):
             raise UsageError(
-                f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit and "
-                "--dry-run need filters."
+                f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit, "
+                "--dry-run and --snapshot need filters."
             )
         settings = read_settings()
         if job_id is None:
-            result = await _change_all(name, settings, filters, actor, limit, timeout, dry_run=dry_run)
+            if snapshot is not None and limit and not dry_run:
+                raise UsageError("The snapshot ends where the dry run has ended. Leave out --limit.")
+            result = await _change_all(
+                name, settings, filters, actor, limit, timeout, dry_run=dry_run, snapshot=snapshot
+            )
             _print_changes(result, done, as_json=as_json, dry_run=dry_run)
             return
         async with open_client(settings) as client:
@@ -333,6 +343,7 @@ async def _change_all(
     timeout: float,
     *,
     dry_run: bool,
+    snapshot: str | None,
 ) -> BulkResult:
     """Cancel, requeue or purge all jobs that match, and show the progress on a terminal."""
     from rich.progress import Progress
@@ -353,6 +364,7 @@ async def _change_all(
                 actor=actor,
                 limit=limit,
                 dry_run=dry_run,
+                snapshot=snapshot,
                 timeout=timeout,
                 on_progress=lambda result: progress.update(task, completed=result.matched),
             )
@@ -368,12 +380,18 @@ def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: boo
         from tidelog.formatting import plural
 
         print_line(f"{plural(result.matched, 'job')} would be {done}")
+        if result.matched:
+            print_message(f"To touch no others, replace --dry-run with: --snapshot {result.snapshot}")
         return
     print_line(f"{result.done:,} {done}, {result.changed:,} had changed, {result.refused:,} refused")
+    if result.newer:
+        print_message(
+            f"Not touched, because they are new or have changed since the dry run: {result.newer:,}"
+        )
     for job_id, reason in result.skipped[:_SHOWN]:
         print_message(f"{job_id}: {reason}")
-    if (more := result.changed + result.refused - _SHOWN) > 0:
-        print_message(f"… and {more:,} more")
+    if len(result.skipped) > _SHOWN:
+        print_message(f"… and {result.changed + result.refused - _SHOWN:,} more")
 
 
 async def revive(
