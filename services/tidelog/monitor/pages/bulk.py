@@ -47,7 +47,7 @@ _PAST: Final = {"cancel": "cancelled", "requeue": "requeued", "purge": "deleted"
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class BulkProgress:
     """How far an action is. The fields of the form, which the browser sends back.
 
     Attributes:
@@ -68,7 +68,7 @@ class Progress:
     bulk_id: str = ""
 
     @classmethod
-    def read(cls, form: Mapping[str, str]) -> Progress:
+    def read(cls, form: Mapping[str, str]) -> BulkProgress:
         """The progress in a form. Raises `Problem`."""
         texts = {name: form.get(name, "") for name in ("total", "done", "changed", "refused", "newer")}
         if not form.get("snapshot") or not all(_NUMBER.fullmatch(text or "0") for text in texts.values()):
@@ -117,7 +117,7 @@ def _declare(kind: str, bulk: BulkAction) -> None:
             "count": count,
             "filters": await _in_words(page),
             "examples": (await projection.read(jobs.page, filters, limit=_MAX_EXAMPLES)).jobs,
-            "progress": Progress(count.number, str(snapshot), bulk_id=new_id()),
+            "progress": BulkProgress(count.number, str(snapshot), bulk_id=new_id()),
             "is_confirmed": False,
             "is_running": False,
             "error": None,
@@ -126,7 +126,7 @@ def _declare(kind: str, bulk: BulkAction) -> None:
     @action(f"/bulk/{kind}", scope=scope, has_queue_filter=True)
     async def run(page: Page) -> Response:
         """Do it for the next jobs."""
-        filters, progress, error = _filters(page, bulk), Progress.read(page.visit.form), None
+        filters, progress, error = _filters(page, bulk), BulkProgress.read(page.visit.form), None
         # After a stop, the box is still ticked when the user presses Continue.
         is_running = "stop" not in page.visit.form or "continue" in page.visit.form
         if is_running:
