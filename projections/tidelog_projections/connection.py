@@ -14,7 +14,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_projections.address import PostgresAddress
 from tidelog_projections.connector import Connector, belongs_to_connection, is_transient
-from tidelog_projections.driver import ERRORS, ConnectFailed
+from tidelog_projections.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class Postgres:
                 ) from error
             try:
                 yield connection
-            except asyncpg.InterfaceError as error:
+            except CLOSED_ERRORS as error:
                 if _is_lost(connection):
                     raise ConnectionResetError(f"the connection was lost: {error}") from error
                 raise

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import asyncpg
 
-from tidelog_projections.driver import ERRORS, open_connection
+from tidelog_projections.driver import ERRORS, lose, open_connection
 
 if TYPE_CHECKING:
     from tidelog_projections.address import Host, PostgresAddress
@@ -207,10 +207,10 @@ class Connector:
             self._abandoned.clear()
             self._refuses_until = 0.0
         for other, its_server in tuple(self._open.items()):
-            if server.is_writable and its_server.started_at != server.started_at:
-                other.terminate()
             if other.is_closed():
                 del self._open[other]
+            elif server.is_writable and its_server.started_at != server.started_at:
+                lose(other)
         self._open[connection] = self.server = server
 
     async def _attempt(self, host: Host) -> tuple[Connection, Server]:

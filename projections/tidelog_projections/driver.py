@@ -24,6 +24,8 @@ _logger: Final = logging.getLogger(__name__)
 
 ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """What asyncpg raises. TimeoutError is an OSError, and some lost connections raise InternalClientError."""
+CLOSED_ERRORS: Final = (asyncpg.InterfaceError, AttributeError)
+"""What it raises on a closed connection. The latter if that was closed between two steps of a statement."""
 
 _SOCKET_OPTIONS: Final = {
     "keepalives_idle": "TCP_KEEPIDLE",
@@ -68,6 +70,14 @@ async def open_connection(
         raise
     _set_keepalives(connection, address.options)
     return connection
+
+
+def lose(connection: Connection) -> None:
+    """Close a connection that another task may be using, as if the network had reset it.
+
+    `terminate` would also take away what asyncpg needs for the next step of that task's statement.
+    """
+    connection._transport.abort()  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 def _driver_options(address: PostgresAddress) -> dict[str, str]:

@@ -7,7 +7,9 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -33,6 +35,8 @@ from tidelog.log.port import (
 )
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.topics import Topics
+from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_projections.projection import Projection
 
 T = TypeVar("T")
 TP = TopicPartition("events", 0)
@@ -246,3 +250,25 @@ async def test_a_full_disk_is_reported_and_loses_nothing(log: PostgresLog, postg
         await appender.append([record(TP.topic, "after")], timeout=SECONDS)
     found = values(await read_to_end(log, TP.topic))
     assert found == ["before", "committed", "committed", "after", "after"]
+
+
+async def test_a_connection_may_be_closed_between_the_steps_of_a_statement(
+    log: PostgresLog, postgres_dsn: str
+) -> None:
+    """At its first use of a type, asyncpg sends several queries. A failover may come after any of them."""
+
+    async def work(connection):
+        steps = asyncio.ensure_future(connection.fetch("SELECT $1::int8multirange[]", None))
+        for _ in range(turns):
+            time.sleep(0.005)  # noqa: ASYNC251  so that each turn of the loop finds a reply
+            await asyncio.sleep(0)
+        connection.terminate()
+        return await steps
+
+    async with await Projection.connect(postgres_dsn, retry_seconds=0) as projection:
+        for turns in range(1, 10):  # noqa: B007
+            with suppress(LogUnavailable):
+                await log.session.run(work, timeout=SECONDS)
+            with suppress(ProjectionUnavailable):
+                await projection.postgres.run(work)
+        assert await projection.postgres.run(lambda c: c.fetchval("SELECT 1")) == 1

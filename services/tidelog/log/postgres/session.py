@@ -22,7 +22,7 @@ from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogUnavailable, OutcomeUnknown
 from tidelog_projections.address import PostgresAddress
 from tidelog_projections.connector import Connector, belongs_to_connection, is_transient
-from tidelog_projections.driver import ERRORS, ConnectFailed
+from tidelog_projections.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.embedded import EmbeddedPostgres
 from tidelog_projections.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
 from tidelog_projections.migration import MIGRATION_LOCK, ensure_schema, read_migrations
@@ -239,6 +239,8 @@ class Session:
                     with self._connector.watching():
                         return await work(connection)
                 except BaseException as error:
+                    if isinstance(error, CLOSED_ERRORS) and connection.is_closed():
+                        raise ConnectionResetError("the connection was lost") from error
                     if getattr(error, "severity_en", None) != "ERROR":
                         self._connector.abandon(connection)
                     elif belongs_to_connection(error):
