@@ -379,6 +379,9 @@ def test_a_queue_tells_autoscalers_its_demand(api: httpx.Client) -> None:
         load = api.get("/api/v1/queues/scaled/load", headers=position).json()
         assert (load["demand"], load["due"], load["running"]) == (demand, 3, 0)
         assert load["oldest_due_seconds"] > 0
+    done = api.patch("/api/v1/queues/scaled", json={"rate_limit": 10, "rate_window": 3600})
+    position = {"Tidelog-Position": done.headers["tidelog-position"]}
+    assert api.get("/api/v1/queues/scaled/load", headers=position).json()["demand"] == 1
     assert api.get("/api/v1/queues/scaled").json()["due"] == 3
     # Of each key, one job can run; a paused one cannot.
     keyed = [{"queue": "keyed", "due_time": None, "concurrency_key": key} for key in "aab"]

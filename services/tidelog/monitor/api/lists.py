@@ -17,6 +17,7 @@ from tidelog.client.checking import check_queue
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.jobs import ACTIONS, BulkResult, matching_tags, read_filters
 from tidelog.clock import wall_clock
+from tidelog.core.demand import demand, estimate_tokens
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.api.common import (
     PATH_PATTERNS,
@@ -335,14 +336,16 @@ async def load(queue: Queue, request: Request, _access: Viewer) -> Response:
     """How much work a queue has now, for autoscalers."""
     found, now = await _load_of(request, queue), wall_clock()
     settings, running = found.settings, found.depths[JobState.LEASED]
-    demand = running
-    if not settings.paused:
-        projection = await connections_of(request).projection()
-        demand += await projection.read(queues.startable, settings.queue, now, settings.key_limit)
-    if settings.concurrency_limit is not None:
-        demand = max(min(demand, settings.concurrency_limit), running)
+    projection = await connections_of(request).projection()
+    slots = demand(
+        running,
+        await projection.read(queues.startable, settings.queue, now, settings.key_limit),
+        paused=settings.paused,
+        limit=settings.concurrency_limit,
+        tokens=estimate_tokens(settings.rate_limit, settings.rate_window, settings.rate_burst),
+    )
     oldest = 0.0 if found.oldest_due is None else max(now - found.oldest_due, 0) / SECOND
-    return json_response(Load(demand, found.due.number, running, oldest))
+    return json_response(Load(slots, found.due.number, running, oldest))
 
 
 # --- Schedules, workflows, changes and statistics
