@@ -19,12 +19,12 @@ from tests.providers.kafka import prepare, running_kafka
 
 from bench.figures import MeasureFailed
 from bench.jobs import QUEUE
-from tidelog.cli.processes import RoleProcess
 from tidelog.client.client import Client
 from tidelog.client.errors import ReplyTimeout
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog.runtime.supervisor import RoleProcess
 from tidelog_events.identity import Partition, partition_of
 from tidelog_events.instants import parse_instant
 from tidelog_projections.projection import Projection

@@ -19,7 +19,7 @@ import pytest
 from tests.cli.running import SECONDS, Installation, Process, wait_until
 
 from tidelog.cli.exits import ExitCode
-from tidelog.cli.threads import Role, on_own_loop
+from tidelog.runtime.roles import Role, on_own_loop
 
 
 def is_alive(pid: int) -> bool:
@@ -144,13 +144,14 @@ def test_a_worker_with_too_many_hanging_handlers_exits(installation: Installatio
 def test_a_worker_exits_although_a_handler_blocks_its_event_loop() -> None:
     script = """if True:
         import asyncio, concurrent.futures, threading, time
-        from tidelog.cli.roles import exit_if_blocked
+        from tidelog.cli.roles import _exit_at_once
+        from tidelog.runtime.worker_role import give_up_if_blocked
         from tidelog.worker.driver import WorkerHangs
 
         async def main():
             ended = concurrent.futures.Future()
             loop = asyncio.get_running_loop()
-            ended.add_done_callback(lambda ended: exit_if_blocked(loop, ended, seconds=0.1))
+            ended.add_done_callback(lambda ended: give_up_if_blocked(loop, _exit_at_once, ended, seconds=0.1))
             threading.Thread(target=ended.set_exception, args=[WorkerHangs("it hangs")]).start()
             time.sleep(1_000_000)
 

@@ -19,7 +19,6 @@ from fastapi import FastAPI
 from tests.projection.story import DAY, Story, batch_of, records_of
 
 from tidelog.cli.admin import initialise
-from tidelog.cli.session import open_log
 from tidelog.clock import wall_clock
 from tidelog.doctor.findings import Finding, Health
 from tidelog.log.port import NewRecord
@@ -28,6 +27,7 @@ from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.pages.jobs import FILTERS
 from tidelog.monitor.signing import Signer, sign_in_link
+from tidelog.runtime.connections import open_log
 from tidelog.settings import Settings
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState

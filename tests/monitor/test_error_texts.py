@@ -20,7 +20,6 @@ from tests.monitor.test_assistants import call
 from tests.projection.story import Story, batch_of, records_of
 
 from tidelog.cli.admin import initialise
-from tidelog.cli.session import open_log
 from tidelog.clock import wall_clock
 from tidelog.monitor.access import Access, Grants
 from tidelog.monitor.app import monitor_app
@@ -28,6 +27,7 @@ from tidelog.monitor.error_texts import visible_error
 from tidelog.monitor.page import ROUTES
 from tidelog.monitor.tools import mcp_server
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
+from tidelog.runtime.connections import open_log
 from tidelog.settings import Settings
 from tidelog.shell import suggest
 from tidelog_events.instants import SECOND, format_instant

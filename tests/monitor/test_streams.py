@@ -12,9 +12,9 @@ import pytest
 from tests.monitor.test_access import SAME_SITE, csrf_of
 
 from tidelog.cli.admin import initialise
-from tidelog.cli.session import open_log
 from tidelog.log.port import NewRecord
 from tidelog.monitor.serving import serve_monitor
+from tidelog.runtime.connections import open_log
 from tidelog.settings import Settings
 
 EVENTS = "/api/v1/events"

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 from tests.memory_log import MemoryLog, MemoryStore
 from tests.roles import at_work
 
-from tidelog.cli.threads import Role, on_own_loop
 from tidelog.client.client import Client
 from tidelog.engine.engine import Engine
 from tidelog.handler.jobs import declare
 from tidelog.log.port import Log, Reader, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog.runtime.roles import Role, on_own_loop
 from tidelog.worker.pump import LogFactory
 from tidelog.worker.registry import JobRegistry
 from tidelog.worker.settings import WorkerSettings

@@ -14,7 +14,8 @@ from tidelog.cli.console import console, print_json, print_line, print_message, 
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
 from tidelog.cli.retention import set_retention
-from tidelog.cli.session import catch_up, open_log, open_projection, read_settings
+from tidelog.cli.session import catch_up, read_settings
+from tidelog.runtime.connections import open_log, open_projection
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:

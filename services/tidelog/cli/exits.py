@@ -38,22 +38,8 @@ class Unreachable(TidelogError):
     """A service does not answer; the message names its address."""
 
 
-class ProcessFailed(TidelogError):
-    """A child process exited before it was ready.
-
-    Attributes:
-        code: its exit code, which this process exits with too.
-    """
-
-    def __init__(self, role: str, code: int) -> None:
-        super().__init__(f"A {role} process exited with code {code} before it was ready; see its log.")
-        self.code = code
-
-
 def exit_code(error: TidelogError) -> int:
     """The exit code for an error: an `ExitCode`, or that of a child process."""
-    if isinstance(error, ProcessFailed):
-        return error.code
     # Imported here because only failing commands need them.
     from tidelog.client import errors as client
     from tidelog.log import port
@@ -61,6 +47,7 @@ def exit_code(error: TidelogError) -> int:
     from tidelog.log.kafka.options import WrongKafkaOptions
     from tidelog.monitor.access import MonitorError
     from tidelog.observer.errors import UnknownObserver
+    from tidelog.runtime.supervisor import ProcessFailed
     from tidelog.settings import SettingsError
     from tidelog.worker.dispatch import BadDispatch
     from tidelog.worker.driver import WorkerHangs
@@ -97,6 +84,8 @@ def exit_code(error: TidelogError) -> int:
         projections.EmbeddedPostgresError,
         projections.ProjectionUnavailable,
     )
+    if isinstance(error, ProcessFailed):
+        return error.code
     if isinstance(error, WorkerHangs):
         return ExitCode.HANGING
     if isinstance(error, failed):

@@ -20,7 +20,8 @@ from tidelog.cli.console import (
 )
 from tidelog.cli.exits import CommandFailed, ExitCode
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
-from tidelog.cli.session import catch_up, open_client, open_log, open_projection, read_settings
+from tidelog.cli.session import catch_up, read_settings
+from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:

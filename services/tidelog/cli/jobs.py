@@ -47,7 +47,8 @@ from tidelog.cli.options import (
     parse_time,
 )
 from tidelog.cli.queues import check_queue
-from tidelog.cli.session import catch_up, open_client, open_projection, read_settings
+from tidelog.cli.session import catch_up, read_settings
+from tidelog.runtime.connections import open_client, open_projection
 from tidelog.shell import suggest
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.instants import MAX_SECONDS

@@ -20,12 +20,12 @@ from tidelog.cli.options import (
     current_user,
     parse_time,
 )
-from tidelog.cli.processes import stop_on_signals
 from tidelog.cli.session import read_settings
+from tidelog.runtime.signals import stop_on_signals
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:
-    from tidelog.cli.threads import Role
+    from tidelog.runtime.roles import Role
     from tidelog.settings import Settings
 
 DEFAULT_HOST: Final = "127.0.0.1"

@@ -13,8 +13,8 @@ from tidelog.cli.admin import check_topics, create_outbox
 from tidelog.cli.console import console, print_line, print_message
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import duration_option
-from tidelog.cli.processes import stop_on_signals
 from tidelog.cli.session import read_settings, without_password
+from tidelog.runtime.signals import stop_on_signals
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from functools import partial
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -28,16 +25,14 @@ from tidelog.cli.options import (
     duration_option,
     parse_time,
 )
-from tidelog.cli.processes import stop_on_signals
-from tidelog.cli.session import open_log, read_settings
-from tidelog.cli.threads import Role, on_own_loop, require_topics, run_when_available
+from tidelog.cli.session import read_settings
 from tidelog.formatting import plural
+from tidelog.runtime.connections import open_log
+from tidelog.runtime.roles import run_when_available
+from tidelog.runtime.signals import stop_on_signals
 
 if TYPE_CHECKING:
-    from tidelog.observer.definition import ObserverDefinition, Start
-    from tidelog.settings import Settings
-
-logger = logging.getLogger("tidelog.cli")
+    from tidelog.observer.definition import Start
 
 app = typer.Typer(invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
 
@@ -58,71 +53,20 @@ async def observe(
     log_format: LogFormatOption = LogFormat.TEXT,
 ) -> None:
     """Run the observers of an application."""
+    from tidelog.runtime.observer_role import open_observers
+
     set_up_logging(log_level or LogLevel.INFO, log_format)
     application = load_app(target)
     definitions = application.observers.select(observer or ())
     if not definitions:
         raise UsageError(f"{target} has no observers. Declare one with @app.observer(…).")
     settings = application.settings
-    counts = serve_metrics(metrics, "observe")
+    metrics_enabled = serve_metrics(metrics, "observe")
     async with stop_on_signals(lifeline) as stop:
         await run_when_available(
-            lambda: open_observers(settings, definitions, grace_seconds, counts=counts), stop
+            lambda: open_observers(settings, definitions, grace_seconds, metrics_enabled=metrics_enabled),
+            stop,
         )
-
-
-@asynccontextmanager
-async def open_observers(
-    settings: Settings, definitions: Sequence[ObserverDefinition], grace_seconds: float, *, counts: bool
-) -> AsyncIterator[Role]:
-    """Open a role that runs all of these observers, each on its own thread and connection."""
-    async with AsyncExitStack() as stack:
-        roles = [
-            await stack.enter_async_context(
-                on_own_loop(
-                    f"tidelog-observe-{definition.observer_id}",
-                    partial(_open_observer, settings, definition, grace_seconds, counts=counts),
-                )
-            )
-            for definition in definitions
-        ]
-
-        async def run_all(stop: asyncio.Event) -> None:
-            await asyncio.gather(*(role(stop) for role in roles))
-            await stop.wait()  # without observers, a role must still run until it is stopped
-
-        yield run_all
-
-
-@asynccontextmanager
-async def _open_observer(
-    settings: Settings, definition: ObserverDefinition, grace_seconds: float, *, counts: bool
-) -> AsyncIterator[Role]:
-    from tidelog.observer.observer import Observer, ObserverSettings, run_observer
-    from tidelog.observer.offsets import start_offsets
-
-    async with open_log(settings) as log:
-        await require_topics(log, settings.topics)
-        starts = await start_offsets(log, settings.topics.transitions, definition.start)
-        logger.info("Observer %s started. Log: %s.", definition.observer_id, log.address)
-
-        chosen = ObserverSettings(grace_seconds=grace_seconds)
-        observer: Observer | None = None
-
-        def make() -> Observer:
-            nonlocal observer
-            observer = Observer(log, settings.topics, definition, settings=chosen, starts=starts)
-            return observer
-
-        run = partial(run_observer, definition.observer_id, make)
-        if not counts:
-            yield run
-            return
-        from tidelog.metrics.serving import reading
-        from tidelog.observer.metrics import read_observer
-
-        with reading(lambda: () if observer is None else read_observer(definition.observer_id, observer)):
-            yield run
 
 
 @app.callback()

@@ -10,7 +10,8 @@ import typer
 from tidelog.cli.console import print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import ActorOption, JsonOption, QueueArgument, QueueOrJobArgument, TimeoutOption
-from tidelog.cli.session import catch_up, open_client, open_log, open_projection, read_settings
+from tidelog.cli.session import catch_up, read_settings
+from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog_events.errors import TidelogError
 from tidelog_events.spellings import parse_duration
 

@@ -10,8 +10,9 @@ import typer
 from tidelog.cli.console import print_json, print_message, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption
-from tidelog.cli.session import open_log, open_projection, read_settings
+from tidelog.cli.session import read_settings
 from tidelog.formatting import first_few, seconds
+from tidelog.runtime.connections import open_log, open_projection
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log

@@ -17,7 +17,8 @@ from tidelog.cli.console import (
 )
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.options import ActorOption, JsonOption, ScheduleIdArgument, TimeoutOption, parse_queue
-from tidelog.cli.session import catch_up, open_client, open_projection, read_settings
+from tidelog.cli.session import catch_up, read_settings
+from tidelog.runtime.connections import open_client, open_projection
 
 if TYPE_CHECKING:
     from tidelog_events.schedule_record import ScheduleView

@@ -14,7 +14,6 @@ from typing import Final
 from tidelog.cli.admin import initialise
 from tidelog.cli.console import print_line
 from tidelog.cli.roles import up
-from tidelog.cli.session import open_log
 from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import decide, end_parked_waits, fire_timers
 from tidelog.core.decision import Decision, OutgoingReply
@@ -23,6 +22,7 @@ from tidelog.demo import shop
 from tidelog.demo.run import make_home
 from tidelog.engine.batch import CommitBatch
 from tidelog.handler.failure import failure_text
+from tidelog.runtime.connections import open_log
 from tidelog.settings import PREFIX, Settings
 from tidelog.worker.outcomes import failed, succeeded
 from tidelog_events.commands import Claim, Command, Outcome, Report, SetConcurrencyLimit

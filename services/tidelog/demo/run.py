@@ -19,10 +19,10 @@ from tidelog import DependencyMode, NewJob
 from tidelog.cli.admin import initialise
 from tidelog.cli.console import console, print_line, print_table
 from tidelog.cli.exits import Unreachable, UsageError
-from tidelog.cli.processes import RoleProcess
-from tidelog.cli.session import open_client, open_projection
 from tidelog.demo import jobs
 from tidelog.private import make_private
+from tidelog.runtime.connections import open_client, open_projection
+from tidelog.runtime.supervisor import RoleProcess
 from tidelog.settings import PREFIX, Settings
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.jsontext import Json, loads

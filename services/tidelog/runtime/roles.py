@@ -1,4 +1,4 @@
-"""Runs roles: waits until their services are available, and gives them threads with their own event loops."""
+"""The lifecycle of a role: wait for its services, open it, run it until a stop, and close it."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidelog.clock import pause
 from tidelog.log.port import LogNotFound, LogUnavailable, UnknownTopic
 from tidelog.threads import LoopThread
+from tidelog_events.errors import TidelogError
 from tidelog_projections.errors import ProjectionUnavailable
 
 if TYPE_CHECKING:
@@ -64,6 +65,51 @@ async def run_when_available(open_role: OpenRole, stop: asyncio.Event) -> None:
                 logged, logged_at = missing, time.monotonic()
                 logger.warning("Waiting for %s. %s", missing, error)
         await pause(stop, _RETRY_SECONDS)
+
+
+async def run_roles(roles: list[Role], stop: asyncio.Event) -> None:
+    """Run roles until `stop` is set or one of them ends, then stop them one by one, in order.
+
+    Raises the exception of the first role in the list that failed.
+    """
+    stops = [asyncio.Event() for _ in roles]
+    tasks = [asyncio.ensure_future(role(event)) for role, event in zip(roles, stops, strict=True)]
+    stopped = asyncio.ensure_future(stop.wait())
+    try:
+        await asyncio.wait([stopped, *tasks], return_when=asyncio.FIRST_COMPLETED)
+        for task, event in zip(tasks, stops, strict=True):
+            event.set()
+            await asyncio.wait([task])
+    except asyncio.CancelledError:
+        for task in tasks:
+            task.cancel()
+            await asyncio.wait([task])
+        raise
+    finally:
+        stopped.cancel()
+    for task in tasks:
+        task.result()
+
+
+@asynccontextmanager
+async def beside(role: Role, failure: str) -> AsyncIterator[None]:
+    """Run a role while the block runs. If it fails, only log that."""
+    stop = asyncio.Event()
+
+    async def run() -> None:
+        try:
+            await role(stop)
+        except TidelogError as error:
+            logger.warning("%s %s", failure, error)
+        except Exception:
+            logger.exception(failure)
+
+    work = asyncio.ensure_future(run())
+    try:
+        yield
+    finally:
+        stop.set()
+        await work
 
 
 async def require_topics(log: Log, topics: Topics) -> None:

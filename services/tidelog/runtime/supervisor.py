@@ -1,4 +1,4 @@
-"""Signal handling, and child processes that run a role."""
+"""Child processes that run a role, and their restarts."""
 
 from __future__ import annotations
 
@@ -8,121 +8,34 @@ import os
 import signal
 import socket
 import sys
-import threading
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
-from functools import cache
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final, Self
 
-from tidelog.cli.exits import ExitCode, ProcessFailed
 from tidelog.clock import Backoff
+from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.cli")
 
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _FIRST_PAUSE_SECONDS: Final = 1.0
 _MAX_PAUSE_SECONDS: Final = 60.0
 """Backoff before a process is restarted. It is reset if the process ran for longer than the maximum."""
 _KILL_SECONDS: Final = 15.0
 """Seconds between the end of the grace period and SIGKILL."""
-_forking: Final = threading.local()
-"""`mask`: the signals that were blocked in this thread before it forked."""
 
 
-class StopRequest(asyncio.Event):
-    """Set when the process must stop. Its listeners are called even while the event loop is blocked."""
+class ProcessFailed(TidelogError):
+    """A child process exited before it was ready.
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._listeners: list[Callable[[], None]] = []
-
-    def add_listener(self, listener: Callable[[], None]) -> None:
-        """Add a callback. It runs in a signal handler, between two bytecodes, so it must not take a lock."""
-        self._listeners.append(listener)
-
-    def notify(self) -> None:
-        """Call the listeners."""
-        while self._listeners:
-            self._listeners.pop()()
-
-
-@asynccontextmanager
-async def stop_on_signals(lifeline: int | None = None) -> AsyncIterator[StopRequest]:
-    """Handle SIGINT and SIGTERM. The first sets the event, the second cancels this task, the third exits.
-
-    Args:
-        lifeline: a socket of the parent process. The event is also set when the parent has ended.
+    Attributes:
+        code: its exit code, which this process exits with too.
     """
-    loop = asyncio.get_running_loop()
-    stop = StopRequest()
-    is_cancelled = False
-    task = asyncio.current_task()
 
-    def on_signal(number: signal.Signals) -> None:
-        nonlocal is_cancelled
-        if not stop.is_set():
-            repeat = "Press Ctrl-C again" if number == signal.SIGINT else "Send it again"
-            logger.info(
-                "Received %s. Stopping after running work has finished. %s to stop now.", number.name, repeat
-            )
-            stop.set()
-        elif not is_cancelled and task is not None:
-            logger.warning("Received %s again. Stopping now.", number.name)
-            is_cancelled = True
-            task.cancel(number.name)
-        else:
-            os._exit(128 + number)  # even if a thread hangs
-
-    def on_orphaned() -> None:
-        if lifeline is not None:
-            loop.remove_reader(lifeline)
-        logger.warning("The parent process has ended. Stopping.")
-        stop.set()
-
-    for number in _SIGNALS:
-        loop.add_signal_handler(number, on_signal, number)
-        # A blocked event loop does not run `on_signal`; Python still calls this handler.
-        signal.signal(number, lambda *_: stop.notify())
-    if lifeline is not None:
-        loop.add_reader(lifeline, on_orphaned)
-    try:
-        yield stop
-    finally:
-        for number in _SIGNALS:
-            loop.remove_signal_handler(number)
-        if lifeline is not None:
-            loop.remove_reader(lifeline)
-
-
-@cache
-def reset_signals_in_children() -> None:
-    """Give forked children Python's default signal handlers. Has an effect once per process.
-
-    A child inherits the pipe that notifies the event loop of signals. Without this,
-    `multiprocessing.Process.terminate()` would stop this process instead of the child.
-    """
-    os.register_at_fork(
-        before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_signals
-    )
-
-
-def _block_signals() -> None:
-    # A signal between the fork and the reset would still reach the parent.
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-
-
-def _unblock_signals() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
-
-
-def _reset_signals() -> None:
-    # Without a wakeup fd, no event loop handles signals, and the signal handlers are not ours.
-    if signal.set_wakeup_fd(-1) != -1:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    _unblock_signals()
+    def __init__(self, role: str, code: int) -> None:
+        super().__init__(f"A {role} process exited with code {code} before it was ready; see its log.")
+        self.code = code
 
 
 class RoleProcess:
@@ -297,4 +210,4 @@ async def keep_running(
     await asyncio.gather(*(keep_one(number) for number in range(count)))
     if failed:
         # A process that ends before it is ready has failed, even with exit code 0.
-        raise ProcessFailed(arguments[0], failed[0] or ExitCode.FAILED)
+        raise ProcessFailed(arguments[0], failed[0] or 1)

@@ -1,0 +1,61 @@
+"""Opens an engine."""
+
+from __future__ import annotations
+
+import gc
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from tidelog.engine import Engine, ProcessorSettings
+from tidelog.runtime.connections import open_log
+from tidelog.runtime.roles import Role, require_topics
+from tidelog.settings import Settings
+
+logger = logging.getLogger("tidelog.cli")
+
+
+def tune_collector() -> None:
+    """Run Python's garbage collector less often.
+
+    An engine has many long-lived objects and creates few reference cycles. With the default thresholds the
+    collector visits all of these objects again and again. With 60,000 jobs, one collection takes up to 0.8 s,
+    and collections use a seventh of the engine's CPU time. Processes that run handlers keep the defaults: the
+    handlers' garbage would fill the memory before it is collected.
+    """
+    gc.set_threshold(50_000, 20, 1_000)
+
+
+@asynccontextmanager
+async def open_engine(
+    settings: Settings, *, metrics_enabled: bool, exempt_jobs: bool = False
+) -> AsyncIterator[Role]:
+    """An engine.
+
+    Args:
+        settings: the settings of the installation.
+        metrics_enabled: whether anybody reads its metrics.
+        exempt_jobs: whether to exempt jobs from garbage collection: only for processes without handlers.
+    """
+
+    async with open_log(settings) as log:
+        await require_topics(log, settings.topics)
+        logger.info("Engine started. Log: %s.", log.address)
+        engine = Engine(
+            log,
+            settings.topics,
+            retention=settings.retention,
+            store=Path(settings.store),
+            processor_settings=ProcessorSettings(exempt_jobs=exempt_jobs),
+        )
+        if not metrics_enabled:
+            yield engine.run
+            return
+        from tidelog.engine.metrics import EngineMetrics
+        from tidelog.metrics.definitions import COMMANDS_BEHIND
+        from tidelog.metrics.serving import read_unread, reading
+
+        engine.metrics = EngineMetrics(engine)
+        with reading(engine.metrics.read, read_unread(COMMANDS_BEHIND, log, lambda: engine.next_offsets)):
+            yield engine.run

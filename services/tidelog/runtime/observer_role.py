@@ -1,0 +1,76 @@
+"""Opens the observers of an application."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+
+from tidelog.observer.definition import ObserverDefinition
+from tidelog.observer.observer import Observer, ObserverSettings, run_observer
+from tidelog.observer.offsets import start_offsets
+from tidelog.runtime.connections import open_log
+from tidelog.runtime.roles import Role, on_own_loop, require_topics
+from tidelog.settings import Settings
+
+logger = logging.getLogger("tidelog.cli")
+
+
+@asynccontextmanager
+async def open_observers(
+    settings: Settings,
+    definitions: Sequence[ObserverDefinition],
+    grace_seconds: float,
+    *,
+    metrics_enabled: bool,
+) -> AsyncIterator[Role]:
+    """Open a role that runs all of these observers, each on its own thread and connection."""
+    async with AsyncExitStack() as stack:
+        roles = [
+            await stack.enter_async_context(
+                on_own_loop(
+                    f"tidelog-observe-{definition.observer_id}",
+                    partial(
+                        _open_observer, settings, definition, grace_seconds, metrics_enabled=metrics_enabled
+                    ),
+                )
+            )
+            for definition in definitions
+        ]
+
+        async def run_all(stop: asyncio.Event) -> None:
+            await asyncio.gather(*(role(stop) for role in roles))
+            await stop.wait()  # without observers, a role must still run until it is stopped
+
+        yield run_all
+
+
+@asynccontextmanager
+async def _open_observer(
+    settings: Settings, definition: ObserverDefinition, grace_seconds: float, *, metrics_enabled: bool
+) -> AsyncIterator[Role]:
+
+    async with open_log(settings) as log:
+        await require_topics(log, settings.topics)
+        starts = await start_offsets(log, settings.topics.transitions, definition.start)
+        logger.info("Observer %s started. Log: %s.", definition.observer_id, log.address)
+
+        chosen = ObserverSettings(grace_seconds=grace_seconds)
+        observer: Observer | None = None
+
+        def make() -> Observer:
+            nonlocal observer
+            observer = Observer(log, settings.topics, definition, settings=chosen, starts=starts)
+            return observer
+
+        run = partial(run_observer, definition.observer_id, make)
+        if not metrics_enabled:
+            yield run
+            return
+        from tidelog.metrics.serving import reading
+        from tidelog.observer.metrics import read_observer
+
+        with reading(lambda: () if observer is None else read_observer(definition.observer_id, observer)):
+            yield run

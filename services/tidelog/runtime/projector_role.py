@@ -1,0 +1,52 @@
+"""Opens a projector, with the relays of its outboxes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+from tidelog.clock import gather
+from tidelog.projector.projector import Projector
+from tidelog.projector.relay import Relay
+from tidelog.runtime.connections import open_log, open_projection
+from tidelog.runtime.roles import Role, require_topics
+from tidelog.settings import Settings
+from tidelog_projections.embedded import require_server
+
+logger = logging.getLogger("tidelog.cli")
+
+
+@asynccontextmanager
+async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncIterator[Role]:
+    """A projector. It creates or upgrades the schema of the tables."""
+
+    async with open_log(settings) as log:
+        require_server(settings.postgres)  # only `up` and `init` create one
+        async with open_projection(settings, create=True) as projection:
+            await require_topics(log, settings.topics)
+            logger.info("Projector started. Log: %s. Postgres: %s.", log.address, projection.address)
+            relays = [
+                Relay(log, settings.topics, address, create=address == settings.postgres)
+                for address in settings.outboxes
+            ]
+            projecting = Projector(log, settings.topics, projection)
+            roles = [projecting.run, *(relay.run for relay in relays)]
+
+            async def run(stop: asyncio.Event) -> None:
+                await gather(role(stop) for role in roles)
+
+            if not metrics_enabled:
+                yield run
+                return
+            from tidelog.metrics.definitions import EVENTS_BEHIND
+            from tidelog.metrics.serving import read_unread, reading
+            from tidelog.projector.metrics import read_projector
+
+            with reading(
+                partial(read_projector, projecting),
+                read_unread(EVENTS_BEHIND, log, lambda: projecting.next_offsets),
+            ):
+                yield run

@@ -1,0 +1,132 @@
+"""Opens a worker."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import threading
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future
+from contextlib import asynccontextmanager
+from functools import partial
+
+from tidelog.app import App
+from tidelog.client.client import Client
+from tidelog.client.exchange import Exchange
+from tidelog.log.address import open_log as open_address
+from tidelog.runtime.connections import open_client, open_log
+from tidelog.runtime.roles import Role, beside, on_own_loop, require_topics
+from tidelog.runtime.signals import StopRequest
+from tidelog.runtime.supervisor import report_ready
+from tidelog.scheduling.sync import ScheduleSync
+from tidelog.worker.driver import WorkerHangs
+from tidelog.worker.lifespan import Lifespan
+from tidelog.worker.settings import WorkerSettings
+from tidelog.worker.worker import Worker
+from tidelog_events.identity import JobId
+from tidelog_projections.projection import Projection
+
+
+@asynccontextmanager
+async def open_worker(
+    app: App,
+    settings: WorkerSettings,
+    stop: StopRequest,
+    *,
+    prune: bool,
+    metrics_enabled: bool,
+    give_up: Callable[[WorkerHangs], object],
+    lifeline: int | None = None,
+) -> AsyncIterator[Role]:
+    """A worker on this event loop, with the application's lifespan and its declared schedules.
+
+    Args:
+        app: the application.
+        settings: the settings of the worker.
+        stop: reaches the worker even while a handler blocks this loop.
+        prune: whether to delete schedules that the application no longer declares.
+        metrics_enabled: whether anybody reads its metrics.
+        give_up: ends the process. It is called on another thread if a hanging handler blocks this loop.
+        lifeline: the socket on which the parent process learns that the worker is ready.
+    """
+
+    metrics = None
+    if metrics_enabled:
+        from tidelog.worker.metrics import WorkerMetrics
+
+        metrics = WorkerMetrics(settings.concurrency)
+    app_settings = app.settings
+    async with open_log(app_settings) as log:
+        await require_topics(log, app_settings.topics)
+        partitions = await log.partitions(app_settings.topics.commands)
+    exchange = Exchange(partial(open_log, app_settings), app_settings.topics)
+    projection = partial(Projection.connect, app_settings.postgres)
+    async with (
+        Client.using(exchange, partitions, projection=projection) as client,
+        Lifespan(app.lifespan(app), app.registry.redact) as lifespan,
+    ):
+        worker = Worker(
+            registry=app.registry,
+            open_log=lambda: open_address(app_settings.log, kafka=app_settings.kafka, create=False),
+            topics=app_settings.topics,
+            settings=settings,
+            client=client,
+            state=lifespan.state,
+            metrics=metrics,
+        )
+        lifespan.task.add_done_callback(lambda _: worker.request_stop())
+        stop.add_listener(worker.request_stop)
+        worker.ended.add_done_callback(partial(give_up_if_blocked, asyncio.get_running_loop(), give_up))
+
+        async def work(stopped: asyncio.Event) -> None:
+            gc.freeze()  # no collection need visit what was imported
+            report_ready(lifeline)
+            async with _declared_schedules(app, prune=prune):
+                await worker.run(stopped)
+            await lifespan.leave()  # here, because `tidelog up` now stops the engine
+
+        yield work
+
+
+def give_up_if_blocked(
+    loop: asyncio.AbstractEventLoop,
+    give_up: Callable[[WorkerHangs], object],
+    ended: Future[list[JobId]],
+    *,
+    seconds: float = 10.0,
+) -> None:
+    """Give up if the worker has too many hanging handlers and one of them blocks the event loop.
+
+    Called on the worker's own thread, because a blocked event loop cannot end the process.
+    """
+    error = ended.exception()
+    if not isinstance(error, WorkerHangs):
+        return
+    responded = threading.Event()
+    loop.call_soon_threadsafe(responded.set)
+    if not responded.wait(seconds):
+        give_up(error)
+
+
+@asynccontextmanager
+async def _declared_schedules(app: App, *, prune: bool) -> AsyncIterator[None]:
+    """Create or update the schedules that the application declares, while the block runs.
+
+    It retries until engines have replied. It has its own event loop, since handlers may block the worker's.
+    """
+    if not app.schedules and not prune:
+        yield
+        return
+    async with (
+        on_own_loop("tidelog-schedules", lambda: _schedule_sync(app, prune=prune)) as sync,
+        beside(sync, "Could not update the declared schedules. The worker continues to run jobs."),
+    ):
+        yield
+
+
+@asynccontextmanager
+async def _schedule_sync(app: App, *, prune: bool) -> AsyncIterator[Role]:
+
+    yield ScheduleSync(
+        app.schedules, lambda: open_client(app.settings, reads=prune), name=app.name, prune=prune
+    ).run
