@@ -12,7 +12,7 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
 
 from tidelog.doctor.findings import Finding, Health, worst
-from tidelog.inspection import Worker
+from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.observer.status import ObserverStatus
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import loads
@@ -125,7 +125,7 @@ class WorkerView:
     lease_expiry: Time | None
 
     @classmethod
-    def of(cls, worker: Worker) -> Self:
+    def of(cls, worker: WorkerStatus) -> Self:
         """The view of a worker."""
         return _view(cls, worker)
 

@@ -10,7 +10,7 @@ from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
 from tidelog.cli.session import catch_up
-from tidelog.inspection import seconds_behind
+from tidelog.inspection.lag import seconds_behind
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord
 from tidelog.settings import Settings

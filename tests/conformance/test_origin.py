@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.conformance.cluster import SECONDS, Cluster, append, read_to_end, record
 
-from tidelog.inspection import Mismatch, find_mismatches, mark_of
+from tidelog.inspection.mismatches import Mismatch, find_mismatches, mark_of
 from tidelog.log.port import Log, TopicPartition
 from tidelog_projections.position import Mark
 

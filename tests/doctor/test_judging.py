@@ -21,7 +21,7 @@ from tidelog.doctor.queues import (
 from tidelog.doctor.readers import GroupLag, is_outside_log, judge_group, judge_observer
 from tidelog.doctor.topics import judge_topics
 from tidelog.formatting import listed, plural
-from tidelog.inspection import ActiveWorkers
+from tidelog.inspection.active_workers import ActiveWorkers
 from tidelog.log.port import (
     Cleanup,
     GroupDescription,

@@ -16,7 +16,7 @@ from tests.roles import at_work
 from tidelog.core.retention import Retention
 from tidelog.engine import Engine
 from tidelog.engine.takeover import take_over
-from tidelog.inspection import committed_lag
+from tidelog.inspection.lag import committed_lag
 from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics

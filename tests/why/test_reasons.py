@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from tidelog.formatting import span
-from tidelog.inspection import ActiveWorkers, PartitionLag
+from tidelog.inspection.active_workers import ActiveWorkers
+from tidelog.inspection.lag import PartitionLag
 from tidelog.why import ReasonCode
 from tidelog.why.reasons import EngineState, Snapshot, explain
 from tidelog_events.identity import JobId, Partition, QueueName, Sequence, WorkerId

@@ -227,7 +227,7 @@ async def workers(as_json: JsonOption = False) -> None:
     """List workers active in the last 7 days, most recently seen first."""
     from tidelog.clock import wall_clock
     from tidelog.formatting import ago
-    from tidelog.inspection import NO_WORKERS, all_active_workers
+    from tidelog.inspection.active_workers import NO_WORKERS, all_active_workers
     from tidelog.views import WorkerView
 
     settings, active = read_settings(), NO_WORKERS

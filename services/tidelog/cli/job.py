@@ -192,7 +192,7 @@ async def _history_from_postgres(settings: Settings, job_id: JobId, *, as_json: 
 
 
 async def _history_from_log(settings: Settings, job_id: JobId, *, as_json: bool) -> None:
-    from tidelog.inspection import read_job_log
+    from tidelog.inspection.job_log import read_job_log
     from tidelog_events.jsontext import JsonBytes
 
     async with open_log(settings) as log:

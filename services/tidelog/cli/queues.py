@@ -51,7 +51,7 @@ async def queues(as_json: JsonOption = False) -> None:
 
 async def check_queue(settings: Settings, queue: str) -> None:
     """Print a message if no worker serves the queue, because its name may be wrong."""
-    from tidelog.inspection import ACTIVE_SECONDS, active_workers
+    from tidelog.inspection.active_workers import ACTIVE_SECONDS, active_workers
     from tidelog.log.port import TopicPartition
     from tidelog_events.identity import QueueName, partition_of
 

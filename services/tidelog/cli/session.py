@@ -34,7 +34,7 @@ async def catch_up(settings: Settings, projection: Projection, queue: QueueName 
     After two seconds, or without the log, it prints that the result may be outdated. Returns whether the log
     can be read.
     """
-    from tidelog.inspection import wait_until_fresh
+    from tidelog.inspection.lag import wait_until_fresh
 
     try:
         async with open_log(settings) as log:

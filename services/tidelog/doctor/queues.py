@@ -8,7 +8,7 @@ from typing import Final
 
 from tidelog.doctor.findings import CheckContext, Finding, Health, worst
 from tidelog.formatting import ago, first_few, plural, seconds, span
-from tidelog.inspection import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
+from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
 from tidelog.shell import suggest
 from tidelog_events.identity import Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant

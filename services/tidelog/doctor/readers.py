@@ -10,7 +10,8 @@ from tidelog.clock import gather
 from tidelog.doctor.engines import check_engine_lag, group_roles
 from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health
 from tidelog.formatting import listed, plural
-from tidelog.inspection import PartitionLag, committed_lag, find_mismatches, partition_lag, sequence_and_time
+from tidelog.inspection.lag import PartitionLag, committed_lag, partition_lag, sequence_and_time
+from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import GroupDescription, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.observer.status import ObserverStatus, observer_statuses

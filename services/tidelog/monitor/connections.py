@@ -15,14 +15,8 @@ from tidelog.doctor.engines import PartitionStatus, partition_statuses
 from tidelog.doctor.examine import NAMES, Target, examine
 from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.doctor.queues import FAILURES
-from tidelog.inspection import (
-    FRESH_SECONDS,
-    NO_WORKERS,
-    ActiveWorkers,
-    Worker,
-    all_active_workers,
-    seconds_behind,
-)
+from tidelog.inspection.active_workers import NO_WORKERS, ActiveWorkers, WorkerStatus, all_active_workers
+from tidelog.inspection.lag import FRESH_SECONDS, seconds_behind
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, LogError
 from tidelog.settings import Settings
@@ -218,7 +212,7 @@ class Connections:
         except (LogError, TimeoutError):
             return NO_WORKERS
 
-    async def workers(self) -> list[Worker]:
+    async def workers(self) -> list[WorkerStatus]:
         """All workers of the last week, the most recently seen first."""
         known = await (await self.projection()).workers()
         return (await self.active_workers()).join(known, wall_clock())

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidelog.formatting import plural
-from tidelog.inspection import committed_lag
+from tidelog.inspection.lag import committed_lag
 from tidelog.log.port import GroupDescription, Log, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog.clock import Backoff, Clock, wall_clock
 from tidelog.formatting import listed
-from tidelog.inspection import find_mismatches
+from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
 from tidelog.projector.records import entry_of, store
 from tidelog_events.codec import UnknownVersion
@@ -27,7 +27,7 @@ from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, ProjectionU
 from tidelog_projections.position import EventBatch, LogEntry, ProjectionPosition
 
 if TYPE_CHECKING:
-    from tidelog.inspection import Mismatch
+    from tidelog.inspection.mismatches import Mismatch
     from tidelog.log.port import Log, Member, Reader, Record
     from tidelog.log.topics import Topics
     from tidelog_events.instants import Instant

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from typing import TYPE_CHECKING, TypeAlias
 
-from tidelog.inspection import mark_of
+from tidelog.inspection.mismatches import mark_of
 from tidelog.log.port import TopicPartition
 from tidelog.log.scan import scan
 from tidelog_events.codec import Undecodable, decode_transition

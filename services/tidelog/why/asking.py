@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidelog.clock import Clock, wall_clock
-from tidelog.inspection import HasPositions, PartitionLag, active_workers, partition_lag, wait_until_fresh
+from tidelog.inspection.active_workers import active_workers
+from tidelog.inspection.lag import HasPositions, PartitionLag, partition_lag, wait_until_fresh
 from tidelog.log.port import LogError, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.why.answer import Why

@@ -8,7 +8,8 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, assert_never
 
 from tidelog.formatting import ago, at, first_few, optional, plural, span, when
-from tidelog.inspection import ACTIVE_SECONDS, ActiveWorkers, PartitionLag
+from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
+from tidelog.inspection.lag import PartitionLag
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
 from tidelog_events.causes import CancelCause, CancelKind

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from tidelog.clock import wall_clock
-from tidelog.inspection import all_active_workers
+from tidelog.inspection.active_workers import all_active_workers
 from tidelog.log.port import LogError
 from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.pages.queues import busiest, chart_of

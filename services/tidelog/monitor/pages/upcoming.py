@@ -17,7 +17,7 @@ from tidelog_projections.jobs import JobFilter, JobTab
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tidelog.inspection import ActiveWorkers
+    from tidelog.inspection.active_workers import ActiveWorkers
     from tidelog_projections.connection import Connection
     from tidelog_projections.jobs import JobCount, JobSummary
     from tidelog_projections.queues import QueueLoad

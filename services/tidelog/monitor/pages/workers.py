@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tidelog.clock import wall_clock
-from tidelog.inspection import Worker
+from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.identity import WorkerId
@@ -30,11 +30,11 @@ async def list_workers(page: Page) -> Variables:
     return {"found": _by_trouble(page)}
 
 
-async def _by_trouble(page: Page) -> list[tuple[Worker, bool]]:
+async def _by_trouble(page: Page) -> list[tuple[WorkerStatus, bool]]:
     """All workers, and whether each is silent: first those that are, then the active ones by name."""
     now = wall_clock()
 
-    def order(worker: Worker) -> tuple[bool, bool, str]:
+    def order(worker: WorkerStatus) -> tuple[bool, bool, str]:
         # Only active workers have queues. They are sorted by name, so that rows do not change places.
         return not is_silent(worker, now), not worker.queues, worker.worker_id if worker.queues else ""
 

@@ -1,0 +1,1 @@
+"""What the log shows about an installation. It only reads, and every wait is bounded."""

@@ -1,0 +1,199 @@
+"""Which workers are active, according to the end of the topic `commands`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import aclosing, suppress
+from dataclasses import asdict, dataclass, field
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from tidelog.clock import Clock, gather, wall_clock
+from tidelog.log.port import Record, TopicPartition
+from tidelog.log.scan import scan
+from tidelog_events.codec import values_in
+from tidelog_events.identity import Partition, QueueName, WorkerId
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import Json, NotJson, loads
+from tidelog_projections.workers import WorkerRow
+
+if TYPE_CHECKING:
+    from tidelog.log.port import Log
+    from tidelog.log.topics import Topics
+
+CLAIM_SECONDS: Final = 20
+"""A worker has a free slot if it claimed jobs this recently: it repeats its claims every 5 seconds."""
+ACTIVE_SECONDS: Final = 60
+"""A worker is active if it sent commands this recently: it renews leases every 20 seconds by default."""
+_SCAN_TIMEOUT: Final = 10.0
+_MAX_COMMANDS: Final = 20_000
+_MAX_CONCURRENT: Final = 8
+"""How many partitions are read at the same time."""
+_MAX_OF_EACH: Final = 5_000
+"""When all partitions are read. That takes at most a second or two."""
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveWorkers:
+    """The workers that recently sent commands to a partition.
+
+    Attributes:
+        claiming: by queue, workers that have a free slot: they claimed jobs within `CLAIM_SECONDS`, or their
+            claim may still be parked.
+        running: by queue, workers that renewed or reported jobs within `ACTIVE_SECONDS`.
+        is_complete: False when there were too many commands to read all. Then a missing worker may be active.
+        slots: how many jobs each of them runs at most, if it said so.
+    """
+
+    claiming: Mapping[QueueName, frozenset[WorkerId]]
+    running: Mapping[QueueName, frozenset[WorkerId]]
+    is_complete: bool
+    slots: Mapping[WorkerId, int] = field(default_factory=dict)
+
+    def serve(self, queue: QueueName) -> bool:
+        """Whether any of them serves the queue."""
+        return bool(self.claiming.get(queue) or self.running.get(queue))
+
+    @property
+    def all(self) -> frozenset[WorkerId]:
+        """The workers of all queues."""
+        return frozenset().union(*self.claiming.values(), *self.running.values())
+
+    def join(self, known: Iterable[WorkerRow], now: Instant) -> list[WorkerStatus]:
+        """All workers, the most recently seen first. Postgres does not know those without a job so far."""
+        queues: defaultdict[WorkerId, set[QueueName]] = defaultdict(set)
+        for queue, workers in chain(self.claiming.items(), self.running.items()):
+            for worker_id in workers:
+                queues[worker_id].add(queue)
+        rows = {row.worker_id: asdict(row) for row in known}
+        for worker_id in queues.keys() - rows:
+            rows[worker_id] = {"worker_id": worker_id, "first_seen": now, "last_seen": now, **_NO_JOBS}
+        free = frozenset().union(*self.claiming.values())
+        for worker_id, row in rows.items():
+            row["slots"], row["queues"] = self.slots.get(worker_id), sorted(queues.get(worker_id, ()))
+            if worker_id in free and not row["leases"]:  # Postgres has only seen it run jobs
+                row["last_seen"] = now
+        found = [WorkerStatus(**row) for row in rows.values()]
+        return sorted(found, key=lambda worker: (-worker.last_seen, worker.worker_id))
+
+
+NO_WORKERS: Final = ActiveWorkers({}, {}, is_complete=False)
+_NO_JOBS: Final = {"leases": 0, "succeeded": 0, "failed": 0, "expired": 0, "lease_expiry": None}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerStatus(WorkerRow):
+    """A worker, with what it does now.
+
+    Attributes:
+        slots: how many jobs it runs at most. None if it has not said so in the last minute.
+        queues: those that it serves. Empty if it was not active in the last minute.
+    """
+
+    slots: int | None
+    queues: list[QueueName]
+
+
+async def all_active_workers(log: Log, topics: Topics) -> ActiveWorkers:
+    """The active workers of all partitions. Raises as `active_workers`."""
+    claiming: dict[QueueName, frozenset[WorkerId]] = {}
+    running: dict[QueueName, frozenset[WorkerId]] = {}
+    slots: dict[WorkerId, int] = {}
+    is_complete = True
+    partitions = list(map(Partition, range(await log.partitions(topics.commands))))
+    by_partition = await active_workers_of(log, topics, partitions, most=_MAX_OF_EACH)
+    for found in by_partition.values():
+        claiming |= found.claiming  # a queue belongs to one partition
+        running |= found.running
+        slots |= found.slots
+        is_complete = is_complete and found.is_complete
+    return ActiveWorkers(claiming, running, is_complete, slots)
+
+
+async def active_workers_of(
+    log: Log,
+    topics: Topics,
+    partitions: Collection[Partition],
+    *,
+    most: int = _MAX_COMMANDS,
+    clock: Clock = wall_clock,
+) -> dict[Partition, ActiveWorkers]:
+    """The active workers of some partitions. Arguments and errors are those of `active_workers`."""
+    limit = asyncio.Semaphore(_MAX_CONCURRENT)
+
+    async def read(partition: Partition) -> ActiveWorkers:
+        async with limit:
+            return await active_workers(
+                log, TopicPartition(topics.commands, partition), most=most, clock=clock
+            )
+
+    return dict(zip(partitions, await gather(map(read, partitions)), strict=True))
+
+
+async def active_workers(
+    log: Log, commands: TopicPartition, *, most: int = _MAX_COMMANDS, clock: Clock = wall_clock
+) -> ActiveWorkers:
+    """Find the active workers in the newest commands of a partition; workers do not register anywhere.
+
+    Reads at most as many commands as `most` says.
+
+    Raises:
+        LogUnavailable: the log does not answer.
+        UnknownTopic: there is no such partition.
+    """
+    now = clock() / SECOND
+    end = await log.end_offset(commands)
+    start = await log.offset_at(commands, now - ACTIVE_SECONDS)
+    recent = await log.offset_at(commands, now - CLAIM_SECONDS)
+    first = max(start, end - most)
+    is_complete = first == start
+    slots: dict[WorkerId, int] = {}
+    claiming: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
+    running: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
+    try:
+        async with asyncio.timeout(_SCAN_TIMEOUT), aclosing(scan(log, commands, end, begin=first)) as parts:
+            async for records, _ in parts:
+                for record, command in _worker_commands(records):
+                    match command:
+                        case {"worker_id": str(worker), "slots": int(number)}:
+                            slots[WorkerId(worker)] = number
+                    match command:
+                        case {"type": "claim", "worker_id": str(worker), "queue": str(queue), **others}:
+                            if record.offset >= recent or _is_long(others.get("wait_seconds")):
+                                claiming[QueueName(queue)].add(WorkerId(worker))
+                        case {"type": "heartbeat", "worker_id": str(worker), "leases": list(rows)} | {
+                            "type": "report",
+                            "worker_id": str(worker),
+                            "outcomes": list(rows),
+                        }:
+                            for name in set(_queues_of(rows)):
+                                running[name].add(WorkerId(worker))
+    except TimeoutError:
+        is_complete = False
+    return ActiveWorkers(
+        {queue: frozenset(workers) for queue, workers in claiming.items()},
+        {queue: frozenset(workers) for queue, workers in running.items()},
+        is_complete,
+        slots,
+    )
+
+
+def _worker_commands(records: Iterable[Record]) -> Iterator[tuple[Record, Json]]:
+    for record in records:
+        if b'"worker_id"' in (record.value or b""):  # parsing the commands of clients, too, would take long
+            for value in values_in(record.value):
+                with suppress(NotJson):
+                    yield record, loads(value or b"")
+
+
+def _is_long(wait_seconds: object) -> bool:
+    return isinstance(wait_seconds, int | float) and wait_seconds >= CLAIM_SECONDS
+
+
+def _queues_of(rows: list[Json]) -> Iterator[QueueName]:
+    for row in rows:
+        match row:
+            case {"job_id": str(job_id)} if "/" in job_id:
+                yield QueueName(job_id.partition("/")[0])

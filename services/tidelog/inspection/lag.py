@@ -1,0 +1,176 @@
+"""How far readers are behind the log."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
+
+from tidelog.log.port import Record, TopicPartition
+from tidelog.log.tail import newest_records
+from tidelog_events.identity import Partition, QueueName, Sequence, partition_of
+from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
+from tidelog_events.jsontext import NotJson, loads
+from tidelog_projections.position import ProjectionPosition
+
+if TYPE_CHECKING:
+    from tidelog.log.port import Log
+
+FRESH_SECONDS: Final = 2.0
+"""How long a read waits for Postgres to catch up with the log."""
+_SCAN_TIMEOUT: Final = 10.0
+_POLL_INTERVAL: Final = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionLag:
+    """The events of a partition that a reader has not read yet.
+
+    Attributes:
+        events: how many; an upper bound if an event's sequence cannot be read.
+        oldest, newest: when the first and the last of them happened; None if unknown.
+    """
+
+    partition: int
+    events: int
+    oldest: Instant | None
+    newest: Instant | None
+
+
+async def partition_lag(
+    log: Log, tp: TopicPartition, next_offset: int, newest: Record, *, timeout: float
+) -> PartitionLag:
+    """Count the events from an offset to the newest record. Offsets have gaps, so it compares sequences.
+
+    Args:
+        log: the log.
+        tp: the partition.
+        next_offset: where the reader continues; the log must hold it.
+        newest: the newest record of the partition, not before `next_offset`.
+        timeout: seconds for each read.
+
+    Raises:
+        LogUnavailable: the log does not answer.
+        OffsetOutOfRange: the log does not hold that offset.
+    """
+    reader = await log.reader({tp: next_offset})
+    try:
+        first: list[Record] = []
+        while not first and reader.position(tp) <= newest.offset:
+            first = await reader.read(max_records=1, timeout=timeout)
+    finally:
+        await reader.close()
+    first_sequence, oldest = sequence_and_time(first[0] if first else None)
+    last_sequence, newest_at = sequence_and_time(newest)
+    if first_sequence is None or last_sequence is None:
+        return PartitionLag(tp.partition, newest.offset + 1 - next_offset, oldest, newest_at)
+    return PartitionLag(tp.partition, last_sequence + 1 - first_sequence, oldest, newest_at)
+
+
+async def committed_lag(
+    log: Log, tp: TopicPartition, committed: int, newest: Record | None, *, timeout: float
+) -> PartitionLag | None:
+    """The lag of a consumer group, or None if the log no longer holds the group's next record.
+
+    Some consumers commit the offset after the last record. On Kafka this is the offset of the transaction's
+    marker. After retention has deleted both, the log starts one offset later, and nothing was missed.
+    """
+    start = await log.start_offset(tp)
+    next_offset = start if committed == start - 1 else committed
+    if not start <= next_offset <= await log.end_offset(tp):
+        return None
+    if newest is None or newest.offset < next_offset:
+        return PartitionLag(tp.partition, 0, None, None)
+    return await partition_lag(log, tp, next_offset, newest, timeout=timeout)
+
+
+def sequence_and_time(record: Record | None) -> tuple[Sequence | None, Instant | None]:
+    """The sequence and time of an event of any type and version; None for what cannot be read."""
+    if record is None or record.value is None:
+        return None, None
+    try:
+        event = loads(record.value)
+    except NotJson:
+        return None, None
+    match event:
+        case {"sequence": int(sequence), "at": str(at)}:
+            try:
+                return Sequence(sequence), parse_instant(at)
+            except NotAnInstant:
+                return Sequence(sequence), None
+    return None, None
+
+
+class HasPositions(Protocol):
+    """Knows how far Postgres has read the log."""
+
+    async def positions(self) -> dict[Partition, ProjectionPosition]:
+        """The position of each partition that was read from."""
+        ...
+
+
+async def wait_until_fresh(
+    log: Log, topic: str, projection: HasPositions, queue: QueueName | None
+) -> list[Partition]:
+    """Wait until Postgres has the events that the log holds now, of one queue's partition or of all.
+
+    Returns the partitions that are still behind after `FRESH_SECONDS`. Raises as the log and Postgres do.
+    """
+    deadline = time.monotonic() + FRESH_SECONDS
+    count = await log.partitions(topic)
+    partitions = map(Partition, range(count)) if queue is None else [partition_of(queue, count)]
+    ends = {partition: await log.end_offset(TopicPartition(topic, partition)) for partition in partitions}
+    behind = _behind(ends, await projection.positions())
+    if behind:
+        behind = await _ends_of_records(log, topic, behind)
+    while behind := _behind(behind, await projection.positions()):
+        if time.monotonic() > deadline:
+            return sorted(behind)
+        await asyncio.sleep(_POLL_INTERVAL)
+    return []
+
+
+async def seconds_behind(
+    log: Log, topic: str, positions: Mapping[Partition, ProjectionPosition], now: Instant
+) -> float:
+    """The age of the oldest event that Postgres does not have yet. 0 if it has all.
+
+    Raises:
+        LogUnavailable: the log does not answer.
+        OffsetOutOfRange: the positions belong to another log, or retention has deleted the next event.
+    """
+    count = await log.partitions(topic)
+    ends = {
+        partition: await log.end_offset(TopicPartition(topic, partition))
+        for partition in map(Partition, range(count))
+    }
+    behind = [TopicPartition(topic, partition) for partition in _behind(ends, positions)]
+    newest = await newest_records(log, behind, timeout=_SCAN_TIMEOUT) if behind else {}
+    oldest = []
+    for tp, record in newest.items():
+        position = positions.get(Partition(tp.partition))
+        next_offset = await log.start_offset(tp) if position is None else position.next_offset
+        if record.offset >= next_offset:
+            lag = await partition_lag(log, tp, next_offset, record, timeout=_SCAN_TIMEOUT)
+            oldest.append(now if lag.oldest is None else lag.oldest)
+    return max(0, now - min(oldest, default=now)) / SECOND
+
+
+def _behind(
+    ends: Mapping[Partition, int], positions: Mapping[Partition, ProjectionPosition]
+) -> dict[Partition, int]:
+    """The ends that Postgres has not reached."""
+    return {
+        partition: end
+        for partition, end in ends.items()
+        if (positions[partition].next_offset if partition in positions else 0) < end
+    }
+
+
+async def _ends_of_records(log: Log, topic: str, partitions: Iterable[Partition]) -> dict[Partition, int]:
+    """The offset after the newest record of each partition. Kafka's end offset also counts markers."""
+    tps = [TopicPartition(topic, partition) for partition in partitions]
+    newest = await newest_records(log, tps, timeout=_SCAN_TIMEOUT)
+    return {Partition(tp.partition): record.offset + 1 for tp, record in newest.items()}

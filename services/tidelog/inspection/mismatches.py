@@ -1,0 +1,88 @@
+"""Whether a position in the tables belongs to this log."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from enum import Enum
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from tidelog.log.port import LogUnavailable, Record, TopicPartition
+from tidelog_projections.position import Mark
+
+if TYPE_CHECKING:
+    from tidelog.log.port import Log, Reader
+
+_READ_TIMEOUT: Final = 1.0
+_DIGEST_BYTES: Final = 16
+
+
+class Mismatch(Enum):
+    """What the log has at the offset of the record that was read."""
+
+    OTHER_RECORD = "another record than the one that was read there"
+    NO_RECORD = "no record, where one was read"
+
+
+def mark_of(record: Record) -> Mark:
+    """The offset and digest of a record. Other logs have the same offsets, but with other records."""
+    return Mark(record.offset, blake2b(record.value or b"", digest_size=_DIGEST_BYTES).digest())
+
+
+async def find_mismatches(
+    log: Log, marks: Mapping[TopicPartition, Mark], *, timeout: float
+) -> dict[TopicPartition, Mismatch]:
+    """The partitions in which the log does not hold the marked record.
+
+    Partitions whose marked record was deleted by retention are skipped.
+
+    Args:
+        log: the log; one short read for all partitions.
+        marks: of committed records.
+        timeout: seconds in all.
+
+    Raises:
+        LogUnavailable: the log does not answer in time.
+        OffsetOutOfRange: retention has deleted a record just now.
+        UnknownTopic: there is no such partition.
+    """
+    found: dict[TopicPartition, Mismatch] = {}
+    sought: dict[TopicPartition, Mark] = {}
+    for tp, mark in marks.items():
+        if mark.offset >= await log.end_offset(tp):
+            found[tp] = Mismatch.NO_RECORD
+        elif mark.offset >= await log.start_offset(tp):
+            sought[tp] = mark
+    if sought:
+        reader = await log.reader({tp: mark.offset for tp, mark in sought.items()})
+        try:
+            records = await _first_records(reader, sought, timeout)
+        finally:
+            await reader.close()
+        for tp, mark in sought.items():
+            record = records.get(tp)
+            if record is None or record.offset != mark.offset:
+                found[tp] = Mismatch.NO_RECORD
+            elif mark_of(record) != mark:
+                found[tp] = Mismatch.OTHER_RECORD
+    return found
+
+
+async def _first_records(
+    reader: Reader, marks: Mapping[TopicPartition, Mark], timeout: float
+) -> dict[TopicPartition, Record]:
+    """The first record of each partition, read up to the marked offset."""
+    deadline = time.monotonic() + timeout
+    found: dict[TopicPartition, Record] = {}
+    left = dict(marks)
+    while left:
+        seconds = deadline - time.monotonic()
+        if seconds <= 0:
+            raise LogUnavailable(f"The log did not return records of {len(left)} partitions in time.")
+        for record in await reader.read(max_records=len(left), timeout=min(seconds, _READ_TIMEOUT)):
+            found.setdefault(TopicPartition(record.topic, record.partition), record)
+        for tp in [tp for tp, mark in left.items() if reader.position(tp) > mark.offset]:
+            del left[tp]
+            reader.pause(tp)  # the rest of the partition may be long
+    return found
