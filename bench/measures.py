@@ -18,7 +18,7 @@ from bench.rules import compare_claims, run_jobs
 from bench.senders import REQUESTS, rates
 from tidelog.client.newjob import NewJob
 from tidelog_events.identity import QueueName, partition_of
-from tidelog_projections.embedded import embedded_folder
+from tidelog_projections.postgres.embedded import embedded_folder
 
 Values: TypeAlias = Mapping[Figure, float]
 

@@ -29,28 +29,18 @@ from tidelog.settings import Settings
 from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections import (
-    audit,
-    failures,
-    jobs,
-    queries,
-    queues,
-    schedules,
-    statistics,
-    upcoming,
-    workers,
-    workflows,
-)
-from tidelog_projections.audit import AuditFilter
-from tidelog_projections.diagnostics import diagnose
-from tidelog_projections.failures import FailureState
-from tidelog_projections.jobs import JobFilter, JobTab
 from tidelog_projections.projection import Projection
-from tidelog_projections.schedules import ScheduleFilter
-from tidelog_projections.search import search
+from tidelog_projections.read import audit, jobs, queries, queues, upcoming
+from tidelog_projections.read.audit import AuditFilter
+from tidelog_projections.read.diagnostics import diagnose
+from tidelog_projections.read.jobs import JobFilter, JobTab
+from tidelog_projections.read.search import search
+from tidelog_projections.tables import failures, schedules, statistics, workers, workflows
+from tidelog_projections.tables.failures import FailureState
+from tidelog_projections.tables.schedules import ScheduleFilter
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 _MANY: Final = 1_000_000
 _DAY: Final = 24 * 3_600 * SECOND

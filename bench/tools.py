@@ -25,7 +25,7 @@ from tidelog import App
 from tidelog.client.client import Client
 from tidelog.client.newjob import NewJob
 from tidelog_events.identity import QueueName
-from tidelog_projections.embedded import EmbeddedPostgres
+from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 FILE: Final = "BENCH_FILE"
 """The variable with the file to which workers write a line for each job."""

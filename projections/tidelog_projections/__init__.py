@@ -1,5 +1,8 @@
 """Postgres as a projection of the log: its schema, how transitions become rows, how rows are read.
 
+It has three floors, and each imports only those below it: `read`, `tables` and `postgres`. `apply`, `rebuild`
+and `projection` use all three.
+
 Every query is a function of a connection: `await projection.read(jobs.page, JobFilter(queue="mail"))`. None
 of them scans the jobs, and lists have no payloads and outputs.
 

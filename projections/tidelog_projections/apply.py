@@ -23,13 +23,23 @@ from tidelog_events.transitions import (
     ScheduleEvent,
     Transition,
 )
-from tidelog_projections.archive import ARCHIVE, DELETIONS, split_for_archive
 from tidelog_projections.errors import Unstorable
-from tidelog_projections.failures import PUT_FAILURES, Failure
-from tidelog_projections.fold import Changes, JobChange, QueueRow
-from tidelog_projections.history import History
-from tidelog_projections.position import EventBatch, ProjectionPosition, advance
-from tidelog_projections.rows import (
+from tidelog_projections.postgres.statements import (
+    copy_rows,
+    execute_columns,
+    execute_rows,
+    insert,
+    keep_newer,
+    names,
+    storable,
+    unnest,
+)
+from tidelog_projections.read.archive import ARCHIVE, DELETIONS, split_for_archive
+from tidelog_projections.tables.failures import PUT_FAILURES, Failure
+from tidelog_projections.tables.fold import Changes, JobChange, QueueRow
+from tidelog_projections.tables.history import History
+from tidelog_projections.tables.position import EventBatch, ProjectionPosition, advance
+from tidelog_projections.tables.rows import (
     CHANGING_COLUMNS,
     JOB_COLUMNS,
     POSITION_COLUMNS,
@@ -46,23 +56,13 @@ from tidelog_projections.rows import (
     step_row,
     tag_parts,
 )
-from tidelog_projections.schedules import read_schedules, write_schedules
-from tidelog_projections.statements import (
-    copy_rows,
-    execute_columns,
-    execute_rows,
-    insert,
-    keep_newer,
-    names,
-    storable,
-    unnest,
-)
-from tidelog_projections.statistics import ADD_ACTIVITY, NameLimit
-from tidelog_projections.workers import PUT_WORKERS
-from tidelog_projections.workflows import DELETE_EMPTY, PUT_WORKFLOWS
+from tidelog_projections.tables.schedules import read_schedules, write_schedules
+from tidelog_projections.tables.statistics import ADD_ACTIVITY, NameLimit
+from tidelog_projections.tables.workers import PUT_WORKERS
+from tidelog_projections.tables.workflows import DELETE_EMPTY, PUT_WORKFLOWS
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 TransitionT = TypeVar("TransitionT", bound=Transition)
 

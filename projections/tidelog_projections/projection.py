@@ -11,33 +11,24 @@ from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections import (
-    apply,
-    failures,
-    idempotency,
-    jobs,
-    queries,
-    queues,
-    schedules,
-    statistics,
-    workers,
-    workflows,
-)
-from tidelog_projections.connection import SCHEMA, STATEMENT_SECONDS, Postgres
-from tidelog_projections.diagnostics import JobDiagnostics, diagnose
-from tidelog_projections.embedded import EmbeddedPostgres, embedded_folder, require_server
-from tidelog_projections.history import History
-from tidelog_projections.jobs import JobFilter, JobPage
-from tidelog_projections.migration import ensure_schema
-from tidelog_projections.polling import SharedPoll
-from tidelog_projections.position import EventBatch, ProjectionPosition
-from tidelog_projections.queries import ControlRequest, HistoryStep
-from tidelog_projections.queues import QueueLoad
-from tidelog_projections.statistics import NameLimit
-from tidelog_projections.workers import WorkerRow
+from tidelog_projections import apply
+from tidelog_projections.postgres.connection import SCHEMA, STATEMENT_SECONDS, Postgres
+from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
+from tidelog_projections.postgres.migration import ensure_schema
+from tidelog_projections.postgres.polling import SharedPoll
+from tidelog_projections.read import jobs, queries, queues
+from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
+from tidelog_projections.read.jobs import JobFilter, JobPage
+from tidelog_projections.read.queries import ControlRequest, HistoryStep
+from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.tables import failures, idempotency, schedules, statistics, workers, workflows
+from tidelog_projections.tables.history import History
+from tidelog_projections.tables.position import EventBatch, ProjectionPosition
+from tidelog_projections.tables.statistics import NameLimit
+from tidelog_projections.tables.workers import WorkerRow
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 _MAX_CONNECTIONS: Final = 5
 _RETRY_SECONDS: Final = 5.0

@@ -17,14 +17,14 @@ import asyncpg
 
 from tidelog_events.transitions import JobTransition
 from tidelog_projections.apply import SWAP_LOCK, apply, begin, put_position, write_changes
-from tidelog_projections.archive import keep_archive
-from tidelog_projections.connection import SCHEMA
 from tidelog_projections.errors import ProjectionRefused, RebuildRunning
-from tidelog_projections.fold import Changes, QueueRow
-from tidelog_projections.history import History
-from tidelog_projections.migration import migrate
-from tidelog_projections.position import LoggedEvent
-from tidelog_projections.statistics import NameLimit
+from tidelog_projections.postgres.connection import SCHEMA
+from tidelog_projections.postgres.migration import migrate
+from tidelog_projections.read.archive import keep_archive
+from tidelog_projections.tables.fold import Changes, QueueRow
+from tidelog_projections.tables.history import History
+from tidelog_projections.tables.position import LoggedEvent
+from tidelog_projections.tables.statistics import NameLimit
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from tidelog_events.instants import Instant
     from tidelog_events.record import JobRecord
     from tidelog_events.schedule_record import ScheduleRecord
-    from tidelog_projections.connection import Connection, Postgres
-    from tidelog_projections.position import EventBatch, ProjectionPosition
+    from tidelog_projections.postgres.connection import Connection, Postgres
+    from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 
 REBUILD_LOCK: Final = 0x71DE_0003
 """Advisory lock: held during a rebuild, so that there is only one."""

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from tidelog_events.states import CatchUp, DependencyMode, JobState
     from tidelog_events.transitions import JobTransition, Transition
     from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-    from tidelog_projections.jobs import JobPage, JobSummary
+    from tidelog_projections.read.jobs import JobPage, JobSummary
 
 __all__ = [
     "App",

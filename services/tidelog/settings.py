@@ -45,9 +45,9 @@ from tidelog.log.topics import DEFAULT_PARTITIONS, DEFAULT_PREFIX, Topics
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import MAX_SECONDS, from_seconds
 from tidelog_events.spellings import decode_text, in_seconds, parse_duration
-from tidelog_projections.address import PostgresAddress, is_postgres
 from tidelog_projections.errors import InvalidAddress
-from tidelog_projections.history import History
+from tidelog_projections.postgres.address import PostgresAddress, is_postgres
+from tidelog_projections.tables.history import History
 
 _logger = logging.getLogger(__name__)
 

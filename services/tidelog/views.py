@@ -18,11 +18,11 @@ from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.wire import WireObject, encode, to_wire
-from tidelog_projections.archive import ArchivedJob
-from tidelog_projections.diagnostics import JobDiagnostics
-from tidelog_projections.queries import ControlRequest, HistoryStep
-from tidelog_projections.queues import QueueLoad
-from tidelog_projections.statistics import Activity
+from tidelog_projections.read.archive import ArchivedJob
+from tidelog_projections.read.diagnostics import JobDiagnostics
+from tidelog_projections.read.queries import ControlRequest, HistoryStep
+from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.tables.statistics import Activity
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

@@ -16,8 +16,8 @@ from tidelog.log.port import NewRecord
 from tidelog.settings import Settings
 from tidelog_events.identity import Partition
 from tidelog_events.instants import Instant, parse_instant
-from tidelog_projections.position import EventBatch
 from tidelog_projections.projection import Projection
+from tidelog_projections.tables.position import EventBatch
 
 EVENT = b'{"sequence": 0, "at": "2026-01-01T00:00:00Z"}'
 

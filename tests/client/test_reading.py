@@ -19,8 +19,8 @@ from tidelog_events.schedule_record import ScheduleRecord, ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections.diagnostics import JobDiagnostics
-from tidelog_projections.position import ProjectionPosition
+from tidelog_projections.read.diagnostics import JobDiagnostics
+from tidelog_projections.tables.position import ProjectionPosition
 
 
 class Table:

@@ -6,7 +6,7 @@ from tests.conformance.cluster import SECONDS, Cluster, append, read_to_end, rec
 
 from tidelog.inspection.mismatches import Mismatch, find_mismatches, mark_of
 from tidelog.log.port import Log, TopicPartition
-from tidelog_projections.position import Mark
+from tidelog_projections.tables.position import Mark
 
 
 async def test_a_record_identifies_its_log(cluster: Cluster, log: Log) -> None:

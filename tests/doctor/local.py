@@ -24,8 +24,8 @@ from tidelog.log.port import Log, TopicSpec
 from tidelog.log.topics import Topics
 from tidelog.projector import Projector
 from tidelog_events.identity import partition_of
-from tidelog_projections.inspection import inspect
 from tidelog_projections.projection import Projection
+from tidelog_projections.read.inspection import inspect
 
 PARTITIONS = 3
 QUEUES = [

@@ -21,9 +21,9 @@ from tidelog.log.port import Cleanup, Log, NewRecord, TopicSpec
 from tidelog.log.topics import Topics
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
-from tidelog_projections.inspection import Inspection
-from tidelog_projections.position import EventBatch, LoggedEvent, Mark
 from tidelog_projections.projection import Projection
+from tidelog_projections.read.inspection import Inspection
+from tidelog_projections.tables.position import EventBatch, LoggedEvent, Mark
 
 
 async def the(local: LocalInstallation, check: str) -> Finding:

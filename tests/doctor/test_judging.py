@@ -36,15 +36,15 @@ from tidelog.observer.status import ObserverStatus, PartitionPosition
 from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.batches import IdleBatch
-from tidelog_projections.failures import Reason
-from tidelog_projections.fold import QueueRow
-from tidelog_projections.inspection import Inspection
-from tidelog_projections.jobs import JobCount
-from tidelog_projections.migration import SCHEMA_VERSION
-from tidelog_projections.position import ProjectionPosition
-from tidelog_projections.queues import QueueLoad
-from tidelog_projections.statistics import BUCKET_SECONDS, Activity, Histogram
+from tidelog_projections.postgres.migration import SCHEMA_VERSION
+from tidelog_projections.read.batches import IdleBatch
+from tidelog_projections.read.inspection import Inspection
+from tidelog_projections.read.jobs import JobCount
+from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.tables.failures import Reason
+from tidelog_projections.tables.fold import QueueRow
+from tidelog_projections.tables.position import ProjectionPosition
+from tidelog_projections.tables.statistics import BUCKET_SECONDS, Activity, Histogram
 
 ENGINE = GroupRole("engine", "t-engine", "t.commands", "jobs cannot start or end")
 SPEC = TopicSpec("t.state", 2, Cleanup.COMPACT)

@@ -29,7 +29,7 @@ from tidelog_events.transitions import (
     QueueEvent,
 )
 from tidelog_events.wire import Tags, to_wire
-from tidelog_projections.fold import Changes
+from tidelog_projections.tables.fold import Changes
 
 EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
 OF_OPERATORS = sorted(COMMANDS_BY_TYPE.keys() - {"enqueue", "claim", "heartbeat", "report"})

@@ -19,7 +19,7 @@ from tidelog.log.port import Log
 from tidelog.metrics.definitions import COMMANDS_BEHIND
 from tidelog.metrics.serving import latest, read_unread, reading
 from tidelog_events.wire import WireObject
-from tidelog_projections.statistics import OTHER
+from tidelog_projections.tables.statistics import OTHER
 
 
 def samples() -> Iterator[tuple[str, dict[str, str], float]]:

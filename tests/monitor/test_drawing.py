@@ -6,8 +6,8 @@ from tidelog.monitor.drawing import Outcomes, activity_chart, attempts
 from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.queries import HistoryStep
-from tidelog_projections.statistics import Activity
+from tidelog_projections.read.queries import HistoryStep
+from tidelog_projections.tables.statistics import Activity
 
 MINUTE = 60 * SECOND
 

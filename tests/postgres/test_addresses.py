@@ -20,8 +20,8 @@ from tests.providers.certificates import make_certificate
 
 from tidelog.log.address import open_log
 from tidelog.log.port import LogError
-from tidelog_projections.address import PostgresAddress, shown
 from tidelog_projections.errors import InvalidAddress, ProjectionError
+from tidelog_projections.postgres.address import PostgresAddress, shown
 from tidelog_projections.projection import Projection
 
 

@@ -18,7 +18,7 @@ from tidelog_events.jsontext import Json
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
 from tidelog_events.transitions import Transition
-from tidelog_projections.position import EventBatch, LoggedEvent
+from tidelog_projections.tables.position import EventBatch, LoggedEvent
 
 START = parse_instant("2026-01-01T00:00:00Z")
 HOUR = 3_600

@@ -11,11 +11,11 @@ from tidelog.projector import rebuild
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND
 from tidelog_events.states import JobState
-from tidelog_projections import jobs
-from tidelog_projections.archive import page
 from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.jobs import JobFilter
 from tidelog_projections.projection import Projection
+from tidelog_projections.read import jobs
+from tidelog_projections.read.archive import page
+from tidelog_projections.read.jobs import JobFilter
 
 
 @pytest.fixture

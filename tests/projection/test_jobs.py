@@ -10,11 +10,11 @@ from tests.projection.story import START, Story, batch_of
 from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections import jobs
 from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.jobs import JobCount, JobFilter, JobOrder, JobTab, count, page, tabs
-from tidelog_projections.paging import MAX_PAGE
+from tidelog_projections.postgres.paging import MAX_PAGE
 from tidelog_projections.projection import Projection
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobTab, count, page, tabs
 
 
 @pytest.mark.parametrize(

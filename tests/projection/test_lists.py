@@ -10,14 +10,15 @@ from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import DependencyMode, JobState
-from tidelog_projections import audit, failures, jobs, queries, queues, schedules, upcoming, workflows
-from tidelog_projections.audit import AuditFilter
-from tidelog_projections.failures import FailureState, error_key
-from tidelog_projections.jobs import JobCount, JobFilter, JobSummary
 from tidelog_projections.projection import Projection
-from tidelog_projections.schedules import ScheduleFilter
-from tidelog_projections.search import FoundJob, Hits, search
-from tidelog_projections.statistics import BUCKET_SECONDS, NameLimit, activity
+from tidelog_projections.read import audit, jobs, queries, queues, upcoming
+from tidelog_projections.read.audit import AuditFilter
+from tidelog_projections.read.jobs import JobCount, JobFilter, JobSummary
+from tidelog_projections.read.search import FoundJob, Hits, search
+from tidelog_projections.tables import failures, schedules, workflows
+from tidelog_projections.tables.failures import FailureState, error_key
+from tidelog_projections.tables.schedules import ScheduleFilter
+from tidelog_projections.tables.statistics import BUCKET_SECONDS, NameLimit, activity
 
 MAIL = QueueName("mail")
 

@@ -13,9 +13,9 @@ from tests.providers.postgres import in_database
 
 from tidelog.projector import rebuild
 from tidelog_projections.errors import RebuildRunning
-from tidelog_projections.inspection import inspect
-from tidelog_projections.jobs import JobFilter, page
 from tidelog_projections.projection import Projection
+from tidelog_projections.read.inspection import inspect
+from tidelog_projections.read.jobs import JobFilter, page
 from tidelog_projections.rebuild import Rebuild
 
 

@@ -8,7 +8,8 @@ from tests.projection.tables import Tables
 
 from tidelog_events.identity import Sequence
 from tidelog_projections.errors import SequenceGap
-from tidelog_projections.position import (
+from tidelog_projections.projection import Projection
+from tidelog_projections.tables.position import (
     EventBatch,
     LogEntry,
     LoggedEvent,
@@ -17,7 +18,6 @@ from tidelog_projections.position import (
     SkippedRecord,
     advance,
 )
-from tidelog_projections.projection import Projection
 
 START = ProjectionPosition(PARTITION)
 

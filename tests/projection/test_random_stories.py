@@ -15,8 +15,8 @@ from tidelog.projector import Projector, rebuild
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.transitions import Purged
 from tidelog_events.wire import Tags
-from tidelog_projections.jobs import JobFilter, page
 from tidelog_projections.projection import Projection
+from tidelog_projections.read.jobs import JobFilter, page
 
 
 @pytest.mark.parametrize("seed", range(4))

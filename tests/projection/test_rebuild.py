@@ -13,10 +13,10 @@ from tests.roles import at_work
 
 from tidelog.projector import Projector, rebuild
 from tidelog_projections.errors import ProjectionRefused, RebuildRunning, SequenceGap
-from tidelog_projections.position import ProjectionPosition
 from tidelog_projections.projection import Projection
-from tidelog_projections.queries import use_link
+from tidelog_projections.read.queries import use_link
 from tidelog_projections.rebuild import Rebuild
+from tidelog_projections.tables.position import ProjectionPosition
 
 
 async def test_a_running_projector_continues_after_a_rebuild(projection: Projection, tables: Tables) -> None:

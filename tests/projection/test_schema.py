@@ -12,7 +12,7 @@ from tests.projection.story import JOB, Story, batch_of
 from tests.projection.tables import Tables
 
 from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
-from tidelog_projections.migration import SCHEMA_VERSION
+from tidelog_projections.postgres.migration import SCHEMA_VERSION
 from tidelog_projections.projection import Projection
 
 
@@ -30,7 +30,7 @@ async def test_an_upgrade_may_take_longer_than_other_statements(
 ) -> None:
     """An index over a long history takes minutes."""
     slow = dict.fromkeys(range(1, SCHEMA_VERSION), "SELECT") | {SCHEMA_VERSION: "SELECT pg_sleep(0.3)"}
-    monkeypatch.setattr("tidelog_projections.migration._MIGRATIONS", slow)
+    monkeypatch.setattr("tidelog_projections.postgres.migration._MIGRATIONS", slow)
     async with (
         await Projection.connect(postgres_dsn, migrate=True, retry_seconds=0, statement_seconds=0.2),
         Tables.of(postgres_dsn) as tables,

@@ -13,7 +13,7 @@ from tests.roles import at_work
 from tidelog.projector import Projector
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.projection import Projection
-from tidelog_projections.statistics import BUCKET_SECONDS
+from tidelog_projections.tables.statistics import BUCKET_SECONDS
 
 COUNTS = (
     "SELECT wire_name, enqueued, started, succeeded, failed, expired, dead_lettered, quarantined, cancelled"

@@ -15,12 +15,12 @@ from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import Json
 from tidelog_events.specs import BatchCounts, Progress
 from tidelog_events.states import JobState
-from tidelog_projections import queues
-from tidelog_projections.batches import IdleBatch, idle_batches
-from tidelog_projections.diagnostics import HANGING_QUERY
-from tidelog_projections.history import History
-from tidelog_projections.position import EventBatch, LoggedEvent
 from tidelog_projections.projection import Projection
+from tidelog_projections.read import queues
+from tidelog_projections.read.batches import IdleBatch, idle_batches
+from tidelog_projections.read.diagnostics import HANGING_QUERY
+from tidelog_projections.tables.history import History
+from tidelog_projections.tables.position import EventBatch, LoggedEvent
 
 LEASE: dict[str, Json] = {"job_id": JOB, "attempt": 1}
 

@@ -9,8 +9,8 @@ from tests.projection.tables import Tables
 from tidelog_events.identity import JobId
 from tidelog_events.instants import parse_instant
 from tidelog_projections.errors import Unstorable
-from tidelog_projections.jobs import JobFilter, page
 from tidelog_projections.projection import Projection
+from tidelog_projections.read.jobs import JobFilter, page
 
 TEXTS = {
     "nul": b'"\\u0000"',

@@ -17,7 +17,7 @@ from tidelog_projections.errors import ProjectionUnavailable
 from tidelog_projections.projection import Projection
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 
 async def test_waiting_for_a_position(projection: Projection) -> None:

@@ -14,7 +14,7 @@ from uuid import uuid4
 import asyncpg
 from tests.providers.packages import has_docker
 
-from tidelog_projections.embedded import EmbeddedPostgres
+from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 ADDRESS_VARIABLE = "TIDELOG_TEST_POSTGRES"
 """A DSN of a user who can create databases. Each test creates one and drops it."""

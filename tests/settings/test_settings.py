@@ -12,7 +12,7 @@ from tidelog.core.retention import Retention
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity
 from tidelog.settings import Settings, SettingsError
 from tidelog_events.instants import SECOND, Micros
-from tidelog_projections.history import History
+from tidelog_projections.tables.history import History
 
 HOUR = 3_600
 KAFKA = "kafka://one:9092"

@@ -17,7 +17,7 @@ from tests.providers.postgres import server_folder
 
 from tidelog.clock import pause
 from tidelog.runtime.supervisor import RoleProcess
-from tidelog_projections.embedded import EmbeddedPostgres
+from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 _ROOT: Final = Path(__file__).parents[2]
 _RESTART_SECONDS: Final = 0.5

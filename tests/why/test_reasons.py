@@ -17,9 +17,9 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import BatchCounts
 from tidelog_events.states import JobState
-from tidelog_projections.archive import ArchivedJob
-from tidelog_projections.diagnostics import MAX_COUNTED, JobDiagnostics
-from tidelog_projections.queries import ControlRequest, RelatedJob
+from tidelog_projections.read.archive import ArchivedJob
+from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
+from tidelog_projections.read.queries import ControlRequest, RelatedJob
 
 NOW = Instant(1_800_000_000 * SECOND)
 JOB = JobRecord(

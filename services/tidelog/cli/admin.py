@@ -74,7 +74,7 @@ async def initialise(settings: Settings) -> Initialised:
         LogError, ProjectionError: the log or Postgres cannot be used.
     """
     from tidelog.private import protect_own_folder
-    from tidelog_projections.embedded import embedded_folder
+    from tidelog_projections.postgres.embedded import embedded_folder
 
     async with open_log(settings, create=True) as log:
         protect_own_folder(embedded_folder(settings.postgres) or Path(settings.store))

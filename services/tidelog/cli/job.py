@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tidelog.settings import Settings
     from tidelog_events.identity import JobId
     from tidelog_events.jsontext import Json
-    from tidelog_projections.diagnostics import JobDiagnostics
+    from tidelog_projections.read.diagnostics import JobDiagnostics
 
 _COLUMNS: Final = ("#", "at", "event", "state", "attempt", "by", "detail")
 _NUMBERS: Final = ("#", "attempt")

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from tidelog.client.jobs import BulkResult, JobFilters
     from tidelog.settings import Settings
     from tidelog_events.record import JobRecord
-    from tidelog_projections.jobs import JobSummary
+    from tidelog_projections.read.jobs import JobSummary
 
 _COLUMNS: Final = ("job", "wire name", "state", "attempt", "due", "cause", "tags")
 _SHOWN: Final = 10
@@ -202,9 +202,9 @@ async def jobs(
     from tidelog.client.jobs import read_filters
     from tidelog.views import archived_job_view
     from tidelog_events.wire import to_wire
-    from tidelog_projections import archive
-    from tidelog_projections.jobs import page as job_page
-    from tidelog_projections.queries import page_with_records
+    from tidelog_projections.read import archive
+    from tidelog_projections.read.jobs import page as job_page
+    from tidelog_projections.read.queries import page_with_records
 
     settings = read_settings()
     given = given_filters(
@@ -350,7 +350,7 @@ async def _change_all(
     from rich.progress import Progress
 
     from tidelog.client.jobs import ACTIONS, narrow, read_filters
-    from tidelog_projections.jobs import count
+    from tidelog_projections.read.jobs import count
 
     wanted = narrow(read_filters(**filters), ACTIONS[name])
     async with open_projection(settings) as projection:

@@ -80,7 +80,7 @@ from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
 from tidelog_events.wire import plain
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
-from tidelog_projections.jobs import JobFilter
+from tidelog_projections.read.jobs import JobFilter
 
 Explain: TypeAlias = Callable[[JobId], Awaitable[Why]]
 CancelResult: TypeAlias = Literal[Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED]

@@ -45,7 +45,7 @@ from tidelog_events.jsontext import Json
 from tidelog_events.replies import Reply, Result
 from tidelog_events.states import JobState
 from tidelog_events.workflow_record import WorkflowJob
-from tidelog_projections.jobs import JobSummary
+from tidelog_projections.read.jobs import JobSummary
 
 _Outgoing: TypeAlias = Command | NewJob
 """A `NewJob` becomes a command only when it is encoded, so that each enqueue is copied once."""

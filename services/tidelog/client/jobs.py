@@ -28,8 +28,8 @@ from tidelog_events.replies import Reply, Result
 from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
 from tidelog_events.wire import Tag, plain, read_tag
-from tidelog_projections.jobs import JobFilter, JobOrder, JobPage, JobSummary
-from tidelog_projections.paging import DEFAULT_PAGE, MAX_PAGE
+from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
+from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
 
 _MAX_TAG_TEXT: Final = 2 * MAX_TAG_CHARS + 1
 _CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")

@@ -14,11 +14,11 @@ from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections.jobs import JobFilter, JobPage
+from tidelog_projections.read.jobs import JobFilter, JobPage
 
 if TYPE_CHECKING:
-    from tidelog_projections.position import ProjectionPosition
     from tidelog_projections.projection import Projection
+    from tidelog_projections.tables.position import ProjectionPosition
 
 ProjectionOpener: TypeAlias = Callable[[], Awaitable["Projection"]]
 

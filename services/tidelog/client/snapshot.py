@@ -17,13 +17,13 @@ from tidelog.client.errors import InvalidCommand
 from tidelog_events.identity import NO_SEQUENCE
 from tidelog_events.instants import FIRST_INSTANT, LAST_INSTANT, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.paging import digest_of
+from tidelog_projections.postgres.paging import digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from tidelog_events.identity import Partition, Sequence
-    from tidelog_projections.jobs import JobFilter, JobSummary
+    from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=int(FIRST_INSTANT), le=int(LAST_INSTANT))]
 _WAITING: Final = frozenset({JobState.SCHEDULED, JobState.AWAITING_PARENT})

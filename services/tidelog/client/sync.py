@@ -24,8 +24,8 @@ from tidelog_events.record import JobRecord
 from tidelog_events.replies import Reply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.workflow_record import WorkflowRecord
-from tidelog_projections.jobs import JobFilter, JobPage, JobSummary
-from tidelog_projections.paging import DEFAULT_PAGE
+from tidelog_projections.postgres.paging import DEFAULT_PAGE
+from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
 
 
 class SyncClient(BlockingClient):

@@ -18,7 +18,7 @@ from tidelog.log.tail import newest_records
 from tidelog.shell import suggest
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
-from tidelog_projections.inspection import Inspection
+from tidelog_projections.read.inspection import Inspection
 
 OWNERS: Final = "owners"
 CLOCK: Final = "clock"

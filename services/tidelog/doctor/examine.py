@@ -19,8 +19,8 @@ from tidelog.log.port import Log, LogDescription, LogUnavailable
 from tidelog.log.topics import Topics
 from tidelog_events.errors import TidelogError
 from tidelog_projections.errors import ProjectionRefused
-from tidelog_projections.inspection import Inspection, inspect
-from tidelog_projections.migration import SCHEMA_VERSION
+from tidelog_projections.postgres.migration import SCHEMA_VERSION
+from tidelog_projections.read.inspection import Inspection, inspect
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.outbox import OutboxStatus

@@ -12,7 +12,7 @@ from tidelog.log.kafka.options import KafkaReplication
 from tidelog.log.port import Log, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog_events.identity import QueueName
-from tidelog_projections.inspection import Inspection
+from tidelog_projections.read.inspection import Inspection
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.outbox import OutboxStatus

@@ -13,12 +13,12 @@ from tidelog.shell import suggest
 from tidelog_events.identity import Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.batches import IdleBatch
-from tidelog_projections.diagnostics import HangingHandler
-from tidelog_projections.failures import Reason
-from tidelog_projections.inspection import MIN_FAILURES, RECENT_SECONDS, USUAL_SECONDS, count_failures
-from tidelog_projections.queues import QueueLoad
-from tidelog_projections.statistics import Activity, Histogram
+from tidelog_projections.read.batches import IdleBatch
+from tidelog_projections.read.diagnostics import HangingHandler
+from tidelog_projections.read.inspection import MIN_FAILURES, RECENT_SECONDS, USUAL_SECONDS, count_failures
+from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.tables.failures import Reason
+from tidelog_projections.tables.statistics import Activity, Histogram
 
 QUEUES: Final = "queues"
 FAILURES: Final = "failures"

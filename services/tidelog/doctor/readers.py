@@ -19,7 +19,7 @@ from tidelog.shell import suggest
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.errors import MISMATCH_ADVICE
-from tidelog_projections.position import Mark, ProjectionPosition
+from tidelog_projections.tables.position import Mark, ProjectionPosition
 
 LAG: Final = "lag"
 PROJECTION: Final = "projection"

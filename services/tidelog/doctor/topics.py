@@ -12,7 +12,7 @@ from tidelog.log.kafka.options import WrongKafkaOptions
 from tidelog.log.port import Record, TopicDescription, TopicPartition, TopicSpec
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import TopicDifference, TopicSetting, compare_topic
-from tidelog_projections.inspection import Inspection
+from tidelog_projections.read.inspection import Inspection
 
 TOPICS: Final = "topics"
 REJECTS: Final = "rejects"

@@ -18,7 +18,7 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.replies import ReportReply, RowResult
 from tidelog_events.states import JobState
 from tidelog_events.transitions import JobTransition, Leased, ScheduleTicked
-from tidelog_projections.statistics import OTHER
+from tidelog_projections.tables.statistics import OTHER
 
 if TYPE_CHECKING:
     from tidelog.core.decision import Decision

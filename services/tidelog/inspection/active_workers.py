@@ -17,7 +17,7 @@ from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import Json, NotJson, loads
-from tidelog_projections.workers import WorkerRow
+from tidelog_projections.tables.workers import WorkerRow
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log

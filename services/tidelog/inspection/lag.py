@@ -13,7 +13,7 @@ from tidelog.log.tail import newest_records
 from tidelog_events.identity import Partition, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
 from tidelog_events.jsontext import NotJson, loads
-from tidelog_projections.position import ProjectionPosition
+from tidelog_projections.tables.position import ProjectionPosition
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log

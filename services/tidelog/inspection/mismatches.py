@@ -9,7 +9,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from tidelog.log.port import LogUnavailable, Record, TopicPartition
-from tidelog_projections.position import Mark
+from tidelog_projections.tables.position import Mark
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log, Reader

@@ -9,7 +9,7 @@ from itertools import accumulate
 from typing import Final, Literal
 
 from tidelog_events.instants import SECOND
-from tidelog_projections.statistics import BUCKET_SECONDS
+from tidelog_projections.tables.statistics import BUCKET_SECONDS
 
 MAX_QUEUES: Final = 100
 """How many queues a process names. It counts all others as `_other`."""

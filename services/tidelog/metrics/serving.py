@@ -39,7 +39,7 @@ from prometheus_client.registry import Collector
 from tidelog.log.port import Log, LogError, TopicPartition
 from tidelog.metrics.definitions import BUILD_INFO, Definition, Durations
 from tidelog_events.instants import SECOND
-from tidelog_projections.statistics import BUCKET_SECONDS, OTHER
+from tidelog_projections.tables.statistics import BUCKET_SECONDS, OTHER
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 """Of `latest`."""

@@ -24,7 +24,7 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.projection import Projection
-from tidelog_projections.statistics import activity
+from tidelog_projections.tables.statistics import activity
 
 _logger = logging.getLogger(__name__)
 

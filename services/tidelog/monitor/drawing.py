@@ -11,8 +11,8 @@ from tidelog_events.states import JobState
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from tidelog_projections.queries import HistoryStep
-    from tidelog_projections.statistics import Activity
+    from tidelog_projections.read.queries import HistoryStep
+    from tidelog_projections.tables.statistics import Activity
 
 _WIDTH: Final = 1_000.0
 _HEIGHT: Final = 100.0

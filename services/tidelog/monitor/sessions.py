@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from tidelog_projections.errors import ProjectionError
-from tidelog_projections.queries import end_sessions, has_session_ended
+from tidelog_projections.read.queries import end_sessions, has_session_ended
 
 if TYPE_CHECKING:
     from tidelog.monitor.connections import Connections

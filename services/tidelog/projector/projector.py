@@ -24,7 +24,7 @@ from tidelog_events.codec import UnknownVersion
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
 from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, ProjectionUnavailable, SequenceGap
-from tidelog_projections.position import EventBatch, LogEntry, ProjectionPosition
+from tidelog_projections.tables.position import EventBatch, LogEntry, ProjectionPosition
 
 if TYPE_CHECKING:
     from tidelog.inspection.mismatches import Mismatch

@@ -14,7 +14,13 @@ from tidelog_events.identity import Partition, Sequence
 from tidelog_events.jsontext import NotJson, loads
 from tidelog_events.transitions import JobTransition
 from tidelog_projections.errors import Unstorable
-from tidelog_projections.position import EventBatch, LogEntry, LoggedEvent, ProjectionPosition, SkippedRecord
+from tidelog_projections.tables.position import (
+    EventBatch,
+    LogEntry,
+    LoggedEvent,
+    ProjectionPosition,
+    SkippedRecord,
+)
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log, Record

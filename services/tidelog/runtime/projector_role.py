@@ -14,7 +14,7 @@ from tidelog.projector.relay import Relay
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings
-from tidelog_projections.embedded import require_server
+from tidelog_projections.postgres.embedded import require_server
 
 logger = logging.getLogger("tidelog.cli")
 

@@ -28,11 +28,11 @@ from tidelog_events.states import JobState
 from tidelog_events.transitions import JobTransition, Leased
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections.failures import FailureChanges
-from tidelog_projections.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
-from tidelog_projections.paging import check_limit, read_cursor, write_cursor
-from tidelog_projections.position import ProjectionPosition
-from tidelog_projections.statistics import NameLimit
+from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
+from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
+from tidelog_projections.tables.failures import FailureChanges
+from tidelog_projections.tables.position import ProjectionPosition
+from tidelog_projections.tables.statistics import NameLimit
 
 PassTime = Callable[[Callable[[], bool], float], Awaitable[None]]
 """Lets virtual time pass until a condition holds, for at most a number of seconds."""

@@ -14,12 +14,12 @@ from tidelog.why.answer import Why
 from tidelog.why.reasons import EngineState, Snapshot, explain
 from tidelog_events.identity import JobId, Partition, partition_of, queue_of
 from tidelog_events.states import JobState
-from tidelog_projections.position import ProjectionPosition
+from tidelog_projections.tables.position import ProjectionPosition
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
-    from tidelog_projections.diagnostics import JobDiagnostics
+    from tidelog_projections.read.diagnostics import JobDiagnostics
 
 _LOG_TIMEOUT: Final = 10.0
 

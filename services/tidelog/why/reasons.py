@@ -19,12 +19,12 @@ from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import BatchCounts, JobSignal
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
-from tidelog_projections.batches import MAX_MEMBERS_LEFT, MembersLeft
-from tidelog_projections.diagnostics import MAX_COUNTED, JobDiagnostics
+from tidelog_projections.read.batches import MAX_MEMBERS_LEFT, MembersLeft
+from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 
 if TYPE_CHECKING:
-    from tidelog_projections.archive import ArchivedJob
-    from tidelog_projections.fold import QueueRow
+    from tidelog_projections.read.archive import ArchivedJob
+    from tidelog_projections.tables.fold import QueueRow
 
 _LONG_SECONDS: Final = 30
 """If a job is leased for longer, its handler may be unable to start."""

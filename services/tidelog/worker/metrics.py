@@ -13,7 +13,7 @@ from tidelog.metrics.serving import Limited, counter, gauge, histogram
 from tidelog.retry import BY_POLICY
 from tidelog.worker.outcomes import is_last
 from tidelog_events.commands import Failure
-from tidelog_projections.statistics import OTHER
+from tidelog_projections.tables.statistics import OTHER
 
 if TYPE_CHECKING:
     from tidelog_events.commands import Outcome

@@ -34,8 +34,8 @@ from tidelog.log.postgres.member import PostgresMember
 from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE, PostgresReader, publish
 from tidelog.log.postgres.session import Session
 from tidelog.log.postgres.topics import Topic, Topics
-from tidelog_projections.embedded import EmbeddedPostgres, embedded_folder
 from tidelog_projections.errors import EmbeddedPostgresError
+from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from tidelog.log.postgres.session import STATEMENT_SECONDS, channel_of
 from tidelog.log.postgres.topics import Topic
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
-from tidelog_projections.address import shown
+from tidelog_projections.postgres.address import shown
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection, Session

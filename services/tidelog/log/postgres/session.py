@@ -20,12 +20,12 @@ import asyncpg
 from tidelog.clock import Backoff
 from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogUnavailable, OutcomeUnknown
-from tidelog_projections.address import PostgresAddress
-from tidelog_projections.connector import Connector, belongs_to_connection, is_transient
-from tidelog_projections.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
-from tidelog_projections.embedded import EmbeddedPostgres
 from tidelog_projections.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
-from tidelog_projections.migration import MIGRATION_LOCK, ensure_schema, read_migrations
+from tidelog_projections.postgres.address import PostgresAddress
+from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_transient
+from tidelog_projections.postgres.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
+from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_projections.postgres.migration import MIGRATION_LOCK, ensure_schema, read_migrations
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"

@@ -41,14 +41,15 @@ from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
 from tidelog_events.states import JobState
 from tidelog_events.wire import Tag, to_wire
 from tidelog_events.workflow_record import WorkflowRecord
-from tidelog_projections import audit, failures, jobs, queues, schedules, statistics, upcoming
-from tidelog_projections.audit import AuditFilter, AuditPage
-from tidelog_projections.failures import FailureGroup, FailureState
-from tidelog_projections.jobs import JobFilter, JobOrder, JobPage, JobSummary
-from tidelog_projections.paging import DEFAULT_PAGE, MAX_PAGE
-from tidelog_projections.queues import QueueLoad
-from tidelog_projections.schedules import ScheduleFilter, SchedulePage
-from tidelog_projections.upcoming import FutureRun
+from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
+from tidelog_projections.read import audit, jobs, queues, upcoming
+from tidelog_projections.read.audit import AuditFilter, AuditPage
+from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
+from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.read.upcoming import FutureRun
+from tidelog_projections.tables import failures, schedules, statistics
+from tidelog_projections.tables.failures import FailureGroup, FailureState
+from tidelog_projections.tables.schedules import ScheduleFilter, SchedulePage
 
 _HOUR: Final = 3_600 * SECOND
 _MAX_TAGS: Final = 500

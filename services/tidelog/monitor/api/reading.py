@@ -44,9 +44,9 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
-from tidelog_projections import queries
-from tidelog_projections.queries import ControlRequest, HistoryStep, RelatedJob
-from tidelog_projections.upcoming import ticks_from
+from tidelog_projections.read import queries
+from tidelog_projections.read.queries import ControlRequest, HistoryStep, RelatedJob
+from tidelog_projections.read.upcoming import ticks_from
 
 # --- One job
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tidelog.monitor.page import Page, Variables, page
-from tidelog_projections import audit, jobs
-from tidelog_projections.audit import AuditFilter
+from tidelog_projections.read import audit, jobs
+from tidelog_projections.read.audit import AuditFilter
 
 if TYPE_CHECKING:
     from tidelog_events.states import JobState
-    from tidelog_projections.audit import AuditPage
     from tidelog_projections.projection import Projection
+    from tidelog_projections.read.audit import AuditPage
 
 
 @page("/audit", "audit.html", interval=5.0)

@@ -29,8 +29,8 @@ from tidelog.monitor.problems import Problem
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result
-from tidelog_projections import jobs
-from tidelog_projections.jobs import JobFilter, JobOrder, JobTab
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

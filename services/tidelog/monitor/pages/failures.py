@@ -6,8 +6,9 @@ from typing import Final
 
 from tidelog.clock import wall_clock
 from tidelog.monitor.page import Page, Variables, page
-from tidelog_projections import failures, jobs
-from tidelog_projections.failures import FailureState
+from tidelog_projections.read import jobs
+from tidelog_projections.tables import failures
+from tidelog_projections.tables.failures import FailureState
 
 _MAX_GROUPS: Final = 200
 

@@ -14,17 +14,17 @@ from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.visible import ask_why_as, may_view
 from tidelog_events.states import REQUEUEABLE_STATES
-from tidelog_projections import queries
-from tidelog_projections.archive import newest_archived
-from tidelog_projections.diagnostics import last_error
+from tidelog_projections.read import queries
+from tidelog_projections.read.archive import newest_archived
+from tidelog_projections.read.diagnostics import last_error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from tidelog_events.identity import JobId
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
     from tidelog_projections.projection import Projection
-    from tidelog_projections.queries import RelatedJob
+    from tidelog_projections.read.queries import RelatedJob
 
 _TRACE_PARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-", re.ASCII)
 

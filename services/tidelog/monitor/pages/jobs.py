@@ -16,8 +16,9 @@ from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
-from tidelog_projections import failures, jobs
-from tidelog_projections.jobs import JobFilter, JobOrder, JobTab
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
+from tidelog_projections.tables import failures
 
 FILTERS: Final = {
     "queue": "queue",

@@ -11,14 +11,15 @@ from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.pages.queues import busiest, chart_of
 from tidelog.monitor.problems import problem_of
 from tidelog_events.states import JobState
-from tidelog_projections import failures, jobs, queues
 from tidelog_projections.errors import ProjectionError
-from tidelog_projections.failures import FailureState
-from tidelog_projections.jobs import JobFilter, JobOrder
+from tidelog_projections.read import jobs, queues
+from tidelog_projections.read.jobs import JobFilter, JobOrder
+from tidelog_projections.tables import failures
+from tidelog_projections.tables.failures import FailureState
 
 if TYPE_CHECKING:
     from tidelog_events.instants import Instant
-    from tidelog_projections.queues import QueueLoad
+    from tidelog_projections.read.queues import QueueLoad
 
 _MAX_QUEUES: Final = 10
 _MAX_FAILURES: Final = 5

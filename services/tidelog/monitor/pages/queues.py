@@ -12,14 +12,15 @@ from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections import audit, jobs, queues, statistics
-from tidelog_projections.audit import AuditFilter
-from tidelog_projections.jobs import JobFilter, JobOrder
-from tidelog_projections.statistics import Histogram
+from tidelog_projections.read import audit, jobs, queues
+from tidelog_projections.read.audit import AuditFilter
+from tidelog_projections.read.jobs import JobFilter, JobOrder
+from tidelog_projections.tables import statistics
+from tidelog_projections.tables.statistics import Histogram
 
 if TYPE_CHECKING:
     from tidelog_events.identity import QueueName
-    from tidelog_projections.queues import Busiest
+    from tidelog_projections.read.queues import Busiest
 
 _MAX_QUEUES: Final = 500
 _COLUMNS: Final = 60

@@ -7,9 +7,10 @@ from tidelog.monitor.api.reading import next_runs
 from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.identity import QueueName
-from tidelog_projections import jobs, schedules
-from tidelog_projections.jobs import JobFilter
-from tidelog_projections.schedules import ScheduleFilter
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import JobFilter
+from tidelog_projections.tables import schedules
+from tidelog_projections.tables.schedules import ScheduleFilter
 
 
 @page("/schedules", "schedules.html", has_queue_filter=True, interval=5.0)

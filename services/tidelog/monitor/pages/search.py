@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import RedirectResponse, Response
 
 from tidelog.monitor.page import Page, Variables, page
-from tidelog_projections.search import search
+from tidelog_projections.read.search import search
 
 
 @page("/search", "search.html", interval=None)

@@ -10,7 +10,7 @@ from tidelog.monitor.gate import address_of
 from tidelog.monitor.page import Page, Variables, action, local_part, page
 from tidelog.monitor.sessions import Sessions
 from tidelog.monitor.signing import SESSION_SECONDS
-from tidelog_projections.queries import use_link
+from tidelog_projections.read.queries import use_link
 
 
 @page("/sign-in", "sign_in.html", scope=None, interval=None)

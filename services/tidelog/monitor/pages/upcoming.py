@@ -11,17 +11,17 @@ from tidelog.monitor.pages.queues import busiest
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections import jobs, queues, upcoming
-from tidelog_projections.jobs import JobFilter, JobTab
+from tidelog_projections.read import jobs, queues, upcoming
+from tidelog_projections.read.jobs import JobFilter, JobTab
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from tidelog.inspection.active_workers import ActiveWorkers
-    from tidelog_projections.connection import Connection
-    from tidelog_projections.jobs import JobCount, JobSummary
-    from tidelog_projections.queues import QueueLoad
-    from tidelog_projections.upcoming import FutureRun, Later
+    from tidelog_projections.postgres.connection import Connection
+    from tidelog_projections.read.jobs import JobCount, JobSummary
+    from tidelog_projections.read.queues import QueueLoad
+    from tidelog_projections.read.upcoming import FutureRun, Later
 
 
 _HOURS: Final = {"hour": 1, "12 hours": 12, "24 hours": 24, "7 days": 168}

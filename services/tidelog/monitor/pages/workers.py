@@ -11,9 +11,9 @@ from tidelog.monitor.problems import Problem
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections import jobs
-from tidelog_projections.jobs import JobFilter
-from tidelog_projections.workers import WorkerRow
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import JobFilter
+from tidelog_projections.tables.workers import WorkerRow
 
 _SILENT_SECONDS: Final = 30
 """Workers renew leases more often. With leases of over a minute, a healthy one may seem silent."""

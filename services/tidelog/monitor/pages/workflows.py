@@ -13,7 +13,7 @@ from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.workflow_record import StepGroup
-from tidelog_projections import workflows
+from tidelog_projections.tables import workflows
 
 _MAX_NODES: Final = 60
 """In a larger workflow, similar steps are drawn as one."""

@@ -13,7 +13,7 @@ from typing import Final
 import orjson
 
 from tidelog_projections.errors import InvalidQuery
-from tidelog_projections.statements import storable
+from tidelog_projections.postgres.statements import storable
 
 DEFAULT_PAGE: Final = 50
 MAX_PAGE: Final = 500

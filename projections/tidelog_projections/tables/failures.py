@@ -23,13 +23,13 @@ from tidelog_events.transitions import (
     RetryScheduled,
     Succeeded,
 )
-from tidelog_projections.statements import Row, names, storable, unnest
-from tidelog_projections.statistics import OTHER, NameLimit
+from tidelog_projections.postgres.statements import Row, names, storable, unnest
+from tidelog_projections.tables.statistics import OTHER, NameLimit
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 _MAX_CHARS: Final = 200
 _EXCEPTION: Final = re.compile(r"[A-Za-z_][\w.]*(?=: |$)")

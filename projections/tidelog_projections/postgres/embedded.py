@@ -14,8 +14,8 @@ import threading
 from pathlib import Path
 from typing import ClassVar, Final, Self
 
-from tidelog_projections.embedded_server import USERS_LOCK, ServerFolder
 from tidelog_projections.errors import EmbeddedPostgresError, ProjectionUnavailable
+from tidelog_projections.postgres.embedded_server import USERS_LOCK, ServerFolder
 
 _PREFIX: Final = "embedded:"
 

@@ -12,10 +12,10 @@ import asyncpg
 
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
-from tidelog_projections.address import PostgresAddress
-from tidelog_projections.connector import Connector, belongs_to_connection, is_transient
-from tidelog_projections.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
+from tidelog_projections.postgres.address import PostgresAddress
+from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_transient
+from tidelog_projections.postgres.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 
 if TYPE_CHECKING:
     from asyncpg.pool import PoolConnectionProxy

@@ -9,10 +9,10 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.states import STATE_ORDINALS, JobState
-from tidelog_projections.queries import RelatedJob
+from tidelog_projections.read.queries import RelatedJob
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 MAX_MEMBERS_LEFT: Final = 10_000
 """The most members to count that have not ended."""

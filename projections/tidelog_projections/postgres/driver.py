@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 import asyncpg
 
-from tidelog_projections.address import DRIVER_OPTIONS, Host, PostgresAddress
+from tidelog_projections.postgres.address import DRIVER_OPTIONS, Host, PostgresAddress
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"

@@ -21,13 +21,13 @@ from tidelog_events.workflow_record import (
     WorkflowJob,
     WorkflowRecord,
 )
-from tidelog_projections.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
-from tidelog_projections.statements import Row, storable, unnest
+from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
+from tidelog_projections.postgres.statements import Row, storable, unnest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 _COUNTS_OF_STATE: Final = dict.fromkeys(LIVE_STATES, "live") | {
     JobState.SUCCEEDED: "succeeded",

@@ -17,9 +17,9 @@ from tidelog_events.jsontext import NULL
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.transitions import CHANGING_FIELDS, JobTransition
 from tidelog_events.wire import NO_TAGS, Tag, Tags, decode, encode
-from tidelog_projections.fold import QueueRow
-from tidelog_projections.position import Mark, ProjectionPosition
-from tidelog_projections.statements import Row, storable
+from tidelog_projections.postgres.statements import Row, storable
+from tidelog_projections.tables.fold import QueueRow
+from tidelog_projections.tables.position import Mark, ProjectionPosition
 
 if TYPE_CHECKING:
     import asyncpg

@@ -17,10 +17,10 @@ from tidelog_events.transitions import (
     RetryScheduled,
     Succeeded,
 )
-from tidelog_projections.statements import Row, names, storable, unnest
+from tidelog_projections.postgres.statements import Row, names, storable, unnest
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 
 @dataclass(slots=True)

@@ -20,8 +20,8 @@ from tidelog_events.schedule_record import ScheduleRecord, ScheduleSkip, Schedul
 from tidelog_events.states import CatchUp, JobState
 from tidelog_events.transitions import ScheduleEvent, SchedulePut, ScheduleRemoved, ScheduleTicked
 from tidelog_events.wire import Message, Tags, decode, encode, read_tag, write_tag
-from tidelog_projections.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
-from tidelog_projections.statements import (
+from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
+from tidelog_projections.postgres.statements import (
     Row,
     execute_rows,
     insert,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     import asyncpg
 
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidelog_events.instants import SECOND, Instant
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 _KEPT: Final = 24 * 3_600 * SECOND
 # The update changes nothing. It waits for a concurrent insert, and returns its row.

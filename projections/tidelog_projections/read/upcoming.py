@@ -14,8 +14,10 @@ from tidelog_events.identity import QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import STATE_ORDINALS, JobState
-from tidelog_projections import jobs
-from tidelog_projections.jobs import (
+from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit
+from tidelog_projections.postgres.statements import storable
+from tidelog_projections.read import jobs
+from tidelog_projections.read.jobs import (
     SUMMARY_COLUMNS,
     SUMMARY_TAGS,
     JobFilter,
@@ -23,15 +25,13 @@ from tidelog_projections.jobs import (
     JobTab,
     read_summary,
 )
-from tidelog_projections.paging import DEFAULT_PAGE, check_limit
-from tidelog_projections.statements import storable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     import asyncpg
 
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 
 _MAX_RUNS: Final = 10

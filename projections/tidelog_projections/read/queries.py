@@ -10,24 +10,24 @@ from tidelog_events.identity import JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.states import STATE_ORDINALS, TERMINAL_STATES, DependencyMode, JobState
-from tidelog_projections.jobs import JobFilter, JobPage, page
-from tidelog_projections.paging import MAX_PAGE
-from tidelog_projections.position import ProjectionPosition
-from tidelog_projections.rows import (
+from tidelog_projections.postgres.paging import MAX_PAGE
+from tidelog_projections.postgres.statements import names, storable
+from tidelog_projections.read.jobs import JobFilter, JobPage, page
+from tidelog_projections.tables.position import ProjectionPosition
+from tidelog_projections.tables.rows import (
     JOB_COLUMN_NAMES,
     POSITION_COLUMNS,
     STEP_COLUMNS,
     read_position,
     read_record,
 )
-from tidelog_projections.statements import names, storable
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     import asyncpg
 
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,18 +12,19 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import STATE_ORDINALS, JobState
-from tidelog_projections import archive, queries, workers
-from tidelog_projections.archive import ArchivedJob
-from tidelog_projections.batches import MembersLeft, members_left
-from tidelog_projections.fold import QueueRow
-from tidelog_projections.queries import ControlRequest, RelatedJob
-from tidelog_projections.rows import QUEUE_COLUMNS
-from tidelog_projections.statements import names
-from tidelog_projections.upcoming import CLAIM_STEP
-from tidelog_projections.workers import WorkerRow
+from tidelog_projections.postgres.statements import names
+from tidelog_projections.read import archive, queries
+from tidelog_projections.read.archive import ArchivedJob
+from tidelog_projections.read.batches import MembersLeft, members_left
+from tidelog_projections.read.queries import ControlRequest, RelatedJob
+from tidelog_projections.read.upcoming import CLAIM_STEP
+from tidelog_projections.tables import workers
+from tidelog_projections.tables.fold import QueueRow
+from tidelog_projections.tables.rows import QUEUE_COLUMNS
+from tidelog_projections.tables.workers import WorkerRow
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 MAX_HOLDERS: Final = 16
 """The most running jobs to return for a queue."""

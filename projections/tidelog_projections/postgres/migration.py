@@ -16,14 +16,14 @@ from contextlib import nullcontext
 from importlib.resources import files
 from typing import TYPE_CHECKING, Final
 
-from tidelog_projections import old_stats
-from tidelog_projections.connection import SCHEMA
 from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
+from tidelog_projections.postgres import old_stats
+from tidelog_projections.postgres.connection import SCHEMA
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 MIGRATION_LOCK: Final = 0x71DE_0001
 """Advisory lock: held while the schema is created or changed."""

@@ -13,15 +13,21 @@ from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import Enqueued, JobEvent, Purged, Transition
 from tidelog_events.wire import Tags, read_tag, write_tag
-from tidelog_projections.jobs import JobFilter, equalities
-from tidelog_projections.paging import DEFAULT_PAGE, Arguments, check_limit, read_cursor, write_cursor
-from tidelog_projections.rows import JOB_COLUMN_NAMES, read_job
-from tidelog_projections.statements import storable, storable_tags, unnest
+from tidelog_projections.postgres.paging import (
+    DEFAULT_PAGE,
+    Arguments,
+    check_limit,
+    read_cursor,
+    write_cursor,
+)
+from tidelog_projections.postgres.statements import storable, storable_tags, unnest
+from tidelog_projections.read.jobs import JobFilter, equalities
+from tidelog_projections.tables.rows import JOB_COLUMN_NAMES, read_job
 
 if TYPE_CHECKING:
     import asyncpg
 
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 
 @dataclass(frozen=True, slots=True)

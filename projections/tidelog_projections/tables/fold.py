@@ -53,13 +53,13 @@ from tidelog_events.transitions import (
 )
 from tidelog_events.wire import NO_TAGS, Tags, encode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
-from tidelog_projections.failures import Failure, FailureChanges
-from tidelog_projections.history import History
-from tidelog_projections.schedules import ScheduleChanges
-from tidelog_projections.statements import storable, storable_tags
-from tidelog_projections.statistics import ActivityChanges, NameLimit
-from tidelog_projections.workers import WorkerChanges
-from tidelog_projections.workflows import WorkflowChanges
+from tidelog_projections.postgres.statements import storable, storable_tags
+from tidelog_projections.tables.failures import Failure, FailureChanges
+from tidelog_projections.tables.history import History
+from tidelog_projections.tables.schedules import ScheduleChanges
+from tidelog_projections.tables.statistics import ActivityChanges, NameLimit
+from tidelog_projections.tables.workers import WorkerChanges
+from tidelog_projections.tables.workflows import WorkflowChanges
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog_events.identity import Partition, ScheduleId
 from tidelog_events.instants import SECOND, Instant
-from tidelog_projections import queries
-from tidelog_projections.batches import IdleBatch, idle_batches
-from tidelog_projections.connection import Postgres
-from tidelog_projections.diagnostics import HangingHandler, hanging_handlers
-from tidelog_projections.embedded import EmbeddedPostgres, embedded_folder, require_server
-from tidelog_projections.failures import Reason, frequent_reasons
-from tidelog_projections.migration import SCHEMA_VERSION, find_version
-from tidelog_projections.position import ProjectionPosition
-from tidelog_projections.queues import QueueLoad, listed, loads_of
-from tidelog_projections.schedules import broken, skipping
-from tidelog_projections.statistics import Activity, activity
+from tidelog_projections.postgres.connection import Postgres
+from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
+from tidelog_projections.postgres.migration import SCHEMA_VERSION, find_version
+from tidelog_projections.read import queries
+from tidelog_projections.read.batches import IdleBatch, idle_batches
+from tidelog_projections.read.diagnostics import HangingHandler, hanging_handlers
+from tidelog_projections.read.queues import QueueLoad, listed, loads_of
+from tidelog_projections.tables.failures import Reason, frequent_reasons
+from tidelog_projections.tables.position import ProjectionPosition
+from tidelog_projections.tables.schedules import broken, skipping
+from tidelog_projections.tables.statistics import Activity, activity
 
 if TYPE_CHECKING:
-    from tidelog_projections.connection import Connection
+    from tidelog_projections.postgres.connection import Connection
 
 _HOUR: Final = 3_600 * SECOND
 RECENT_SECONDS: Final = 600

@@ -1,0 +1,1 @@
+"""Queries for the command line, the dashboard and clients."""

@@ -1,0 +1,1 @@
+"""How events become rows: one module for each group of tables."""
