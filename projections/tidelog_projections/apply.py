@@ -35,7 +35,7 @@ from tidelog_projections.postgres.statements import (
     unnest,
 )
 from tidelog_projections.read.archive import ARCHIVE, DELETIONS, split_for_archive
-from tidelog_projections.tables.failures import PUT_FAILURES, Failure
+from tidelog_projections.tables.failures import PUT_FAILURES, JobFailure
 from tidelog_projections.tables.fold import Changes, JobChange, QueueRow
 from tidelog_projections.tables.history import History
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition, advance
@@ -308,7 +308,7 @@ class _StoredJobs(NamedTuple):
 
     jobs: dict[JobId, JobRecord]
     due_or_leased_at: dict[JobId, Instant]
-    failures: dict[JobId, Failure]
+    failures: dict[JobId, JobFailure]
 
 
 async def _read_jobs(connection: Connection, events: list[Transition]) -> _StoredJobs:
@@ -324,7 +324,7 @@ async def _read_jobs(connection: Connection, events: list[Transition]) -> _Store
         if began is not None:
             stored.due_or_leased_at[record.job_id] = began
         if row["failure_group"] is not None:
-            stored.failures[record.job_id] = Failure(row["failure_group"], row["last_error"])
+            stored.failures[record.job_id] = JobFailure(row["failure_group"], row["last_error"])
     tagged = {
         event.job_id
         for event in job_events

@@ -43,8 +43,8 @@ if TYPE_CHECKING:
         WaitTimeout,
         WireNameTooLong,
     )
+    from tidelog.client.job_query import BulkResult, JobList
     from tidelog.client.job_request import JobRequest
-    from tidelog.client.jobs import BulkResult, JobList
     from tidelog.client.newjob import NewJob, Signal
     from tidelog.client.schedule import Schedule
     from tidelog.client.sync import SyncClient
@@ -152,7 +152,7 @@ _PUBLIC_MODULES = (
     "tidelog.client.client",
     "tidelog.client.errors",
     "tidelog.client.batch",
-    "tidelog.client.jobs",
+    "tidelog.client.job_query",
     "tidelog.client.newjob",
     "tidelog.client.schedule",
     "tidelog.client.sync",

@@ -14,8 +14,8 @@ from tidelog.client.newjob import PriorityName, TagLike
 from tidelog.client.schedule import Schedule
 from tidelog.client.sync import SyncClient
 from tidelog.compat import warn_renamed
+from tidelog.handler.definitions import JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
-from tidelog.handler.jobs import JobDecorator, declare
 from tidelog.handler.signature import DefinitionError
 from tidelog.log.address import open_log
 from tidelog.observer.definition import (

@@ -24,6 +24,11 @@ def suggest(command: str, *arguments: object, **options: object) -> str:
     return f"`{' '.join(['tidelog', command, *rest])}`"
 
 
+def suggest_words(*words: str) -> str:
+    """A command of another program, in backticks."""
+    return f"`{' '.join(map(_quote, words))}`"
+
+
 def plain(text: str) -> str:
     """A user's text for a sentence that suggests commands. No part of it looks like a suggestion."""
     return text.replace("`tidelog", "'tidelog")

@@ -32,7 +32,7 @@ def test_up_closes_what_an_earlier_release_left_open():
         own, temporary = folder / ".tidelog", folder / "tmp"
         (own / "store/other-0").mkdir(parents=True)
         temporary.mkdir(0o755)
-        for name in ("log.db", "store/other-0/000001.sst"):
+        for name in ("notes.txt", "store/other-0/000001.sst"):
             (own / name).write_text("a payload")
         address = f"embedded:{own}/postgres"
         installation = Installation.at(folder).having(log=address, postgres=address)

@@ -15,6 +15,7 @@ def queue(running: Installation, name: str) -> dict[str, Any]:
 
 
 def test_a_queue_is_paused_and_resumed(running: Installation) -> None:
+    running.enqueue("greet", "stopped/1")  # a queue without jobs and settings is not listed
     done = running.run("pause", "stopped", "--actor", "\x1b[2Jann")
     assert (done.exit_code, done.stdout) == (0, "Ok\n")
     paused = queue(running, "stopped")
@@ -25,6 +26,7 @@ def test_a_queue_is_paused_and_resumed(running: Installation) -> None:
 
 
 def test_the_limit_of_a_queue(running: Installation) -> None:
+    running.enqueue("greet", "narrow/1")
     for text, limit in (("3", 3), ("none", None)):
         assert running.json("limit", "narrow", text) == {"result": "Ok", "queue": "narrow", "limit": limit}
         assert queue(running, "narrow")["concurrency_limit"] == limit

@@ -8,7 +8,7 @@ from pkgutil import resolve_name
 
 import tidelog
 from tidelog import App, JobContext, JobState, Retry, Signal
-from tidelog.client.jobs import BulkOptions
+from tidelog.client.job_query import BulkOptions
 from tidelog.client.newjob import JobOptions
 from tidelog.testing import Harness, WorkerSettings
 

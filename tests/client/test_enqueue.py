@@ -20,7 +20,7 @@ from tidelog.client.errors import (
     WireNameTooLong,
 )
 from tidelog.client.newjob import NewJob
-from tidelog.handler.jobs import JobRequest, Retry
+from tidelog.handler.definitions import JobRequest, Retry
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import from_datetime
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy

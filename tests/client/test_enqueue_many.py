@@ -24,7 +24,7 @@ from tidelog.client.errors import (
 )
 from tidelog.client.many import generations
 from tidelog.client.newjob import NewJob
-from tidelog.handler.jobs import JobRequest
+from tidelog.handler.definitions import JobRequest
 from tidelog.log.port import Fenced, LogError, LogUnavailable, OutcomeUnknown
 from tidelog_events.codec import encode_command, values_in
 from tidelog_events.identity import QueueName

@@ -41,7 +41,7 @@ from tidelog_projections.read.batches import IdleBatch
 from tidelog_projections.read.inspection import Inspection
 from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.read.queues import QueueLoad
-from tidelog_projections.tables.failures import Reason
+from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import BUCKET_SECONDS, Activity, Histogram
@@ -295,7 +295,7 @@ def test_jobs_that_wait_much_longer_than_usual_are_a_warning() -> None:
 
 
 def test_a_job_type_that_fails_much_more_than_usual_is_a_warning() -> None:
-    reasons = {"send-invoice": Reason("0a1b", "TimeoutError: no reply.")}
+    reasons = {"send-invoice": FailureReason("0a1b", "TimeoutError: no reply.")}
     # In 10 minutes, and in 23 hours.
     [finding] = judge_failing([usual(failed=212)], [usual(failed=138)], reasons)
     assert finding.message == (

@@ -25,7 +25,7 @@ from tidelog.log.port import NewRecord
 from tidelog.monitor.access import AccessFile
 from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.pages.jobs import FILTERS
+from tidelog.monitor.pages.job_list import FILTERS
 from tidelog.monitor.signing import Signer, sign_in_link
 from tidelog.runtime.connections import open_log
 from tidelog.settings import Settings

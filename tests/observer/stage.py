@@ -16,7 +16,7 @@ from tests.events.samples import LIFE
 from tests.roles import at_work
 
 from tidelog.app import App
-from tidelog.handler.jobs import Retry
+from tidelog.handler.definitions import Retry
 from tidelog.log.port import Log, NewRecord, Record, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.observer.context import ObserverContext

@@ -14,7 +14,7 @@ from tests.observer.stage import Stage
 
 from tidelog.log.scan import scan_events
 from tidelog.observer.context import ObserverContext
-from tidelog.observer.jobs import PartitionJobs
+from tidelog.observer.job_lookup import PartitionJobs
 from tidelog_events.codec import decode_transition
 from tidelog_events.identity import JobId
 from tidelog_events.record import RECORD_FIELDS, JobRecord

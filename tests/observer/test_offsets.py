@@ -10,7 +10,7 @@ import pytest
 from tests.engine.house import eventually
 from tests.observer.stage import START, TOPICS, Seen, Stage
 
-from tidelog.handler.jobs import Retry
+from tidelog.handler.definitions import Retry
 from tidelog.log.port import Member
 from tidelog.observer.dead_letters import request_redrive
 from tidelog.observer.errors import ObserverRunning, UnknownObserver

@@ -11,7 +11,7 @@ from tidelog.formatting import span
 from tidelog.inspection.active_workers import ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.why import ReasonCode
-from tidelog.why.reasons import EngineState, Snapshot, explain
+from tidelog.why.reasons import EngineState, Evidence, explain
 from tidelog_events.identity import JobId, Partition, QueueName, Sequence, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
@@ -37,15 +37,15 @@ JOB = JobRecord(
 SERVED = ActiveWorkers({QueueName("mail"): frozenset({WorkerId("w")})}, {}, is_complete=True)
 
 
-def snapshot(diagnostics: JobDiagnostics, **others: Any) -> Snapshot:
+def snapshot(diagnostics: JobDiagnostics, **others: Any) -> Evidence:
     """A snapshot with an engine and a worker, unless `others` say something else."""
     usual = {"engine": EngineState.PRESENT, "workers": SERVED, "lag": None}
-    return Snapshot(
+    return Evidence(
         now=NOW, job_id=JOB.job_id, partition=JOB.partition, diagnostics=diagnostics, **{**usual, **others}
     )
 
 
-def codes(of: Snapshot) -> list[str]:
+def codes(of: Evidence) -> list[str]:
     return [reason.code.value for reason in explain(of)]
 
 

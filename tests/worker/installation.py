@@ -14,7 +14,7 @@ from tests.roles import at_work
 
 from tidelog.client.client import Client
 from tidelog.engine.engine import Engine
-from tidelog.handler.jobs import declare
+from tidelog.handler.definitions import declare
 from tidelog.log.port import Log, Reader, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.runtime.roles import Role, on_own_loop

@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from tidelog.handler.context import JobContext
-from tidelog.handler.jobs import JobRequest, Retry, declare
+from tidelog.handler.definitions import JobRequest, Retry, declare
 from tidelog.handler.signature import DefinitionError, InvalidArguments, OutputNotJson, PayloadUndecodable
 from tidelog.worker.registry import JobRegistry
 from tidelog_events.instants import Micros

@@ -16,8 +16,8 @@ from tests.worker.simulation import key_of
 from tidelog import App
 from tidelog.clock import wall_clock
 from tidelog.handler.context import JobContext
+from tidelog.handler.definitions import declare
 from tidelog.handler.failure import GiveUp, TryAgain
-from tidelog.handler.jobs import declare
 from tidelog.testing import Harness
 from tidelog.worker.messages import Began, Ended, HandlerEvent, LeaseKey, StopReason
 from tidelog.worker.registry import JobRegistry

@@ -17,7 +17,7 @@ from tidelog_projections.read import queries
 from tidelog_projections.read.batches import IdleBatch, idle_batches
 from tidelog_projections.read.diagnostics import HangingHandler, hanging_handlers
 from tidelog_projections.read.queues import QueueLoad, listed, loads_of
-from tidelog_projections.tables.failures import Reason, frequent_reasons
+from tidelog_projections.tables.failures import FailureReason, frequent_reasons
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.schedules import broken, skipping
 from tidelog_projections.tables.statistics import Activity, activity
@@ -73,7 +73,7 @@ class Inspection:
     queues: tuple[QueueLoad, ...] = ()
     recent: tuple[Activity, ...] = ()
     usual: tuple[Activity, ...] = ()
-    failing: dict[str, Reason] = field(default_factory=dict)
+    failing: dict[str, FailureReason] = field(default_factory=dict)
     broken_schedules: dict[ScheduleId, str] = field(default_factory=dict)
     skipping_schedules: dict[ScheduleId, Instant | None] = field(default_factory=dict)
     hanging: tuple[HangingHandler, ...] = ()
@@ -136,7 +136,7 @@ async def _inspect(connection: Connection, address: str) -> Inspection:
     names = {*await listed(connection), *(each.queue for each in recent if each.queue is not None)}
     queues = tuple(await loads_of(connection, names, server_time))
     usual: list[Activity] = []
-    failing: dict[str, Reason] = {}
+    failing: dict[str, FailureReason] = {}
     if any(load.is_late(server_time) for load in queues) or any(
         count >= MIN_FAILURES for count in count_failures(recent).values()
     ):

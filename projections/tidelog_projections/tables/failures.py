@@ -51,7 +51,7 @@ def error_key(error: str) -> str:
     return (error[:start] + _ELLIPSES.sub("…", message))[:_MAX_CHARS]
 
 
-class Failure(NamedTuple):
+class JobFailure(NamedTuple):
     """Why the last attempt of a job failed: `failure_group` and `last_error` of its row."""
 
     group: str
@@ -91,7 +91,7 @@ class FailureChanges:
         self._names = names
         self._groups: dict[tuple[str, QueueName], _Group] = {}
 
-    def record(self, event: JobEvent, before: Failure | None) -> Failure | None:
+    def record(self, event: JobEvent, before: JobFailure | None) -> JobFailure | None:
         """Note a failed attempt. `before` and the result are why the job's last attempt failed, if it did."""
         match event:
             case RetryScheduled() | DeadLettered():
@@ -106,7 +106,9 @@ class FailureChanges:
                 return before
         return self.add(event.queue, event.wire_name, error, event.at, has_ended=event.state.is_terminal)
 
-    def add(self, queue: QueueName, wire_name: str, error: str, at: Instant, *, has_ended: bool) -> Failure:
+    def add(
+        self, queue: QueueName, wire_name: str, error: str, at: Instant, *, has_ended: bool
+    ) -> JobFailure:
         """Note a failed attempt, and whether the job has ended with it."""
         error = storable(error.strip().partition("\n")[0][: 4 * _MAX_CHARS].rstrip())
         wire_name, key = storable(wire_name), error_key(error)
@@ -119,9 +121,9 @@ class FailureChanges:
         group.last_at = at if group.last_at is None else max(at, group.last_at)
         if has_ended:
             group.last_ended_at = max(at, group.last_ended_at or at)
-        return Failure(name, error[:_MAX_CHARS])
+        return JobFailure(name, error[:_MAX_CHARS])
 
-    def count(self, failure: Failure | None, queue: QueueName, state: JobState, number: int) -> None:
+    def count(self, failure: JobFailure | None, queue: QueueName, state: JobState, number: int) -> None:
         """Add jobs with this failure in a state, or remove them if the number is negative."""
         name = _COUNT_OF_STATE.get(state)
         if failure is not None and name is not None:
@@ -273,14 +275,14 @@ async def last(connection: Connection) -> LastFailure | None:
     return None if row is None else LastFailure(*row)
 
 
-class Reason(NamedTuple):
+class FailureReason(NamedTuple):
     """Why jobs fail, and the group of those jobs."""
 
     failure_group: str
     error: str
 
 
-async def frequent_reasons(connection: Connection, since: Instant) -> dict[str, Reason]:
+async def frequent_reasons(connection: Connection, since: Instant) -> dict[str, FailureReason]:
     """By job type, the reason with the most jobs. A job that is requeued or succeeds has none.
 
     Reasons that have occurred since that time come first, so that an old outage is not blamed.
@@ -292,7 +294,7 @@ async def frequent_reasons(connection: Connection, since: Instant) -> dict[str, 
         " max(last_at) DESC",
         since,
     )
-    return {wire_name: Reason(*others) for wire_name, *others in rows}
+    return {wire_name: FailureReason(*others) for wire_name, *others in rows}
 
 
 async def reason(connection: Connection, failure_group: str, queue: str | None = None) -> str | None:

@@ -54,7 +54,7 @@ from tidelog_events.transitions import (
 from tidelog_events.wire import NO_TAGS, Tags, encode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 from tidelog_projections.postgres.statements import storable, storable_tags
-from tidelog_projections.tables.failures import Failure, FailureChanges
+from tidelog_projections.tables.failures import FailureChanges, JobFailure
 from tidelog_projections.tables.history import History
 from tidelog_projections.tables.schedules import ScheduleChanges
 from tidelog_projections.tables.statistics import ActivityChanges, NameLimit
@@ -111,7 +111,7 @@ class _Counted(NamedTuple):
     state: JobState
     wire_name: str
     owner: WorkerId | None
-    failure: Failure | None
+    failure: JobFailure | None
     schedule_id: ScheduleId | None
     workflow_id: str | None
 
@@ -136,7 +136,7 @@ class JobChange:
     is_changed: bool = False
     has_output: bool = False
     leased_at: Instant | None = None
-    failure: Failure | None = None
+    failure: JobFailure | None = None
     counted: _Counted | None = None
     deletion: Deletion | None = None
     parents: tuple[JobId, ...] = ()
@@ -179,7 +179,7 @@ class Changes:
         schedules: Mapping[ScheduleId, ScheduleRecord] | None = None,
         due_or_leased_at: dict[JobId, Instant] | None = None,
         now: Instant | None = None,
-        failures: Mapping[JobId, Failure] | None = None,
+        failures: Mapping[JobId, JobFailure] | None = None,
         names: NameLimit | None = None,
     ) -> None:
         self._stored = jobs

@@ -21,7 +21,7 @@ from tidelog_events.states import JobState
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from tidelog.client.jobs import JobFilters
+    from tidelog.client.job_query import JobFilters
     from tidelog.client.newjob import PriorityName
     from tidelog.retry import Retry
     from tidelog_events.identity import QueueName
@@ -223,7 +223,7 @@ def given_filters(
     until: str | None,
 ) -> JobFilters:
     """The filters that were given, as arguments of `Client.jobs`."""
-    from tidelog.client.jobs import matching_tags
+    from tidelog.client.job_query import matching_tags
 
     given: JobFilters = {
         "states": [_parse_state(state) for state in states or ()],

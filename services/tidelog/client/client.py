@@ -22,8 +22,8 @@ from tidelog.client.errors import (
     unexpected_reply,
 )
 from tidelog.client.exchange import Exchange
+from tidelog.client.job_query import JobFilters, JobList, read_filters
 from tidelog.client.job_request import JobRequest
-from tidelog.client.jobs import JobFilters, JobList, read_filters
 from tidelog.client.many import (
     OnDuplicate,
     check_on_duplicate,

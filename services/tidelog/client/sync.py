@@ -11,8 +11,8 @@ from typing import Protocol, Self, Unpack
 from tidelog.client.blocking import BlockingClient
 from tidelog.client.client import CancelResult, Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
+from tidelog.client.job_query import BulkOptions, BulkResult, JobFilters
 from tidelog.client.job_request import JobRequest
-from tidelog.client.jobs import BulkOptions, BulkResult, JobFilters
 from tidelog.client.many import OnDuplicate
 from tidelog.client.newjob import JobOptions, NewJob
 from tidelog.client.schedule import Schedule

@@ -19,7 +19,7 @@ from tidelog import DependencyMode, NewJob
 from tidelog.cli.admin import initialise
 from tidelog.cli.console import console, print_line, print_table
 from tidelog.cli.exits import Unreachable, UsageError
-from tidelog.demo import jobs
+from tidelog.demo import hashing
 from tidelog.private import make_private
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog.runtime.supervisor import RoleProcess
@@ -31,7 +31,7 @@ from tidelog_projections.projection import Projection
 MAX_FILES: Final = 5_000
 MAX_FILE_BYTES: Final = 64 << 20
 _SKIPPED_FOLDERS: Final = frozenset({"__pycache__", "build", "dist", "node_modules", "venv"})
-_WORKER: Final = ("worker", "tidelog.demo.jobs:app", "--lease-seconds", "3", "--grace-seconds", "5")
+_WORKER: Final = ("worker", "tidelog.demo.hashing:app", "--lease-seconds", "3", "--grace-seconds", "5")
 _ROLES: Final = (("projector",), ("engine",), _WORKER, _WORKER)
 _STUCK_SECONDS: Final = 30.0
 _STOP_SECONDS: Final = 10.0
@@ -157,21 +157,23 @@ def _is_suitable(path: Path) -> bool:
 
 def make_plan(paths: Sequence[Path]) -> Plan:
     """A job for each file, a tree of totals, and jobs that fail."""
-    files = {path: NewJob(jobs.hash_file.job(path=str(path)), key=f"{n}") for n, path in enumerate(paths, 1)}
+    files = {
+        path: NewJob(hashing.hash_file.job(path=str(path)), key=f"{n}") for n, path in enumerate(paths, 1)
+    }
     totals: list[NewJob] = []
     parts = list(files.values())
     while len(parts) != 1 or not totals:
         groups = [parts[first : first + MAX_PARENTS] for first in range(0, max(1, len(parts)), MAX_PARENTS)]
         parts = [_total(group, key=f"{len(totals) + n}") for n, group in enumerate(groups, 1)]
         totals += parts
-    broken = NewJob(jobs.broken.job(), key="broken")
+    broken = NewJob(hashing.broken.job(), key="broken")
     problems = {
-        "crash": NewJob(jobs.crash.job(), key="crash"),
-        "flaky": NewJob(jobs.flaky.job(), key="flaky"),
+        "crash": NewJob(hashing.crash.job(), key="crash"),
+        "flaky": NewJob(hashing.flaky.job(), key="flaky"),
         "broken": broken,
-        "needs-success": NewJob(jobs.after_broken.job(), key="needs-success", parents=[broken.job_id]),
+        "needs-success": NewJob(hashing.after_broken.job(), key="needs-success", parents=[broken.job_id]),
         "needs-end": NewJob(
-            jobs.after_broken.job(),
+            hashing.after_broken.job(),
             key="needs-end",
             parents=[broken.job_id],
             mode=DependencyMode.ON_ANY_TERMINAL,
@@ -182,7 +184,7 @@ def make_plan(paths: Sequence[Path]) -> Plan:
 
 def _total(parts: Sequence[NewJob], *, key: str) -> NewJob:
     ids = [part.job_id for part in parts]
-    request = jobs.add_up.job(parts=list[str](ids))
+    request = hashing.add_up.job(parts=list[str](ids))
     return NewJob(request, key=key, parents=ids, mode=DependencyMode.ON_ANY_TERMINAL)
 
 

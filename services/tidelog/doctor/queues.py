@@ -17,7 +17,7 @@ from tidelog_projections.read.batches import IdleBatch
 from tidelog_projections.read.diagnostics import HangingHandler
 from tidelog_projections.read.inspection import MIN_FAILURES, RECENT_SECONDS, USUAL_SECONDS, count_failures
 from tidelog_projections.read.queues import QueueLoad
-from tidelog_projections.tables.failures import Reason
+from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.statistics import Activity, Histogram
 
 QUEUES: Final = "queues"
@@ -115,7 +115,7 @@ def _summarise(findings: list[Finding], what: str) -> list[Finding]:
 
 
 def judge_failing(
-    recent: Collection[Activity], usual: Collection[Activity], failing: Mapping[str, Reason]
+    recent: Collection[Activity], usual: Collection[Activity], failing: Mapping[str, FailureReason]
 ) -> list[Finding]:
     """Find job types with failed jobs that fail much more often than on the day before."""
     before = count_failures(usual)

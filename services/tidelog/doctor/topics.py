@@ -12,6 +12,7 @@ from tidelog.log.kafka.options import WrongKafkaOptions
 from tidelog.log.port import Record, TopicDescription, TopicPartition, TopicSpec
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import TopicDifference, TopicSetting, compare_topic
+from tidelog.shell import suggest_words
 from tidelog_projections.read.inspection import Inspection
 
 TOPICS: Final = "topics"
@@ -20,10 +21,8 @@ _MAX_COUNTED: Final = 1_000
 _READ_SECONDS: Final = 1.0
 _REASON_CHARS: Final = 200
 
-_ALTER: Final = (
-    "For each topic, run `kafka-configs.sh --bootstrap-server BROKER --alter --topic TOPIC --add-config "
-    "{setting}={wanted}`."
-)
+_ALTER: Final = "For each topic, run {alter}."
+_KAFKA_CONFIGS: Final = ("kafka-configs.sh", "--bootstrap-server", "BROKER", "--alter", "--topic", "TOPIC")
 
 # `{place}` is where the setting is changed.
 _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
@@ -119,7 +118,8 @@ def _by_setting(wrong: Sequence[TopicDifference], place: str) -> Iterator[Findin
     for setting, (health, advice) in _MEANING.items():
         those = [difference for difference in wrong if difference.setting is setting]
         if those:
-            remedy = advice.format(place=place, setting=setting.value, wanted=those[0].wanted)
+            alter = suggest_words(*_KAFKA_CONFIGS, "--add-config", f"{setting.value}={those[0].wanted}")
+            remedy = advice.format(place=place, setting=setting.value, wanted=those[0].wanted, alter=alter)
             yield Finding(TOPICS, health, "; ".join(map(str, those)), remedy)
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from tidelog.clock import Backoff, Clock, Reminder, pause, wall_clock
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
+from tidelog.engine.counters import EngineCounters
 from tidelog.engine.processor import Processor, ProcessorSettings
 from tidelog.formatting import listed
 from tidelog.log.port import Fenced, Log, LogError, LogMoved, Member, OutcomeUnknown, TopicPartition
@@ -46,17 +47,6 @@ class EngineSettings:
     stalled: float = 60.0
     first_pause: float = 0.1
     longest_pause: float = 5.0
-
-
-@dataclass(slots=True)
-class EngineCounters:
-    """Counts of an engine since it started."""
-
-    takeovers: int = 0
-    fenced: int = 0
-    outcome_unknown: int = 0
-    failures: int = 0
-    stalled: int = 0
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from tidelog.core.decision import OutgoingReply
 from tidelog.core.demand import demand
@@ -21,11 +21,12 @@ from tidelog_events.transitions import JobTransition, Leased, ScheduleTicked
 from tidelog_projections.tables.statistics import OTHER
 
 if TYPE_CHECKING:
+    from tidelog.clock import Clock
     from tidelog.core.decision import Decision
     from tidelog.core.entities import Job
     from tidelog.core.queue import Queue
     from tidelog.core.state import PartitionState
-    from tidelog.engine.engine import Engine
+    from tidelog.engine.counters import EngineCounters
     from tidelog.metrics.serving import Reading
     from tidelog_events.identity import QueueName
 
@@ -37,10 +38,26 @@ _SHARE: Final = 20
 """Counting jobs may take one twentieth of a core. With a million jobs, a count is used for some seconds."""
 
 
+class Measured(Protocol):
+    """What the metrics read of an engine."""
+
+    @property
+    def clock(self) -> Clock: ...
+
+    @property
+    def counters(self) -> EngineCounters: ...
+
+    @property
+    def states(self) -> list[PartitionState]: ...
+
+    @property
+    def partitions(self) -> int: ...
+
+
 class EngineMetrics:
     """Counts what an engine commits. `read` also reads its state, on another thread."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Measured) -> None:
         self.transitions: Counter[tuple[str, str]] = Counter()
         self.waits: dict[str, Durations] = {}
         self.ticks: Counter[str] = Counter()

@@ -18,7 +18,7 @@ from starlette.requests import Request
 from tidelog.monitor.access import ALL, NOTHING, VIEW, Access, AccessFile, AccessRules, Scope
 from tidelog.monitor.limits import (
     MAX_FORM_BYTES,
-    Failures,
+    FailedSignIns,
     LimitedBody,
     check_head,
     parse_form,
@@ -85,7 +85,7 @@ class Visit:
 
     access: Access
     rules: AccessRules
-    failures: Failures
+    failures: FailedSignIns
     identify: Callable[[], Awaitable[Access]]
     form: ImmutableMultiDict[str, str] = field(default_factory=ImmutableMultiDict)
 
@@ -130,7 +130,7 @@ class Gate:
         self._hosts = {*settings.monitor_hosts, *(LOCAL_HOSTS if is_local else ())}
         self._error_response = error_response
         self._proxies = [ip_network(text) for text in settings.monitor_trusted_proxies]
-        self._failures = Failures()
+        self._failures = FailedSignIns()
         self._jwt_verifier = jwt_verifier
 
     async def __call__(self, scope: ASGIScope, receive: Receive, send: Send) -> None:

@@ -104,7 +104,7 @@ class LimitedBody:
         return message
 
 
-class Failures:
+class FailedSignIns:
     """Counts failed attempts to sign in, by address.
 
     Tokens are too long to be guessed. This keeps a broken script from flooding the monitor.

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from tidelog.log.port import Record
 from tidelog.observer.delivery import Deliveries
-from tidelog.observer.jobs import PartitionJobs
+from tidelog.observer.job_lookup import PartitionJobs
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant

@@ -17,7 +17,7 @@ from tidelog.log.port import LogUnavailable, Member, OffsetOutOfRange, OutcomeUn
 from tidelog.log.scan import scan
 from tidelog.observer.dead_letters import DeadLetter, RedriveProgress, RedriveRequest, letters_partition
 from tidelog.observer.delivery import Deliveries
-from tidelog.observer.jobs import rebuild_job
+from tidelog.observer.job_lookup import rebuild_job
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 
 _logger: Final = logging.getLogger("tidelog.observer")

@@ -11,7 +11,7 @@ from tidelog.inspection.lag import HasPositions, PartitionLag, partition_lag, wa
 from tidelog.log.port import LogError, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.why.answer import Why
-from tidelog.why.reasons import EngineState, Snapshot, explain
+from tidelog.why.reasons import EngineState, Evidence, explain
 from tidelog_events.identity import JobId, Partition, partition_of, queue_of
 from tidelog_events.states import JobState
 from tidelog_projections.tables.position import ProjectionPosition
@@ -57,7 +57,7 @@ async def ask_why(
     # An unknown id may be a job whose enqueue waits for an engine.
     needs_engine = diagnostics.archived is None if job is None else not job.state.is_terminal
     commands = TopicPartition(topics.commands, partition)
-    snapshot = Snapshot(
+    snapshot = Evidence(
         now=clock(),
         job_id=job_id,
         partition=partition,

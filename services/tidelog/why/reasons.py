@@ -41,7 +41,7 @@ class EngineState(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Snapshot:
+class Evidence:
     """A job and everything that may block it.
 
     Attributes:
@@ -59,7 +59,7 @@ class Snapshot:
     workers: ActiveWorkers | None
 
 
-def explain(snapshot: Snapshot) -> list[Reason]:
+def explain(snapshot: Evidence) -> list[Reason]:
     """All reasons that apply, the most important first."""
     job = snapshot.diagnostics.job
     if job is not None:
@@ -69,7 +69,7 @@ def explain(snapshot: Snapshot) -> list[Reason]:
     return [*_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot.job_id)]
 
 
-def _reasons(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
+def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     match job.state:
         case JobState.AWAITING_PARENT:
             yield from _no_engine(snapshot)
@@ -96,7 +96,7 @@ def _reasons(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
 # --- Before it runs
 
 
-def _scheduled(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
+def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     yield from _no_engine(snapshot)
     yield from _paused(snapshot, job)
     diagnostics, queue = snapshot.diagnostics, snapshot.diagnostics.queue
@@ -120,7 +120,7 @@ def _scheduled(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
         yield _cancel_requested(snapshot, "It will end without running when a worker claims it.")
 
 
-def _awaiting_parents(snapshot: Snapshot, job: JobRecord) -> Reason:
+def _awaiting_parents(snapshot: Evidence, job: JobRecord) -> Reason:
     waiting = [
         parent
         for parent in snapshot.diagnostics.parents
@@ -191,7 +191,7 @@ def _awaiting_members(job: JobRecord, batch: BatchCounts, left: MembersLeft) -> 
     return Reason(ReasonCode.AWAITING_MEMBERS, " ".join(sentences), details)
 
 
-def _paused(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
+def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     if job.paused:
         request = snapshot.diagnostics.pause
         actor, moment = (None, None) if request is None else (request.actor, request.at)
@@ -212,7 +212,7 @@ def _paused(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
         )
 
 
-def _not_due(snapshot: Snapshot, job: JobRecord) -> Reason:
+def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
     details: dict[str, Json] = {"due_time": at(job.due_time), "attempt": job.attempt}
     due = f"due at {at(job.due_time)}, in {span(snapshot.now, job.due_time)}"
     error = snapshot.diagnostics.last_error
@@ -228,7 +228,7 @@ def _not_due(snapshot: Snapshot, job: JobRecord) -> Reason:
     )
 
 
-def _limit_reached(snapshot: Snapshot, queue: QueueRow) -> Reason:
+def _limit_reached(snapshot: Evidence, queue: QueueRow) -> Reason:
     holders = snapshot.diagnostics.holders
     named = first_few([f"{holder.job_id} ({holder.worker_id})" for holder in holders])
     return Reason(
@@ -251,7 +251,7 @@ def _limit_reached(snapshot: Snapshot, queue: QueueRow) -> Reason:
     )
 
 
-def _limited(snapshot: Snapshot, job: JobRecord, queue: QueueRow) -> Iterator[Reason]:
+def _limited(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> Iterator[Reason]:
     """Whether the limit of the job's key keeps it from running, or the rate limit of its queue may."""
     running = snapshot.diagnostics.leased_with_key
     if queue.key_limit is not None and running >= queue.key_limit:
@@ -271,7 +271,7 @@ def _limited(snapshot: Snapshot, job: JobRecord, queue: QueueRow) -> Iterator[Re
         )
 
 
-def _without_worker(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
+def _without_worker(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     """Whether no worker with a free slot serves the queue, and why."""
     workers, queue = snapshot.workers, job.queue
     if workers is None or workers.claiming.get(queue):
@@ -306,7 +306,7 @@ def _without_worker(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
         )
 
 
-def _soon(snapshot: Snapshot, job: JobRecord) -> Reason:
+def _soon(snapshot: Evidence, job: JobRecord) -> Reason:
     ahead = snapshot.diagnostics.ahead
     before = f"{MAX_COUNTED:,} or more due jobs" if ahead >= MAX_COUNTED else plural(ahead, "due job")
     return Reason(
@@ -318,7 +318,7 @@ def _soon(snapshot: Snapshot, job: JobRecord) -> Reason:
     )
 
 
-def _no_engine(snapshot: Snapshot) -> Iterator[Reason]:
+def _no_engine(snapshot: Evidence) -> Iterator[Reason]:
     if snapshot.engine is EngineState.ABSENT:
         sentence = (
             f"No engine serves partition {snapshot.partition}, so no job of this queue can start or end. "
@@ -338,7 +338,7 @@ def _no_engine(snapshot: Snapshot) -> Iterator[Reason]:
 # --- While it runs
 
 
-def _leased(snapshot: Snapshot, job: JobRecord) -> Reason:
+def _leased(snapshot: Evidence, job: JobRecord) -> Reason:
     diagnostics, now = snapshot.diagnostics, snapshot.now
     owner, expiry = job.lease_owner or "", job.lease_expiry or now
     last_seen = job.updated_at if diagnostics.worker is None else diagnostics.worker.last_seen
@@ -374,7 +374,7 @@ def _leased(snapshot: Snapshot, job: JobRecord) -> Reason:
     return Reason(code, sentence, details)
 
 
-def _cancel_requested(snapshot: Snapshot, consequence: str) -> Reason:
+def _cancel_requested(snapshot: Evidence, consequence: str) -> Reason:
     requests = snapshot.diagnostics.cancel_requests
     actor = requests[-1].actor if requests else None
     moment = requests[-1].at if requests else None
@@ -389,7 +389,7 @@ def _cancel_requested(snapshot: Snapshot, consequence: str) -> Reason:
 # --- After its end
 
 
-def _ended(snapshot: Snapshot, job: JobRecord) -> Reason:
+def _ended(snapshot: Evidence, job: JobRecord) -> Reason:
     next_step = ""
     if job.state is JobState.DEAD_LETTERED:
         next_step = f"{_traceback(snapshot)} To run it again: {suggest('requeue', job.job_id)}."
@@ -416,7 +416,7 @@ def _ended(snapshot: Snapshot, job: JobRecord) -> Reason:
     )
 
 
-def _traceback(snapshot: Snapshot) -> str:
+def _traceback(snapshot: Evidence) -> str:
     """How to see the traceback of the last failed attempt, if it has one."""
     error = snapshot.diagnostics.last_error
     has_traceback = error is not None and error.traceback is not None
@@ -477,7 +477,7 @@ def _unknown(job_id: JobId) -> Reason:
 # --- What makes the answer inexact
 
 
-def _clock_ahead(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
+def _clock_ahead(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     ahead = (job.updated_at - snapshot.now) / SECOND
     if job.state.is_terminal or ahead <= 1:
         return
@@ -490,7 +490,7 @@ def _clock_ahead(snapshot: Snapshot, job: JobRecord) -> Iterator[Reason]:
     )
 
 
-def _projection_behind(snapshot: Snapshot) -> Iterator[Reason]:
+def _projection_behind(snapshot: Evidence) -> Iterator[Reason]:
     lag = snapshot.lag
     if lag is None:
         return

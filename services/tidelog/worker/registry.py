@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Protocol, TypeAlias
 
 from tidelog.handler.context import JobContext
+from tidelog.handler.definitions import JOIN, AnyJobDefinition
 from tidelog.handler.hooks import ThreadHook
-from tidelog.handler.jobs import JOIN, AnyJobDefinition
 from tidelog.handler.signature import DefinitionError
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.errors import TidelogError

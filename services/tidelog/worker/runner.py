@@ -22,10 +22,10 @@ from tidelog.client.sync import SyncClient
 from tidelog.clock import wall_clock
 from tidelog.formatting import escape
 from tidelog.handler.context import CancelSignal, JobContext
+from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.django_connections import around_async_handler
 from tidelog.handler.failure import failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
-from tidelog.handler.jobs import AnyJobDefinition
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
 from tidelog.redaction import Redact, redacted
 from tidelog.retry import BY_POLICY

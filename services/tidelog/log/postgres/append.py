@@ -21,7 +21,7 @@ from tidelog.log.port import (
     Writer,
 )
 from tidelog.log.postgres.session import Session
-from tidelog.log.postgres.topics import Topics
+from tidelog.log.postgres.topics import TopicCatalog
 
 _APPEND: Final = "CALL tidelog_log.append_and_notify($1, $2, $3, $4, $5, $6, $7, $8, $9, NULL)"
 _APPEND_ONE: Final = "CALL tidelog_log.append_one_and_notify($1, $2, $3, $4, $5)"
@@ -42,7 +42,7 @@ def decode_headers(stored: bytes | None) -> tuple[tuple[str, bytes], ...]:
 
 
 class _Appender:
-    def __init__(self, session: Session, topics: Topics) -> None:
+    def __init__(self, session: Session, topics: TopicCatalog) -> None:
         self._session = session
         self._topics = topics
 
@@ -99,7 +99,7 @@ class _Appender:
 class PostgresProducer(Producer):
     """Appends without a fence. Each append is one transaction."""
 
-    def __init__(self, session: Session, topics: Topics) -> None:
+    def __init__(self, session: Session, topics: TopicCatalog) -> None:
         self._appender = _Appender(session, topics)
         self._is_closed = False
 
@@ -116,7 +116,7 @@ class PostgresProducer(Producer):
 class PostgresWriter(Writer):
     """Appends while its epoch is the newest one of its transactional id."""
 
-    def __init__(self, session: Session, topics: Topics, transactional_id: str, epoch: int) -> None:
+    def __init__(self, session: Session, topics: TopicCatalog, transactional_id: str, epoch: int) -> None:
         self._appender = _Appender(session, topics)
         self._transactional_id = transactional_id
         self._epoch = epoch

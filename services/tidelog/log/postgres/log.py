@@ -33,7 +33,7 @@ from tidelog.log.postgres.append import PostgresProducer, PostgresWriter
 from tidelog.log.postgres.member import PostgresMember
 from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE, PostgresReader, publish
 from tidelog.log.postgres.session import Session
-from tidelog.log.postgres.topics import Topic, Topics
+from tidelog.log.postgres.topics import Topic, TopicCatalog
 from tidelog_projections.errors import EmbeddedPostgresError
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder
 
@@ -83,7 +83,7 @@ class PostgresLog(Log):
         self._session = session
         self._server = server
         self._clock = clock
-        self._topics = Topics(session, finds_moved=self._finds_moved_topics)
+        self._topics = TopicCatalog(session, finds_moved=self._finds_moved_topics)
         self._children: WeakSet[Producer | Writer | Reader | Member] = WeakSet()
         self._cleaning: asyncio.Task[None] | None = None
 

@@ -60,7 +60,7 @@ class Topic:
         return self.partition_ids[partition]
 
 
-class Topics:
+class TopicCatalog:
     """Finds topics by name.
 
     Args:

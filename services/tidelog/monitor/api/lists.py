@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from tidelog.client.checking import check_queue
 from tidelog.client.errors import InvalidCommand
-from tidelog.client.jobs import ACTIONS, BulkResult, matching_tags, read_filters
+from tidelog.client.job_query import ACTIONS, BulkResult, matching_tags, read_filters
 from tidelog.clock import wall_clock
 from tidelog.core.demand import demand, estimate_tokens
 from tidelog.monitor.access import Access, Scope

@@ -17,14 +17,14 @@ from starlette.responses import Response
 
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.ids import new_id
-from tidelog.client.jobs import ACTIONS, BulkAction, narrow
+from tidelog.client.job_query import ACTIONS, BulkAction, narrow
 from tidelog.client.snapshot import BulkSnapshot
 from tidelog.formatting import plural
 from tidelog.monitor.access import Scope
 from tidelog.monitor.gate import require
 from tidelog.monitor.operations import OPERATIONS, prepare
 from tidelog.monitor.page import Page, Variables, action, page
-from tidelog.monitor.pages.jobs import filters_in_words, read_tab, selected
+from tidelog.monitor.pages.job_list import filters_in_words, read_tab, selected
 from tidelog.monitor.problems import Problem
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from starlette.datastructures import QueryParams
 
-from tidelog.client.jobs import ACTIONS
+from tidelog.client.job_query import ACTIONS
 from tidelog.clock import wall_clock
 from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.error_texts import visible_error

@@ -55,7 +55,7 @@ from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.states import DependencyMode
 
 if TYPE_CHECKING:
-    from tidelog.client.jobs import BulkResult, JobFilters
+    from tidelog.client.job_query import BulkResult, JobFilters
     from tidelog.settings import Settings
     from tidelog_events.record import JobRecord
     from tidelog_projections.read.jobs import JobSummary
@@ -199,7 +199,7 @@ async def jobs(
 
     Archived jobs are sorted by the time when they were purged.
     """
-    from tidelog.client.jobs import read_filters
+    from tidelog.client.job_query import read_filters
     from tidelog.views import archived_job_view
     from tidelog_events.wire import to_wire
     from tidelog_projections.read import archive
@@ -330,7 +330,9 @@ purge = _for_many(
     "purged",
     """Delete a job that has ended before its retention time is over, or all such jobs that match the filters.
 
-    Jobs that change meanwhile are not touched.
+    Jobs that change meanwhile are not touched. The log keeps the events of a deleted job, with its payload,
+    output and errors, until its own retention ends: see `tidelog retention`. With TIDELOG_ARCHIVE=on, so does
+    the archive.
     """,
 )
 
@@ -349,7 +351,7 @@ async def _change_all(
     """Cancel, requeue or purge all jobs that match, and show the progress on a terminal."""
     from rich.progress import Progress
 
-    from tidelog.client.jobs import ACTIONS, narrow, read_filters
+    from tidelog.client.job_query import ACTIONS, narrow, read_filters
     from tidelog_projections.read.jobs import count
 
     wanted = narrow(read_filters(**filters), ACTIONS[name])
