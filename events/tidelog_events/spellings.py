@@ -54,7 +54,13 @@ def in_seconds(duration: float | timedelta) -> float: ...
 @overload
 def in_seconds(duration: float | timedelta | None) -> float | None: ...
 def in_seconds(duration: float | timedelta | None) -> float | None:
-    """The seconds of a timedelta. Anything else is returned as it is."""
+    """The seconds of a timedelta, or of a text such as `5m`. Anything else is returned as it is."""
+    given: object = duration
+    if isinstance(given, str):
+        try:
+            return parse_duration(given)
+        except ValueError as error:
+            raise ValueError(f"the duration {given!r} {error}") from None
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -66,3 +68,10 @@ def test_a_failed_import_names_the_line(folder: Path, source: str, message: str)
     with pytest.raises(UsageError, match=r"^Importing 'mine' failed") as caught:
         load_app("mine:app")
     assert message in str(caught.value)
+
+
+def test_django_is_set_up_for_a_module_that_imports_models(folder: Path) -> None:
+    (folder / "site_settings.py").write_text("INSTALLED_APPS = ['django.contrib.contenttypes']")
+    (folder / "store.py").write_text(f"from django.contrib.contenttypes.models import ContentType\n{SHOP}")
+    load = [sys.executable, "-c", "from tidelog.cli.loading import load_app; load_app('store:app')"]
+    subprocess.run(load, env=os.environ | {"DJANGO_SETTINGS_MODULE": "site_settings"}, check=True)

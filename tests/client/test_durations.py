@@ -6,6 +6,8 @@ from datetime import timedelta
 from pathlib import Path
 from pkgutil import resolve_name
 
+import pytest
+
 import tidelog
 from tidelog import App, JobContext, JobState, Retry, Signal
 from tidelog.client.job_query import BulkOptions
@@ -66,3 +68,13 @@ async def test_timedeltas_mean_their_seconds():
         await harness.client.wait("default/signalled", 30 * MINUTE)
         assert harness.now - start == 20 * MINUTE
         harness.assert_state("default/signalled", "dead-lettered")
+
+
+async def test_durations_may_be_spelled_as_on_the_command_line():
+    async with Harness(App()) as harness:
+        spelled, counted = [
+            await harness.client.enqueue("x", delay=each, timeout="5s") for each in ("5m", 300)
+        ]
+        assert harness.job(spelled).due_time == harness.job(counted).due_time
+        with pytest.raises(ValueError, match="'soon' must be a number of seconds"):
+            await harness.client.enqueue("x", delay="soon")

@@ -376,6 +376,11 @@ async def ended(result, value):
         (Any, {ID: SecretStr("hunter2")}, "output[…] of job 'produce' is a secret"),
         (Signup, Signup(email="a", password="hunter2"), "output.password of job 'produce' is a secret"),
         (list[Cat], [Lion(name="a", pride=1)], "output[0].pride of job 'produce' would be left out"),
+        (
+            Cat,
+            create_model("Tagged", __base__=Cat, tag=(int, 7))(name="a"),
+            "output.tag of job 'produce' would",
+        ),
         (Hidden, Hidden(note="hunter2"), "output.note of job 'produce' would be left out"),
         (time, time(9, tzinfo=BERLIN), "would lose its time zone"),
         (Reading, Reading(value=float("inf")), "JSON"),

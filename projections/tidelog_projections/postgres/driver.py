@@ -132,6 +132,8 @@ def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
             f"its certificate was not verified{reason}: {error.verify_message}. Name its authority with"
             " sslrootcert=FILE, and use the host name in the certificate"
         )
+    if isinstance(error, asyncpg.InvalidPasswordError):
+        return ConnectFailed(f"{error}. Check the user and the password in TIDELOG_POSTGRES or TIDELOG_LOG")
     if isinstance(error, asyncpg.UndefinedObjectError) and address.settings:
         return ConnectFailed(f"{error}. Remove it from the address")
     if isinstance(error, ValueError):

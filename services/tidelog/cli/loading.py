@@ -6,7 +6,7 @@ import sys
 import traceback
 from importlib import import_module
 from pathlib import Path
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final
 
 from tidelog.cli.exits import UsageError
@@ -37,7 +37,7 @@ def load_app(target: str) -> App:
     if working_directory not in sys.path:
         sys.path.insert(0, working_directory)
     try:
-        found: object = import_module(module_name)
+        found: object = _import(module_name)
     except ModuleNotFoundError as error:
         if error.name is not None and f"{module_name}.".startswith(f"{error.name}."):
             raise UsageError(
@@ -58,6 +58,18 @@ def load_app(target: str) -> App:
             f"{target} is of type {type(found).__name__}, not a tidelog.App.{_suggestion(module_name, App)}"
         )
     return found
+
+
+def _import(module_name: str) -> ModuleType:
+    """Import a module. If it needs Django's models, and has not set Django up itself, do that first."""
+    try:
+        return import_module(module_name)
+    except Exception as error:
+        exceptions = sys.modules.get("django.core.exceptions")
+        if exceptions is None or not isinstance(error, exceptions.AppRegistryNotReady):
+            raise
+    import_module("django").setup()
+    return import_module(module_name)
 
 
 def _import_failed(module_name: str, error: Exception) -> str:

@@ -22,8 +22,9 @@ _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _ZONE: Final = "would lose its time zone. Use a fixed offset, and a separate field for the name of the zone"
 _NOT_FINITE: Final = "is NaN or infinite, which JSON lacks. Use None or a string"
 _CHANGED: Final = (
-    "would arrive with another value. Check that its field is not excluded, that its serializer keeps "
-    "everything, and that its validator can run twice"
+    "would arrive with another value. Check that its field is not excluded, that it can be read by the name "
+    "or alias that it is written with, that its serializer keeps everything, and that its validator can run "
+    "twice"
 )
 _KEYS: Final = (
     "would arrive with other keys or items. Give them a type hint, such as dict[int, str], or use strings"
@@ -139,11 +140,17 @@ def _omission_of_fields(value: Any, fields: Mapping[str, Any], dumped: Mapping[s
         expected = {field.name for field in dataclasses.fields(value) if field.init}
     for name, item in fields.items():
         field = declared.get(name)
+        # A default of a subclass is lost, too. One that is excluded was never meant to be stored.
+        is_kept = (
+            isinstance(value, BaseModel)
+            and field
+            and not (field.exclude or getattr(field, "exclude_if", None))
+        )
         key = name if name in dumped or field is None else field.serialization_alias
         if key in dumped:
             if loss := _first([(f".{name}", omission(item, dumped[key]))]):
                 return loss
-        elif item is not None and not has_own_form and name in expected:
+        elif item is not None and not has_own_form and (is_kept or name in expected):
             return Loss(
                 f".{name}",
                 f"would be left out. Name {type(value).__name__} in the type hint and do not exclude the "

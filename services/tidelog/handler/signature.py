@@ -16,6 +16,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    PydanticSchemaGenerationError,
     PydanticUserError,
     TypeAdapter,
     ValidationError,
@@ -325,6 +326,8 @@ def _schema_of(hint: Any, what: str) -> Schema:
         schema = TypeAdapter(hint).core_schema
     except (PydanticUserError, TypeError, NameError) as error:
         reason = str(error).partition("\n")[0]
+        if isinstance(error, PydanticSchemaGenerationError):  # its advice is about the config of a model
+            reason = f"{reason.partition('. Set ')[0]}. Use a model, a dataclass or plain JSON values"
         raise DefinitionError(f"pydantic cannot convert the type hint of {what} to JSON: {reason}") from None
     return schema if isinstance(schema, dict) else UNKNOWN
 

@@ -118,8 +118,8 @@ def _listen(host: str, port: int, *, any_port: bool) -> Iterator[socket.socket]:
     except OSError as error:
         if not any_port:
             raise MonitorError(
-                f"The monitor cannot listen on {host}:{port}: {error.strerror}. Choose another address with "
-                "--host and --port."
+                f"The monitor cannot listen on {host}:{port}: {error.strerror}. Choose another port with "
+                "--port."
             ) from None
         listener = socket.create_server((host, 0), family=family)
     with listener:
