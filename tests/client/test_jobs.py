@@ -128,6 +128,16 @@ async def test_an_action_after_a_dry_run_touches_only_the_jobs_that_it_counted()
             await naps.cancel(snapshot="")
 
 
+async def test_a_snapshot_spares_jobs_that_were_rescheduled_or_paused():
+    async with Harness(app), app.client() as client:
+        ids = [await client.enqueue(sleep.job(), delay=60) for _ in range(3)]
+        tried = await client.jobs(queue="naps").cancel(dry_run=True)
+        await client.reschedule(ids[0], delay=3_600)
+        await client.pause_job(ids[1])
+        result = await client.jobs(queue="naps").cancel(snapshot=tried.snapshot)
+        assert (result.done, result.changed) == (1, 2)
+
+
 async def test_a_snapshot_keeps_the_limit_and_the_times_of_its_dry_run():
     async with Harness(app), app.client() as client:
         ids = [await client.enqueue(sleep.job(), delay=delay) for delay in (10, 20, 30, 40, 3_600, 3_700)]

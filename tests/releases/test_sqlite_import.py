@@ -11,7 +11,10 @@ import psycopg
 import pytest
 from tests.cli.running import Installation, wait_until
 from tests.releases.stored import Release
+from tests.roles import at_work
 
+from tidelog.client.client import Client
+from tidelog.engine import Engine
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
 from tidelog.log.scan import scan
@@ -117,6 +120,22 @@ def test_an_empty_log_beside_the_file_erases_nothing(installation, database, pos
     granted = "SELECT has_table_privilege('pg_monitor', 'tidelog.queue_stats', 'SELECT')"
     assert database.execute(granted).fetchone() == (True,)
     assert database.execute("SELECT count(updated_at) FROM tidelog.queue_stats").fetchone() == (3,)
+
+
+def test_tables_that_were_rebuilt_from_the_empty_log_come_back(installation, database, postgres_dsn):
+    async def write_an_event():
+        async with await open_log(postgres_dsn) as log:
+            await log.create_topics(Topics().specs())
+            async with at_work(Engine(log, Topics())), Client.open(log, Topics()) as client:
+                await client.pause_queue("mail")
+
+    asyncio.run(write_an_event())
+    count = "SELECT count(*) FROM tidelog.jobs"
+    jobs = database.execute(count).fetchone()
+    database.execute("DROP VIEW public.throughput")
+    assert (installation.run("rebuild", "--force").exit_code, database.execute(count).fetchone()) == (0, (0,))
+    assert installation.run("init").exit_code == 0
+    assert database.execute(count).fetchone() == jobs
 
 
 def test_a_file_that_cannot_be_imported_stops_the_start(installation, database, tmp_path):

@@ -73,13 +73,14 @@ async def initialise(settings: Settings) -> Initialised:
         LogNotMoved: the jobs are in Postgres, and `tidelog move-log` has to create the topics.
         LogError, ProjectionError: the log or Postgres cannot be used.
     """
+    from tidelog.cli.old_log import import_sqlite_log, rebuild_if_of_another_log
     from tidelog.private import protect_own_folder
     from tidelog_projections.postgres.embedded import embedded_folder
 
     async with open_log(settings, create=True) as log:
         protect_own_folder(embedded_folder(settings.postgres) or Path(settings.store))
         specs = settings.topics.specs(settings.partitions)
-        await _import_sqlite_log(log, settings, [spec.name for spec in specs])
+        was_imported = await import_sqlite_log(log, settings, [spec.name for spec in specs])
         existing = await log.describe_topics([spec.name for spec in specs])
         weaker = await check_topics(log, settings, specs, existing)
         async with open_projection(settings, create=True) as projection:
@@ -88,20 +89,10 @@ async def initialise(settings: Settings) -> Initialised:
             created = await log.create_topics(specs)
             if settings.log_retention is not None:
                 await set_retention(log, settings, settings.log_retention)
+            if was_imported:
+                await rebuild_if_of_another_log(log, settings, projection)
             found = [spec.name for spec in specs if spec.name not in created]
             return Initialised(log.address, projection.address, created, found, weaker)
-
-
-async def _import_sqlite_log(log: Log, settings: Settings, topics: list[str]) -> None:
-    """Import the log of release 0.1.0: the file that the settings name, or the one that was its default."""
-    from tidelog.log.postgres.log import PostgresLog
-    from tidelog.log.postgres.sqlite_import import import_file
-
-    file = settings.sqlite_log or Path.cwd() / ".tidelog/log.db"
-    if isinstance(log, PostgresLog):
-        count = await import_file(log.session, file, topics, is_named=settings.sqlite_log is not None)
-        if count is not None:
-            print_message(f"Imported {count} records from {file} into the log. The file is no longer used.")
 
 
 async def create_outbox(settings: Settings, *, is_log_new: bool = False) -> None:

@@ -1,15 +1,15 @@
 """`BulkSnapshot`: which jobs a dry run has counted, so that the action after it touches no others.
 
 It has no ids, since there may be millions. It has the position of Postgres in each partition at the time of
-the count. A job whose version is not after that position was the same then, so it matched then if it matches
-now.
+the count. A job whose last change is not after that position was the same then, so it matched then if it
+matches now.
 """
 
 from __future__ import annotations
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Final, Self, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Self, TypeAlias
 
 import msgspec
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from tidelog_projections.read.jobs import JobFilter, JobSummary
 
 _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=int(FIRST_INSTANT), le=int(LAST_INSTANT))]
-_WAITING: Final = frozenset({JobState.SCHEDULED, JobState.AWAITING_PARENT})
 
 
 class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -86,9 +85,8 @@ class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
     def is_unchanged(self, job: JobSummary) -> bool:
         """Whether a job that matches now has been the same since the snapshot."""
-        # A new due time leaves the version as it is, but can move a job into a filter by time.
-        may_have_moved = job.state in _WAITING and (self.since, self.until) != (None, None)
-        last_change = job.sequence if may_have_moved else job.version
+        # A pause or a new due time leaves the version as it is. Heartbeats of a running job are no change.
+        last_change = job.version if job.state is JobState.LEASED else job.sequence
         return last_change <= self.positions.get(job.partition, NO_SEQUENCE)
 
     def reaches(self, job: JobSummary) -> bool:
