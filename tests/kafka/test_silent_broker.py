@@ -99,8 +99,11 @@ async def test_every_client_follows_to_the_new_leader(
 
 
 async def test_aiokafka_logs_one_warning_a_minute_except_for_the_clients_of_others(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # As in an application. Commands that other tests have run in this process have set up their own logging.
+    monkeypatch.setattr(logging.getLogger(), "handlers", [caplog.handler])
+    caplog.set_level(logging.WARNING, "aiokafka")
     caplog.set_level(logging.WARNING)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     for _ in range(5):

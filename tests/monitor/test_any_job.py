@@ -386,13 +386,19 @@ async def test_every_tab_says_that_its_page_cannot_be_updated(monitor: FastAPI) 
             raise QueryTimeout("Postgres is slow")
         return versions.pop()
 
+    async def next_event(tab):
+        """Browsers ignore comments, which a stream sends while a part rests after it was rendered."""
+        while (message := await anext(tab)).startswith(b":"):
+            pass
+        return message
+
     tabs = [monitor.state.live.stream("page", user, render, str, interval=0) for user in ("ann", "bob")]
     for message in (
         b"event: behind\ndata: \n\n",  # a tab that was hidden may still show that it was behind
         b"data: first\n\n",
         b"event: unavailable\ndata: Postgres is slow\n\n",
     ):
-        assert await asyncio.gather(*map(anext, tabs)) == [message] * 2
+        assert await asyncio.gather(*map(next_event, tabs)) == [message] * 2
 
 
 @pytest.mark.usefixtures("browser")

@@ -17,11 +17,11 @@ from pathlib import Path
 import asyncpg
 import typer.main
 from tests.releases.recording import python_api
+from tests.releases.recording.embedded import EmbeddedPostgres
 from typer.testing import CliRunner
 
 import tidelog
 from tidelog.cli.commands import app as command_line
-from tidelog_projections.embedded import EmbeddedPostgres
 
 SECONDS = 60
 SHOP = Path(__file__).parents[1] / "shop.py"
