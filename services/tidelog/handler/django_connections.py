@@ -18,6 +18,11 @@ from typing import Any, Final
 _logger: Final = logging.getLogger(__name__)
 
 
+def uses_django() -> bool:
+    """Whether the application has imported Django's database layer. Others pay nothing for it."""
+    return "django.db" in sys.modules
+
+
 def close_old_connections() -> None:
     """Close the connections of this thread that are broken or older than `CONN_MAX_AGE`."""
     _for_each_connection(lambda connection: connection.close_if_unusable_or_obsolete())

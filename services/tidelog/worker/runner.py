@@ -23,7 +23,7 @@ from tidelog.clock import wall_clock
 from tidelog.formatting import escape
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.django_connections import around_async_handler
+from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.failure import failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
@@ -250,7 +250,10 @@ class Runner:
             run.task.add_done_callback(lambda task: self._task_done(run, task))
 
     async def _run_as_task(self, run: _Run) -> None:
-        with around_async_handler:
+        if uses_django():
+            with around_async_handler:
+                outcome = await self._async_outcome(run)
+        else:
             outcome = await self._async_outcome(run)
         self._end(run, outcome)
 
