@@ -227,7 +227,6 @@ class Settings(BaseSettings):
         partitions: the partition count of new topics. It cannot be changed later.
         retention_succeeded, retention_cancelled, retention_dead_lettered, retention_quarantined: how long an
             ended job is kept, in seconds, or with a unit: `90m`, `1h30m`, `14d`, `1w`.
-            ended job is kept, in seconds, or with a unit: `90m`, `24h`, `14d`.
         log_retention: how long the log keeps events, with the payloads of purged jobs: `90d`, or `forever`.
             `tidelog init` and `tidelog up` apply it. Default: as it is, which is forever for a new log.
         remember: how long the id of a deleted job stays taken, so that the same key does not run it again.
