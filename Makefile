@@ -55,11 +55,11 @@ endif
 bench: $(READY) ## Measure throughput and latency, embedded and on Kafka; ARGS="--log kafka://host:port --only drain"
 	@$(BIN)/python -m bench $(or $(ARGS),--log embedded --log kafka)
 
-bench-peers: $(READY) ## Compare with other job queues; ARGS="--rounds N --only NAME --backlog JOBS --plot FILE"
+bench-peers: $(READY) ## Compare with other job queues; ARGS="--rounds N --only TOOL --scenario NAME --before COMMIT"
 	@$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python .cache/peers
 	@$(BIN)/uv pip install --quiet --python .cache/peers/bin/python --editable .[embedded,kafka] \
 		pgqueuer procrastinate taskiq taskiq-aio-kafka 'kafka-python<2.1' 'celery[redis]'
-	@.cache/peers/bin/python -m bench.peers $(ARGS)
+	@$(BIN)/python -m bench.peers $(ARGS)
 
 queries: $(READY) ## Measure the dashboard's queries at 1,000,000 jobs; ARGS="--jobs N --mix backlog"
 	@$(BIN)/python -m bench.monitor $(ARGS)
