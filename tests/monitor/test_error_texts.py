@@ -34,6 +34,7 @@ from tidelog_events.instants import SECOND, format_instant
 from tidelog_projections.projection import Projection
 
 ERROR = "shop.Refused: firstline token=hunter\nsecondline"
+DETAIL = f"{ERROR}\n  File\n\nLog of the attempt:\nINFO shop: <secondline>"
 
 
 async def fill(settings):
@@ -48,7 +49,7 @@ async def fill(settings):
     story.enqueue("q/child", parents=["q/dead"], mode="OnAnyTerminal", workflow_id="w")
     story.claim("q", max_jobs=50)
     for job_id in (scheduled, "q/dead", *(f"q/{number}" for number in range(20))):
-        story.report(job_id, "Failure", error=ERROR, failure_detail=ERROR, next_due=None)
+        story.report(job_id, "Failure", error=ERROR, failure_detail=DETAIL, next_due=None)
     story.report("q/retries", "Failure", error=ERROR, next_due=format_instant(wall_clock() + 3_600 * SECOND))
     story.report("q/unroutable", "Unroutable", reason=ERROR)
     story.report("q/returned", "Returned", reason=ERROR, next_due="2100-01-01T00:00:00Z")
@@ -140,6 +141,8 @@ async def test_users_see_the_whole_error_its_redacted_first_line_or_its_class(po
     assert "The log still keeps their events" in whole["dialog"]
     assert {"problems", "events", "live", "tool", "/api/v1/observers", "/api/v1/upcoming"} <= places
     assert {"/jobs/q/dead", "/api/v1/jobs/q/runs", "events", "tool"} <= having(whole, "secondline")
+    assert "File</pre>" in whole["/jobs/q/dead"]
+    assert "<summary>Log</summary><pre>INFO shop: &lt;secondline&gt;</pre>" in whole["/jobs/q/dead"]
 
     viewed = await everything(settings, "view cancel sensitive:other", *stored)
     assert having(viewed, "shop.Refused: firstline token=***") >= places

@@ -157,12 +157,13 @@ def _type_name(error: BaseException) -> str:
 def message_of(error: BaseException) -> str:
     """The message of an exception, not redacted yet. Never raises."""
     try:
-        return _scanned(str(error))
+        return scanned(str(error))
     except BaseException:  # noqa: BLE001  __str__ is the handler's code
         return "(its message cannot be read: __str__ raised)"
 
 
-def _scanned(text: str) -> str:
+def scanned(text: str) -> str:
+    """The part of a text that is searched for secrets. The rest is dropped."""
     half = MAX_SCANNED_CHARS // 2
     return text if len(text) <= MAX_SCANNED_CHARS else f"{text[:half]}\n…\n{text[-half:]}"
 
@@ -232,7 +233,7 @@ def notes_of(error: BaseException) -> list[str]:
     """The first notes of an exception, not redacted yet."""
     notes = getattr(error, "__notes__", None)
     first = notes[:_MAX_MEMBERS] if isinstance(notes, list) else []
-    return [_scanned(note) for note in first if isinstance(note, str)]
+    return [scanned(note) for note in first if isinstance(note, str)]
 
 
 def _stack_lines(trace: TracebackType | None) -> list[str]:

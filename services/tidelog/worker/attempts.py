@@ -10,6 +10,7 @@ from math import inf
 from typing import assert_never
 
 from tidelog.formatting import first_few
+from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
 from tidelog.handler.failure import FailureText
 from tidelog.retry import BY_POLICY, NextDue
@@ -133,12 +134,13 @@ class Attempts:
             self.running += 1
             self._actions.append(Start(grant))
 
-    def begin(self, key: LeaseKey, timeout: float | None, now: float) -> None:
+    def begin(self, key: LeaseKey, timeout: float | None, log: AttemptLog | None, now: float) -> None:
         """A handler started."""
         lease = self._held.get(key)
         if lease is not None:
             lease.has_begun = True
             lease.began_at = now
+            lease.log = log
             lease.timeout = inf if timeout is None else timeout
             lease.timeout_at = now + lease.timeout
             self._schedule_check(lease)
@@ -328,6 +330,8 @@ class Attempts:
             lease.abandon_at = inf
             if lease.stop is StopReason.TIMED_OUT:
                 failure = outcomes.timed_out(lease.grant, lease.timeout, hangs=True)
+                if lease.log is not None:
+                    outcomes.add_log(failure, lease.log)
                 log_failure(lease.grant, failure.error)
                 self._report(lease, failure)
                 return self._mark_hanging(lease, now)

@@ -176,8 +176,8 @@ class Driver:
         match event:
             case Answered(answer):
                 self._take_answer(answer, now)
-            case Began(key, timeout):
-                self._attempts.begin(key, timeout, now)
+            case Began(key, timeout, log):
+                self._attempts.begin(key, timeout, log, now)
             case Progressed(key, read):
                 self._attempts.progress(key, read)
             case Ended(key, outcome):

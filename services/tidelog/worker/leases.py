@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
+from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
 from tidelog.worker.messages import LeaseKey, Outgoing, StopReason
 from tidelog.worker.settings import WorkerSettings
@@ -56,6 +57,7 @@ class HeldLease:
         abandon_at: when the worker no longer waits for a handler that was asked to stop.
         stop: why it was asked to stop.
         read_progress: returns the progress to send. None if there is nothing new.
+        log: what the handler has logged, for the report if it hangs.
     """
 
     grant: Grant
@@ -75,6 +77,7 @@ class HeldLease:
     abandon_at: float = inf
     stop: StopReason | None = None
     read_progress: ReadProgress | None = None
+    log: AttemptLog | None = None
 
     @property
     def has_ended(self) -> bool:

@@ -7,6 +7,7 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
+from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
 from tidelog_events.commands import Claim, Heartbeat, Outcome, Report
 from tidelog_events.identity import CommandId, JobId, QueueName, Sequence
@@ -45,6 +46,7 @@ class Began(Struct, frozen=True):
 
     key: LeaseKey
     timeout: float | None
+    log: AttemptLog | None = None
 
 
 class Progressed(Struct, frozen=True):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final, assert_never
 
 from tidelog.formatting import escape
+from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.failure import FailureText
 from tidelog.handler.tracebacks import redact_error
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
@@ -130,6 +131,11 @@ def failed(
     if due is not BY_POLICY:
         row.next_due = due
     return row
+
+
+def add_log(row: Failure, log: AttemptLog) -> None:
+    """Add the last log lines of the attempt to its traceback."""
+    row.failure_detail = log.appended_to(row.failure_detail or row.error)
 
 
 def timed_out(grant: Grant, seconds: float, tags: tuple[Tag, ...] = (), *, hangs: bool = False) -> Failure:

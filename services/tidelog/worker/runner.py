@@ -21,6 +21,7 @@ from tidelog.client.newjob import new_follow_up
 from tidelog.client.sync import SyncClient
 from tidelog.clock import wall_clock
 from tidelog.formatting import escape
+from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.django_connections import around_async_handler, uses_django
@@ -107,6 +108,7 @@ class _Run:
     definition: AnyJobDefinition
     context: JobContext
     redact: Redact
+    log: AttemptLog
     lock: threading.Lock = field(default_factory=threading.Lock)
     has_begun: bool = False
     began_at: float = 0.0
@@ -187,7 +189,8 @@ class Runner:
             state=self._state,
             redact=self._registry.redact,
         )
-        run = self._runs[key] = _Run(key, grant, definition, context, self._registry.redact)
+        log = AttemptLog(self._registry.redact, self._executor.now)
+        run = self._runs[key] = _Run(key, grant, definition, context, self._registry.redact, log)
         if not (definition.signature.is_async or self._middleware):
             self._executor.submit(grant, lambda: self._run_in_thread(run))
         elif not self._calls.call_soon(lambda: self._run_on_loop(run)):
@@ -234,11 +237,13 @@ class Runner:
         if self._metrics is not None:
             self._metrics.begin(run.grant)
             run.began_at = time.monotonic()
-        self._on_event(Began(run.key, run.definition.timeout))
+        self._on_event(Began(run.key, run.definition.timeout, run.log))
         return True
 
     def _end(self, run: _Run, outcome: Outcome | None) -> None:
         if self._runs.pop(run.key, None) is not None:
+            if isinstance(outcome, Failure):
+                outcomes.add_log(outcome, run.log)
             if self._metrics is not None and run.has_begun:
                 self._metrics.end(run.grant, outcome, time.monotonic() - run.began_at)
             _debug(run.grant, f"ended: {'nothing to report' if outcome is None else outcome.TYPE}")
@@ -250,6 +255,7 @@ class Runner:
             run.task.add_done_callback(lambda task: self._task_done(run, task))
 
     async def _run_as_task(self, run: _Run) -> None:
+        run.log.capture()
         if uses_django():
             with around_async_handler:
                 outcome = await self._async_outcome(run)
@@ -263,6 +269,7 @@ class Runner:
 
     def _run_in_thread(self, run: _Run) -> None:
         if self._begin(run):
+            run.log.capture()
             self._end(run, self._outcome(run))
 
     async def _async_outcome(self, run: _Run) -> Outcome | None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog.client.checking import check_job_id
 from tidelog.clock import wall_clock
+from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.access import Scope
 from tidelog.monitor.drawing import attempts
 from tidelog.monitor.page import Page, Variables, page
@@ -61,6 +62,7 @@ async def job(page: Page) -> Variables:
         "cancel_requests": projection.cancel_requests(job_id),
         "attempts": partial(attempts, now=now),
         "last_error": projection.read(last_error, job_id),
+        "split_detail": split_detail,
         "parents": _related(page, projection, queries.parents, job_id),
         "children": _related(page, projection, queries.children, job_id),
         "trace": trace,
