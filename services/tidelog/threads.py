@@ -60,10 +60,13 @@ class LoopThread(Generic[T]):
         """Cancel the coroutine."""
         self.call_soon(self._task.cancel)
 
+    def _run_to_end(self) -> T:
+        return self._loop.run_until_complete(self._task)
+
     def _run_loop(self) -> None:
         try:
             with asyncio.Runner(loop_factory=lambda: self._loop):  # it cancels the tasks that are left
-                result = self._loop.run_until_complete(self._task)
+                result = self._run_to_end()
         except BaseException as error:  # noqa: BLE001  it is raised where `ended` is awaited
             self.ended.set_exception(error)
         else:

@@ -28,7 +28,8 @@ class ClientThread:
 
     A forked process has no such thread, and starts its own. It is recognized by its id, because uWSGI forks
     without Python's hooks. There is no lock: a fork could copy it locked, and under gevent a native one
-    would stop the greenlet that holds it.
+    would stop the greenlet that holds it. For the same reasons it is no `LoopThread`, whose thread gevent
+    would turn into a greenlet, and whose futures have locks.
     """
 
     def __init__(self, open_client: OpenClient) -> None:

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from concurrent.futures import Future
-from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, TypeAlias
@@ -20,8 +18,7 @@ from tidelog.handler.failure import FailureText, failure_text
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.errors import DeliveryRefused
-from tidelog.redaction import Redact
-from tidelog.threads import DaemonThreads
+from tidelog.threads import DaemonThreads, LoopThread
 
 _logger: Final = logging.getLogger("tidelog.observer")
 
@@ -67,8 +64,8 @@ class Handlers:
         outcome.set_running_or_notify_cancel()  # else a cancellation of this call would mark it as done
         loop: _HandlerLoop | None = None
         if self._definition.is_async:
-            loop = self._loop = self._loop or _HandlerLoop(self._name, self._definition.redact)
-            loop.start(outcome, self._definition, context)
+            loop = self._loop = self._loop or _HandlerLoop(self._name, self._definition)
+            loop.call(outcome, context)
         else:
             self._threads.submit(lambda: outcome.set_result(_call(self._definition, context)))
         ended = asyncio.wrap_future(outcome)
@@ -77,7 +74,7 @@ class Handlers:
             if ended.done():
                 return ended.result()
             if loop is not None:
-                loop.cancel(outcome)
+                loop.cancel_call(outcome)
                 await asyncio.wait([ended], timeout=self._cancel_seconds)
         finally:
             if not outcome.done():
@@ -95,7 +92,7 @@ class Handlers:
     def _abandon(self, outcome: Outcome, loop: _HandlerLoop | None) -> None:
         self._hanging.add(outcome)
         if loop is not None:
-            loop.cancel(outcome)
+            loop.cancel_call(outcome)
             if loop is self._loop:  # it may be blocked, so the next handler gets a new one
                 loop.retire()
                 self._loop = None
@@ -117,35 +114,29 @@ class Handlers:
             self._hanging = {outcome for outcome in self._hanging if not outcome.done()}
 
 
-class _HandlerLoop:
-    """An event loop in a daemon thread. After `retire` it ends with its last handler."""
+class _HandlerLoop(LoopThread[object]):
+    """The event loop of async handlers. After `retire` it ends with its last handler."""
 
-    def __init__(self, name: str, redact: Redact) -> None:
-        self._name = name
-        self._redact = redact
-        self._loop = asyncio.new_event_loop()
+    def __init__(self, name: str, definition: ObserverDefinition) -> None:
+        super().__init__(name)
+        self._definition = definition
         self._tasks: dict[Outcome, asyncio.Task[FailureText | None]] = {}
         self._is_retired = False
-        threading.Thread(target=self._main, name=name, daemon=True).start()
+        self.start(asyncio.Event().wait)
 
-    def start(self, outcome: Outcome, definition: ObserverDefinition, context: ObserverContext) -> None:
-        self._loop.call_soon_threadsafe(self._start, outcome, definition, context)
+    def call(self, outcome: Outcome, context: ObserverContext) -> None:
+        self.call_soon(lambda: self._call(outcome, context))
 
-    def cancel(self, outcome: Outcome) -> None:
-        with suppress(RuntimeError):  # the loop is closed, because the handler has just ended
-            self._loop.call_soon_threadsafe(self._cancel, outcome)
+    def cancel_call(self, outcome: Outcome) -> None:
+        self.call_soon(lambda: outcome in self._tasks and self._tasks[outcome].cancel())
 
     def retire(self) -> None:
-        self._loop.call_soon_threadsafe(self._retire)
+        self.call_soon(self._retire)
 
-    def _start(self, outcome: Outcome, definition: ObserverDefinition, context: ObserverContext) -> None:
-        task = self._loop.create_task(_await(definition, context), context=Context())
+    def _call(self, outcome: Outcome, context: ObserverContext) -> None:
+        task = self._loop.create_task(_await(self._definition, context), context=Context())
         self._tasks[outcome] = task
         task.add_done_callback(lambda _: self._end(outcome))
-
-    def _cancel(self, outcome: Outcome) -> None:
-        if outcome in self._tasks:
-            self._tasks[outcome].cancel()
 
     def _retire(self) -> None:
         self._is_retired = True
@@ -161,8 +152,7 @@ class _HandlerLoop:
         if self._is_retired and not self._tasks:
             self._loop.stop()
 
-    def _main(self) -> None:
-        asyncio.set_event_loop(self._loop)
+    def _run_to_end(self) -> None:
         # `run_forever` ends if a handler calls `loop.stop()`, or if a task that it started raises SystemExit.
         # The handlers of other partitions must continue.
         while not self._is_retired or self._tasks:
@@ -172,20 +162,8 @@ class _HandlerLoop:
                 _logger.error(  # noqa: TRY400  the exception may have secrets
                     "%s: a task started by a handler tried to end the process: %s",
                     self._name,
-                    escape(failure_text(error, self._redact).detail),
+                    escape(failure_text(error, self._definition.redact).detail),
                 )
-        self._loop.run_until_complete(_cancel_remaining_tasks())
-        self._loop.close()
-
-
-async def _cancel_remaining_tasks() -> None:
-    """Cancel the tasks that handlers started and did not await."""
-    remaining = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in remaining:
-        task.cancel()
-    if remaining:
-        await asyncio.wait(remaining, timeout=_CHECK_SECONDS)
-    await asyncio.get_running_loop().shutdown_asyncgens()
 
 
 async def _await(definition: ObserverDefinition, context: ObserverContext) -> FailureText | None:
