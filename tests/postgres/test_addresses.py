@@ -168,6 +168,10 @@ async def test_the_server_is_verified_if_the_address_asks_for_it(postgres_dsn, t
             for connect in (open_log, Projection.connect):
                 with pytest.raises((LogError, ProjectionError), match=remedy):
                     await connect(f"{dsn}?{query}")
+        with monkeypatch.context() as environment:
+            environment.setenv("PGCHANNELBINDING", "require")
+            with pytest.raises(LogError, match="not verified, which channel_binding=require demands"):
+                await open_log(f"{dsn}?sslmode=require")
         monkeypatch.setenv("SSL_CERT_FILE", str(certificate.file))
         for query in (*asking, f"sslmode=verify-full&sslrootcert={quote(str(certificate.file))}"):
             async with await open_log(f"{dsn}?{query}") as log:

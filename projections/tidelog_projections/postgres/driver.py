@@ -101,7 +101,7 @@ def _driver_options(address: PostgresAddress) -> dict[str, str]:
 
 
 def _binds_channel(address: PostgresAddress) -> bool:
-    return address.options.get("channel_binding") == "require"
+    return address.options.get("channel_binding", os.environ.get("PGCHANNELBINDING")) == "require"
 
 
 def _system_authorities() -> str:
