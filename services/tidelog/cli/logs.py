@@ -122,14 +122,15 @@ class _OutageFilter(logging.Filter):
         self._logged: dict[str, float] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if record.levelno != logging.WARNING or not isinstance(record.args, tuple):
+        is_ours = record.name.startswith("tidelog")
+        if not is_ours or record.levelno != logging.WARNING or not isinstance(record.args, tuple):
             return True
         from tidelog.log.port import LogUnavailable, OutcomeUnknown
         from tidelog_projections.errors import ProjectionUnavailable
 
         outages = LogUnavailable | OutcomeUnknown | ProjectionUnavailable
         cause = next((str(error) for error in record.args if isinstance(error, outages)), None)
-        if cause is None or not record.name.startswith("tidelog"):
+        if cause is None:
             return True
         now = time.monotonic()
         self._logged = {text: at for text, at in self._logged.items() if now - at < _OUTAGE_SECONDS}
