@@ -24,9 +24,9 @@ from pydantic import (
 )
 from pydantic_core import PydanticUndefined
 
+from tidelog.client.roundtrip import NOT_ENCRYPTED, difference, first_error, is_json, omission
 from tidelog.handler.context import JobContext
 from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
-from tidelog.handler.roundtrip import NOT_ENCRYPTED, difference, is_json, omission
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL, JsonBytes, from_python
 
@@ -52,7 +52,6 @@ class OutputNotJson(TidelogError):
     """The return value of a handler cannot be converted to JSON, or not all of it."""
 
 
-_MAX_MESSAGE_CHARS = 500
 _UNSUPPORTED: Final[dict[Any, str]] = {
     inspect.Parameter.VAR_POSITIONAL: "takes *{name}",
     inspect.Parameter.VAR_KEYWORD: "takes **{name}",
@@ -111,7 +110,7 @@ class HandlerSignature:
             model = self._model.model_validate(given)
         except ValidationError as error:
             self._bind(args, kwargs)  # raises a TypeError if an argument is missing or unknown
-            raise InvalidArguments(f"The arguments of {self._what} are wrong: {_first(error)}") from None
+            raise InvalidArguments(f"The arguments of {self._what} are wrong: {first_error(error)}") from None
         if not self._checks:
             return self._dump(model, _DUMPS[0])[1]
         return self._checked_payload(model)
@@ -137,7 +136,7 @@ class HandlerSignature:
         try:
             return list(iterator)
         except ValidationError as error:  # pydantic validates the items as they are read
-            raise self._refusal(self._names[field], f"is wrong: item {_first(error)}") from None
+            raise self._refusal(self._names[field], f"is wrong: item {first_error(error)}") from None
 
     def _dump(self, model: BaseModel, options: Mapping[str, Any]) -> tuple[dict[str, Any], JsonBytes]:
         """The given arguments as JSON values by name, and as text. Raises `InvalidArguments`."""
@@ -186,7 +185,7 @@ class HandlerSignature:
                 return self._refusal(self._names[field], loss.reason, loss.path)
         detail = type(error).__name__
         if isinstance(error, ValidationError):
-            detail, place = _first(error), error.errors()[0]["loc"]
+            detail, place = first_error(error), error.errors()[0]["loc"]
             name = str(place[0]) if place and place[0] in self._signature.parameters else name
         return self._refusal(
             name,
@@ -216,7 +215,7 @@ class HandlerSignature:
         try:
             model = self._model.model_validate_json(b"{}" if payload == NULL else payload)
         except ValidationError as error:
-            raise PayloadUndecodable(_first(error)) from None
+            raise PayloadUndecodable(first_error(error)) from None
         return {self._names[field]: getattr(model, field) for field in model.model_fields_set}
 
     def encode_output(self, value: object) -> JsonBytes:
@@ -330,11 +329,3 @@ def _schema_of(hint: Any, what: str) -> Schema:
             reason = f"{reason.partition('. Set ')[0]}. Use a model, a dataclass or plain JSON values"
         raise DefinitionError(f"pydantic cannot convert the type hint of {what} to JSON: {reason}") from None
     return schema if isinstance(schema, dict) else UNKNOWN
-
-
-def _first(error: ValidationError) -> str:
-    """The first error, in one line and without the value, which may be secret."""
-    wrong = error.errors(include_url=False, include_context=False, include_input=False)[0]
-    path = ".".join(map(str, wrong["loc"]))
-    message = f"{path}: {wrong['msg']}" if path else str(wrong["msg"])
-    return message.encode(errors="backslashreplace").decode()[:_MAX_MESSAGE_CHARS]

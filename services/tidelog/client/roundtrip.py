@@ -12,11 +12,12 @@ from datetime import datetime, time
 from math import isfinite
 from typing import Any, Final, NamedTuple
 
-from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr, ValidationError
 
 NOT_ENCRYPTED: Final = (
     "is a secret, and the log is not encrypted. Pass its name or id, and look it up where it is needed"
 )
+_MAX_MESSAGE_CHARS: Final = 500
 _SECRETS: Final = (Secret, SecretStr, SecretBytes)
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _ZONE: Final = "would lose its time zone. Use a fixed offset, and a separate field for the name of the zone"
@@ -165,6 +166,14 @@ def is_json(value: object, dumped: object) -> bool:
         return bool(dumped == value)
     except (TypeError, ValueError):  # see `_equal`
         return False
+
+
+def first_error(error: ValidationError) -> str:
+    """The first error, in one line and without the value, which may be secret."""
+    wrong = error.errors(include_url=False, include_context=False, include_input=False)[0]
+    path = ".".join(map(str, wrong["loc"]))
+    message = f"{path}: {wrong['msg']}" if path else str(wrong["msg"])
+    return message.encode(errors="backslashreplace").decode()[:_MAX_MESSAGE_CHARS]
 
 
 def _fields(value: Any) -> dict[str, Any] | None:
