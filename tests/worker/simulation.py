@@ -54,6 +54,7 @@ class Simulation:
 
     Args:
         policy: other queues.
+        max_jobs: after how many jobs it retires.
         settings: those of `WorkerSettings`.
 
     Attributes:
@@ -61,9 +62,13 @@ class Simulation:
         actions: the actions for handlers of the last call.
     """
 
-    def __init__(self, policy: DispatchPolicy | None = None, **settings: Any) -> None:
+    def __init__(
+        self, policy: DispatchPolicy | None = None, max_jobs: int | None = None, **settings: Any
+    ) -> None:
         settings = {"concurrency": 4, "lease_seconds": 60.0, "wait_seconds": 5.0, **settings}
-        self.driver = Driver(WORKER, "s", WorkerSettings(**settings), policy or Strict(["q"]), PARTITIONS)
+        self.driver = Driver(
+            WORKER, "s", WorkerSettings(**settings), policy or Strict(["q"]), PARTITIONS, max_jobs
+        )
         self.now = 1_000.0
         self.sent: list[Outgoing] = []
         self.actions: list[Action] = []

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.worker.simulation import Simulation, granting, id_of, key_of
 
-from tidelog.worker.messages import Drain, SendFailed, Stored
+from tidelog.worker.limits import WorkerRetired
+from tidelog.worker.messages import Drain, Retire, SendFailed, Stored
 from tidelog.worker.outcomes import returned
 
 
@@ -116,3 +117,34 @@ def test_a_stop_ends_in_time_without_an_engine(
     assert not sim.driver.is_done()
     sim.advance(0.1)
     assert sim.driver.is_done()
+
+
+def test_a_worker_claims_no_more_than_max_jobs_and_lets_them_finish_without_a_grace_time() -> None:
+    sim = Simulation(max_jobs=2, grace_seconds=1.0)
+    assert sim.claim().max_jobs == 2
+    quick, slow = sim.run("quick", "slow")
+    sim.end(quick)
+    assert not sim.claims
+    sim.confirm(sim.reports[0])
+    sim.advance(20)
+    sim.renew_all()
+    assert (sim.stopped, sim.driver.is_done()) == ([], False)
+    sim.end(slow)
+    sim.confirm(sim.reports[0])
+    assert sim.driver.is_done()
+    assert isinstance(sim.driver.failure, WorkerRetired)
+
+
+def test_a_retiring_worker_returns_late_grants_and_a_stop_has_its_usual_effect() -> None:
+    sim = Simulation()
+    (job,) = sim.run("a")
+    waiting = sim.claim()
+    sim.step(Retire("it is large"))
+    sim.grant(waiting, sim.job("late"))
+    assert (sim.started, sim.reported) == ([], [("q/late", "Returned")])
+    sim.confirm(sim.reports[0])
+    sim.step(Drain(0))
+    assert sim.stopped == [(key_of(job), "SHUT_DOWN")]
+    sim.end(job)
+    sim.confirm(sim.reports[0])
+    assert sim.driver.failure is None

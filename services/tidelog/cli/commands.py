@@ -62,7 +62,8 @@ def _root(
 ) -> None:
     """Background jobs for Python, on Postgres or Kafka.
 
-    Exit codes: 0 success, 1 rejected or failed, 2 wrong usage, 3 a service does not answer, 4 handlers hang.
+    Exit codes: 0 success, 1 rejected or failed, 2 wrong usage, 3 a service does not answer, 4 handlers hang,
+    5 a worker has reached --max-jobs or --max-memory.
     """
     set_up_logging(log_level or LogLevel.WARNING, is_brief=log_level is None)
 

@@ -83,7 +83,10 @@ def _run(coroutine: Coroutine[None, None, None]) -> None:
             if exit_code(error) == ExitCode.HANGING:
                 end_process(print_error(error, as_json=False))
             raise
-        await _cancel_tasks()
+        except typer.Exit as ended:
+            await _cancel_tasks(ended.exit_code)
+            raise
+        await _cancel_tasks(ExitCode.DONE)
 
     reset_signals_in_children()
     try:
@@ -102,7 +105,7 @@ def end_process(code: int) -> NoReturn:
     os._exit(code)
 
 
-async def _cancel_tasks() -> None:
+async def _cancel_tasks(code: int) -> None:
     """Cancel the remaining tasks. Exit if a handler ignores that: `asyncio.run` would never return."""
     import asyncio
 
@@ -116,4 +119,4 @@ async def _cancel_tasks() -> None:
                 "Exiting although these tasks ignored their cancellation: %s",
                 first_few(sorted(task.get_name() for task in hanging)),
             )
-            end_process(ExitCode.DONE)
+            end_process(code)

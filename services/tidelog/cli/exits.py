@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+from tidelog.runtime.supervisor import EXIT_RETIRED, ProcessFailed
 from tidelog_events.errors import TidelogError
 
 
@@ -16,6 +17,7 @@ class ExitCode(IntEnum):
     UNREACHABLE = 3
     HANGING = 4
     """Handlers of a worker hang; its supervisor must restart it."""
+    RETIRED = EXIT_RETIRED
 
 
 class UsageError(TidelogError):
@@ -47,7 +49,6 @@ def exit_code(error: TidelogError) -> int:
     from tidelog.log.kafka.options import WrongKafkaOptions
     from tidelog.monitor.access import MonitorError
     from tidelog.observer.errors import UnknownObserver
-    from tidelog.runtime.supervisor import ProcessFailed
     from tidelog.settings import SettingsError
     from tidelog.worker.dispatch import BadDispatch
     from tidelog.worker.driver import WorkerHangs

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import getpass
 import os
+import re
 import sys
 import time
 from contextlib import suppress
@@ -52,6 +53,15 @@ def duration_option(*names: str, help: str, minimum: float | None = None) -> Any
         return seconds
 
     return typer.Option(*names, parser=parse, metavar="DURATION", help=help)
+
+
+def parse_size(text: str) -> int:
+    """The bytes of `512MB` or `2GiB`. As in Kubernetes, `M` is 1,000,000 and `Mi` 1,048,576."""
+    found = re.fullmatch(r"([0-9]{1,12}(?:\.[0-9]+)?) ?([kmgt])(i?)b?", text.strip().lower())
+    size = found and int(float(found[1]) * (1_024 if found[3] else 1_000) ** (1 + "kmgt".index(found[2])))
+    if not size:
+        raise typer.BadParameter(f"{text!r} must be a size above 0 with a unit, such as 512MB or 2GiB.")
+    return size
 
 
 JobIdArgument: TypeAlias = Annotated[str, typer.Argument(metavar="ID", help="Job id: QUEUE/KEY.")]

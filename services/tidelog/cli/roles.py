@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from tidelog.cli.console import print_message
 from tidelog.cli.entry import end_process, print_error
-from tidelog.cli.exits import UsageError
+from tidelog.cli.exits import ExitCode, UsageError, missing_package
 from tidelog.cli.loading import load_app
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 from tidelog.cli.metrics import (
@@ -31,6 +32,7 @@ from tidelog.cli.options import (
     LogLevelOption,
     duration_option,
     parse_queues,
+    parse_size,
     parse_weights,
 )
 from tidelog.cli.session import read_settings, without_password
@@ -77,6 +79,14 @@ QuarantineOption = Annotated[
         "--quarantine-after",
         help="Seconds for which a job without a matching handler is returned to its queue. Then it is "
         "quarantined. 0: at once.",
+    ),
+]
+ReloadOption = Annotated[
+    bool,
+    typer.Option(
+        "--reload",
+        help="For development: restart when a Python file in this folder changes. Running jobs are returned "
+        "to their queues, without a grace time.",
     ),
 ]
 DashboardPortOption = Annotated[
@@ -132,11 +142,27 @@ async def worker(
     queues: QueuesOption = None,
     weights: WeightsOption = None,
     concurrency: ConcurrencyOption = 10,
-    processes: Annotated[int, typer.Option(min=1, help="Number of worker processes.")] = 1,
+    processes: Annotated[
+        int | None, typer.Option(min=1, help="Number of worker processes. Default: only this one.")
+    ] = None,
+    max_jobs: Annotated[
+        int | None,
+        typer.Option(min=1, help="Run so many attempts in a process, then exit with 5 to be restarted."),
+    ] = None,
+    max_memory: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_size,
+            metavar="SIZE",
+            help="If a process has more resident memory after a job, such as 512MB, finish its other jobs, "
+            "then exit with 5 to be restarted.",
+        ),
+    ] = None,
     lease_seconds: LeaseOption = 60.0,
     grace_seconds: GraceOption = 30.0,
     quarantine_after: QuarantineOption = 600.0,
     prune_schedules: PruneOption = False,
+    reload: ReloadOption = False,
     metrics: MetricsOption = None,
     metrics_file: MetricsFileOption = None,
     lifeline: LifelineOption = None,
@@ -144,22 +170,19 @@ async def worker(
     log_format: LogFormatOption = LogFormat.TEXT,
 ) -> None:
     """Run a worker, which runs the jobs of an application."""
+    options = locals() | {"max_memory": max_memory and f"{max_memory / 1_000:f}kB"}
     set_up_logging(log_level or LogLevel.INFO, log_format)
     settings = _worker_settings(queues, weights, concurrency, lease_seconds, grace_seconds, quarantine_after)
+    if reload:
+        await _run_and_reload("worker", options, lifeline)
+        return
     if metrics_file is not None:
         from tidelog.metrics.serving import count_for_parent
 
         count_for_parent(metrics_file)  # before the application creates metrics
     app = _load(target, prune=prune_schedules)
-    if processes > 1:
-        arguments = ["worker", target, "--concurrency", str(concurrency)]
-        arguments += ["--lease-seconds", str(lease_seconds), "--grace-seconds", str(grace_seconds)]
-        arguments += ["--quarantine-after", str(quarantine_after)]
-        arguments += [] if queues is None else ["--queues", queues]
-        arguments += [] if weights is None else ["--weights", weights]
-        arguments += ["--prune-schedules"] if prune_schedules else []
-        arguments += [] if log_level is None else ["--log-level", log_level.value]
-        arguments += ["--log-format", log_format.value]
+    if processes is not None and (processes > 1 or max_jobs or max_memory):
+        arguments = _command_line("worker", options | {"processes": None, "metrics": None})
         with metrics_of_children(metrics, "worker") as folder:
             async with stop_on_signals(lifeline) as stop:
                 await keep_running(
@@ -167,21 +190,26 @@ async def worker(
                 )
         return
     from tidelog.runtime.worker_role import open_worker
+    from tidelog.worker.limits import WorkerLimits, WorkerRetired
 
     metrics_enabled = serve_metrics(metrics, "worker") or metrics_file is not None
     async with stop_on_signals(lifeline) as stop:
-        await run_when_available(
-            lambda: open_worker(
-                app,
-                settings,
+        try:
+            await run_when_available(
+                lambda: open_worker(
+                    app,
+                    settings,
+                    stop,
+                    prune=prune_schedules,
+                    give_up=_exit_at_once,
+                    metrics_enabled=metrics_enabled,
+                    lifeline=lifeline,
+                    limits=WorkerLimits(max_jobs, max_memory),
+                ),
                 stop,
-                prune=prune_schedules,
-                give_up=_exit_at_once,
-                metrics_enabled=metrics_enabled,
-                lifeline=lifeline,
-            ),
-            stop,
-        )
+            )
+        except WorkerRetired:
+            raise typer.Exit(ExitCode.RETIRED) from None
 
 
 async def up(
@@ -197,6 +225,7 @@ async def up(
         bool, typer.Option("--no-monitor", help="Run without the dashboard and the HTTP API.")
     ] = False,
     port: DashboardPortOption = None,
+    reload: ReloadOption = False,
     metrics: MetricsOption = None,
     lifeline: LifelineOption = None,
     log_level: LogLevelOption = None,
@@ -207,12 +236,16 @@ async def up(
     Without settings, the log and Postgres are embedded, in the folder .tidelog. Both are created if they are
     missing.
     """
+    options = dict(locals())
+    set_up_logging(log_level or LogLevel.INFO, log_format)
+    if reload:
+        await _run_and_reload("up", options, lifeline)
+        return
     from tidelog.runtime.engine_role import open_engine
     from tidelog.runtime.observer_role import open_observers
     from tidelog.runtime.projector_role import open_projector
     from tidelog.runtime.worker_role import open_worker
 
-    set_up_logging(log_level or LogLevel.INFO, log_format)
     worker_settings = _worker_settings(
         queues,
         weights,
@@ -253,6 +286,27 @@ async def up(
         async with nullcontext() if no_monitor else _monitor(settings, port):
             # The worker stops first, so that the engine and the projector still process its last outcomes.
             await run_roles([work, decide, project, observe], stop)
+
+
+def _command_line(role: str, options: Mapping[str, object]) -> list[str]:
+    """The arguments for a child process, from the parameters of a command by name."""
+    arguments = [role, str(options["target"])]
+    for name, value in options.items():
+        if name not in {"target", "lifeline"} and value is not None and value is not False:
+            option = f"--{name.replace('_', '-')}"
+            arguments.append(option if value is True else f"{option}={value}")
+    return arguments
+
+
+async def _run_and_reload(role: str, options: Mapping[str, object], lifeline: int | None) -> None:
+    try:
+        from tidelog.runtime.reloader import run_and_reload
+    except ModuleNotFoundError as error:
+        raise missing_package(error, "reload") from None
+
+    arguments = _command_line(role, {**options, "reload": False, "grace_seconds": 0})
+    async with stop_on_signals(lifeline) as stop:
+        await run_and_reload(arguments, Path.cwd(), stop)
 
 
 async def _initialise(settings: Settings, lifeline: int | None) -> None:

@@ -22,8 +22,10 @@ logger = logging.getLogger("tidelog.cli")
 _FIRST_PAUSE_SECONDS: Final = 1.0
 _MAX_PAUSE_SECONDS: Final = 60.0
 """Backoff before a process is restarted. It is reset if the process ran for longer than the maximum."""
-_KILL_SECONDS: Final = 15.0
+KILL_SECONDS: Final = 15.0
 """Seconds between the end of the grace period and SIGKILL."""
+EXIT_RETIRED: Final = 5
+"""The exit code of a worker that has reached a limit. It is not 0, so that `Restart=on-failure` applies."""
 
 
 class ProcessFailed(TidelogError):
@@ -185,7 +187,7 @@ async def keep_running(
                 ended.cancel()
                 was_ready = was_ready or role.was_ready()
                 role.request_stop()
-                code = await role.end(timeout=grace_seconds + _KILL_SECONDS)
+                code = await role.end(timeout=grace_seconds + KILL_SECONDS)
                 if metrics_file is not None:
                     from tidelog.metrics.serving import forget_process
 
@@ -196,6 +198,9 @@ async def keep_running(
                 failed.append(code)
                 stop.set()
                 return
+            if code == EXIT_RETIRED:
+                backoff.reset()
+                continue
             if time.monotonic() - started_at > _MAX_PAUSE_SECONDS:
                 backoff.reset()
             logger.error(

@@ -21,6 +21,7 @@ from tidelog.runtime.supervisor import report_ready
 from tidelog.scheduling.sync import ScheduleSync
 from tidelog.worker.driver import WorkerHangs
 from tidelog.worker.lifespan import Lifespan
+from tidelog.worker.limits import NO_LIMITS, WorkerLimits
 from tidelog.worker.settings import WorkerSettings
 from tidelog.worker.worker import Worker
 from tidelog_events.identity import JobId
@@ -37,6 +38,7 @@ async def open_worker(
     metrics_enabled: bool,
     give_up: Callable[[WorkerHangs], object],
     lifeline: int | None = None,
+    limits: WorkerLimits = NO_LIMITS,
 ) -> AsyncIterator[Role]:
     """A worker on this event loop, with the application's lifespan and its declared schedules.
 
@@ -48,6 +50,7 @@ async def open_worker(
         metrics_enabled: whether anybody reads its metrics.
         give_up: ends the process. It is called on another thread if a hanging handler blocks this loop.
         lifeline: the socket on which the parent process learns that the worker is ready.
+        limits: when the worker retires.
     """
 
     metrics = None
@@ -73,6 +76,7 @@ async def open_worker(
             client=client,
             state=lifespan.state,
             metrics=metrics,
+            limits=limits,
         )
         lifespan.task.add_done_callback(lambda _: worker.request_stop())
         stop.add_listener(worker.request_stop)

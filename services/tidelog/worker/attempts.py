@@ -58,6 +58,8 @@ class Attempts:
         """When the first lease needs attention, so that most steps need not look at hundreds of leases."""
         self.running = 0
         """Occupied slots."""
+        self.started = 0
+        """How many attempts got a slot so far."""
 
     @property
     def is_empty(self) -> bool:
@@ -132,6 +134,7 @@ class Attempts:
         else:
             lease.occupies_slot = True
             self.running += 1
+            self.started += 1
             self._actions.append(Start(grant))
 
     def begin(self, key: LeaseKey, timeout: float | None, log: AttemptLog | None, now: float) -> None:

@@ -19,6 +19,7 @@ from tidelog.worker.attempts import SHUTDOWN_CANCEL_SECONDS, Attempts
 from tidelog.worker.claims import Claims
 from tidelog.worker.dispatch import DispatchPolicy
 from tidelog.worker.leases import Heartbeats
+from tidelog.worker.limits import WorkerRetired
 from tidelog.worker.messages import (
     Action,
     Answered,
@@ -29,6 +30,7 @@ from tidelog.worker.messages import (
     LeaseKey,
     Outgoing,
     Progressed,
+    Retire,
     SendFailed,
     Stored,
 )
@@ -70,6 +72,7 @@ class Driver:
         settings: of the worker.
         policy: shares free slots over the queues.
         partitions: of the commands topic.
+        max_jobs: it retires when it has started so many attempts.
 
     Attributes:
         failure: why the worker has to be restarted; None if it does not.
@@ -82,6 +85,7 @@ class Driver:
         settings: WorkerSettings,
         policy: DispatchPolicy,
         partitions: int,
+        max_jobs: int | None = None,
     ) -> None:
         self._worker_id = worker_id
         self._session = session
@@ -95,7 +99,9 @@ class Driver:
         self._attempts = Attempts(self._reports, heartbeats, settings, partitions)
         self._drain_from = inf
         self._grace_ends = inf
-        self.failure: WorkerHangs | None = None
+        self._max_jobs = max_jobs
+        self._retirement: WorkerRetired | None = None
+        self.failure: WorkerHangs | WorkerRetired | None = None
 
     @property
     def running(self) -> int:
@@ -139,6 +145,9 @@ class Driver:
         reason = self._attempts.check(now)
         if reason is not None and not self.is_draining:
             self._drain_for_restart(reason, now)
+        if self._retirement is not None and not (self.is_draining or self.running) and self._reports.is_empty:
+            self.failure = self._retirement
+            self._drain(self._settings.grace_seconds, now)
         return self._attempts.take_actions()
 
     def take_commands(self) -> list[Outgoing]:
@@ -148,11 +157,13 @@ class Driver:
         half, the handlers of the other one run.
         """
         now = self._now
-        if self.is_draining:
+        if not self._takes_jobs:
             claims = self._claims.withdraw(now)
         else:
-            free = self._settings.concurrency - self._attempts.running - self._claims.reserved
-            claims = self._claims.take(free, self._max_batch, now)
+            free = self._settings.concurrency - self._attempts.running
+            if self._max_jobs is not None:
+                free = min(free, self._max_jobs - self._attempts.started)
+            claims = self._claims.take(free - self._claims.reserved, self._max_batch, now)
         return [*self._attempts.take_heartbeats(now), *self._reports.take(self._max_batch, now), *claims]
 
     def next_wake(self) -> float:
@@ -163,6 +174,10 @@ class Driver:
             deadlines = (self._drain_from + WITHDRAW_SECONDS, self._grace_ends, self._closes_at)
             wake = min([wake, *(deadline for deadline in deadlines if deadline > now)])
         return wake
+
+    @property
+    def _takes_jobs(self) -> bool:
+        return not self.is_draining and self._retirement is None
 
     @property
     def _closes_at(self) -> float:
@@ -190,6 +205,8 @@ class Driver:
                 self._reports.stored(command_ids)
             case Drain(grace_seconds):
                 self._drain(grace_seconds, now)
+            case Retire(reason):
+                self._retire(reason)
             case _:
                 assert_never(event)
 
@@ -216,7 +233,11 @@ class Driver:
         sent_at = self._claims.complete(reply, now)
         if sent_at is not None:
             for grant in reply.jobs:
-                self._attempts.add(grant, sent_at, now, may_start=not self.is_draining)
+                self._attempts.add(grant, sent_at, now, may_start=self._takes_jobs)
+                if self._attempts.started == self._max_jobs:
+                    self._retire(
+                        f"it has started {plural(self._attempts.started, 'job')}, which is its limit"
+                    )
             return
         for grant in reply.jobs:
             logger.warning(
@@ -241,6 +262,11 @@ class Driver:
     def _claim_or_heartbeat_failed(self, command_id: CommandId, now: float) -> bool:
         """Note that a command has failed. Returns False if it was a report."""
         return self._claims.fail(command_id, now) or self._attempts.fail_heartbeat(command_id)
+
+    def _retire(self, reason: str) -> None:
+        if self._takes_jobs:
+            self._retirement = WorkerRetired(f"The worker retires: {reason}.")
+            logger.info("%s It finishes its running jobs, and then ends to be restarted.", self._retirement)
 
     def _drain_for_restart(self, reason: str, now: float) -> None:
         """Finish the other jobs, then end. Only a new process gets rid of handlers that hang."""

@@ -81,8 +81,14 @@ class Drain(Struct, frozen=True):
     grace_seconds: float
 
 
+class Retire(Struct, frozen=True):
+    """Stop claiming, and end when the running jobs have finished, however long they take."""
+
+    reason: str
+
+
 HandlerEvent: TypeAlias = Began | Progressed | Ended
-Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain
+Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain | Retire
 
 
 class Start(Struct, frozen=True):

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 from tidelog.client.inbox import Inbox
+from tidelog.formatting import byte_size
 from tidelog.liveness import report_liveness
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
@@ -22,13 +23,16 @@ from tidelog.log.topics import Topics
 from tidelog.threads import CallQueue, LoopThread
 from tidelog.worker.dispatch import DispatchPolicy
 from tidelog.worker.driver import Driver
+from tidelog.worker.limits import WorkerLimits, resident_bytes
 from tidelog.worker.messages import (
     Answered,
     Began,
     Drain,
+    Ended,
     Event,
     HandlerEvent,
     Outgoing,
+    Retire,
     SendFailed,
     Start,
     Stored,
@@ -64,6 +68,7 @@ class Pump:
         worker_id: also the client id for replies.
         settings: of the worker.
         policy: shares free slots over the queues.
+        limits: when the worker retires.
 
     Attributes:
         finished: done when the pump has ended. The result has the jobs whose handlers still run.
@@ -76,12 +81,14 @@ class Pump:
         worker_id: WorkerId,
         settings: WorkerSettings,
         policy: DispatchPolicy,
+        limits: WorkerLimits,
     ) -> None:
         self._open_log = open_log
         self._topics = topics
         self._worker_id = worker_id
         self._settings = settings
         self._policy = policy
+        self._limits = limits
         self._events: deque[Event] = deque()
         self._calls: CallQueue | None = None
         self._wake = asyncio.Event()
@@ -110,7 +117,14 @@ class Pump:
             inbox = Inbox(log, self._topics, ClientId(self._worker_id))
             await inbox.start()
             producer = await log.producer()
-            driver = Driver(self._worker_id, secrets.token_hex(8), self._settings, self._policy, partitions)
+            driver = Driver(
+                self._worker_id,
+                secrets.token_hex(8),
+                self._settings,
+                self._policy,
+                partitions,
+                self._limits.jobs,
+            )
             self._calls = CallQueue(asyncio.get_running_loop())
             reading = asyncio.create_task(self._read(inbox), name="tidelog worker inbox")
             reading.add_done_callback(lambda _: self._wake.set())
@@ -151,6 +165,8 @@ class Pump:
                 sending = None
             self._stalls.check()  # before the driver, which may find leases expired because of a stall
             events = [self._events.popleft() for _ in range(len(self._events))]
+            if self._limits.memory is not None and any(type(event) is Ended for event in events):
+                events += _check_memory(self._limits.memory)
             actions = driver.step(events, time.monotonic())
             for action in actions:
                 runner.perform(action)
@@ -172,6 +188,12 @@ class Pump:
                 reading.result()
             shortest = 0.0 if sending is None else _BUSY_SECONDS
             await wait_for_signal(self._wake, max(driver.next_wake() - time.monotonic(), shortest))
+
+
+def _check_memory(limit: int) -> list[Retire]:
+    if (used := resident_bytes()) <= limit:
+        return []
+    return [Retire(f"it uses {byte_size(used)} of memory, which is over its limit of {byte_size(limit)}")]
 
 
 async def _wait_for_starts(runner: Runner, count: int) -> None:

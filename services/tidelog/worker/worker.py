@@ -15,6 +15,7 @@ from tidelog.formatting import first_few
 from tidelog.log.topics import Topics
 from tidelog.worker.attempts import SHUTDOWN_CANCEL_SECONDS
 from tidelog.worker.driver import CLOSE_SECONDS, WorkerHangs
+from tidelog.worker.limits import NO_LIMITS, WorkerLimits
 from tidelog.worker.messages import Drain
 from tidelog.worker.pump import LogFactory, Pump
 from tidelog.worker.registry import JobRegistry
@@ -50,6 +51,7 @@ class Worker:
         client: the `ctx.client` of handlers.
         state: the `ctx.state` of handlers.
         metrics: counts attempts. None without `--metrics`.
+        limits: when it retires.
 
     Raises:
         BadDispatch: there is no queue to serve, or a queue or weight is invalid.
@@ -65,6 +67,7 @@ class Worker:
         client: Client,
         state: object = None,
         metrics: WorkerMetrics | None = None,
+        limits: WorkerLimits = NO_LIMITS,
     ) -> None:
         self._registry = registry
         self._settings = settings
@@ -73,7 +76,7 @@ class Worker:
         self._metrics = metrics
         self._policy = settings.policy(registry.queues)
         self._worker_id = new_worker_id()
-        self._pump = Pump(open_log, topics, self._worker_id, settings, self._policy)
+        self._pump = Pump(open_log, topics, self._worker_id, settings, self._policy, limits)
 
     @property
     def worker_id(self) -> WorkerId:
@@ -109,6 +112,7 @@ class Worker:
             UnknownTopic: the installation has no topics yet.
             WorkerHangs: too many handlers did not stop after their timeout, or the worker did not end in
                 time. Restart its process.
+            WorkerRetired: it has reached one of its limits, and finished its jobs. Restart its process.
         """
         runner = Runner(
             self._registry,
