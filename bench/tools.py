@@ -1,50 +1,51 @@
-"""The job queues that `make bench-peers` compares, with the settings that their documentation recommends."""
+"""The job queues that `make bench-peers` compares, with the settings that their documentation recommends.
+
+Earlier releases run this file too, so it uses only what they have.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import os
 import signal
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import asyncpg
 import orjson
-from tests.providers.kafka import prepare, running_kafka
 from tests.providers.packages import find_program
 
 from bench.figures import MeasureFailed
-from bench.installation import EMBEDDED, installed
-from tidelog import App
-from tidelog.client.client import Client
-from tidelog.client.newjob import NewJob
-from tidelog_events.identity import QueueName
-from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog import App, Client
+from tidelog.log.postgres.log import PostgresLog
 
 FILE: Final = "BENCH_FILE"
 """The variable with the file to which workers write a line for each job."""
 LINE_BYTES: Final = 36
 """The size of each line: two times in seconds since 1970, with microseconds."""
 _KAFKA: Final = "BENCH_KAFKA"
+_TOPIC: Final = "BENCH_TOPIC"
 _CONCURRENCY: Final = 500
 _FETCHED_AT_ONCE: Final = 250
 """For pgqueuer. With 10, its default, a drain takes several times as long."""
 _KAFKA_AT_ONCE: Final = 200
 """For taskiq, which has no call for many jobs. It is much slower if 10,000 calls wait for aiokafka."""
 _TIMEOUT_SECONDS: Final = 120.0
-_FILLER: Final = "x" * 160
+_STOP_SECONDS: Final = 5.0
+_WEEK_SECONDS: Final = 7 * 86_400
 _WITHOUT_REPLICAS: Final = "On a single broker, a power failure can lose the last confirmed jobs."
 
 app = App()
 
 
-@app.job("bench-peers", queue=QueueName("bench"))
+@app.job("bench-peers", queue="bench")
 async def ran(sent_at: float, filler: str) -> None:
     """Write when the job was sent and started, in seconds since 1970."""
     _write(sent_at, filler)
@@ -64,7 +65,33 @@ _opened: list[int] = []
 
 
 def _payload() -> dict[str, Any]:
-    return {"sent_at": time.time(), "filler": _FILLER}
+    return {"sent_at": time.time(), "filler": base64.b64encode(os.urandom(120)).decode()}
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """A run of a scenario, and its servers.
+
+    Attributes:
+        folder: an empty folder.
+        postgres: the address of a new server.
+        kafka, kafka_data: the address and the folder of a broker. Empty unless the tool uses one.
+        servers: their process ids.
+    """
+
+    tool: str
+    scenario: str
+    jobs: int
+    folder: str
+    postgres: str
+    kafka: str
+    kafka_data: str
+    servers: Sequence[int]
+
+    @property
+    def is_tuned(self) -> bool:
+        """Whether the worker is set up for many short jobs, or has the tool's defaults."""
+        return self.scenario not in {"defaults", "idle"}
 
 
 class Tool(ABC):
@@ -72,9 +99,18 @@ class Tool(ABC):
 
     Attributes:
         guarantees: what a confirmed job can rely on.
+        share: the part of a scenario's jobs that it runs, so that a slow tool does not take minutes.
     """
 
     guarantees: str
+    share = 1.0
+    uses_postgres = True
+    uses_kafka = False
+
+    def __init__(self, setup: Setup, database: Any, producer: Any) -> None:
+        self._setup = setup
+        self._database = database
+        self._producer = producer
 
     @abstractmethod
     async def enqueue(self) -> None:
@@ -90,73 +126,114 @@ class Tool(ABC):
 
     @classmethod
     @abstractmethod
-    def running(cls) -> AbstractAsyncContextManager[Running]:
-        """Start new servers, and stop them at the end."""
+    def running(cls, setup: Setup, database: Any) -> AbstractAsyncContextManager[Tool]:
+        """Install the tool, and run all of it but the worker. `database` is a connection of asyncpg."""
 
+    async def shows_ended(self, jobs: int) -> bool:  # noqa: ARG002
+        """Whether its tables, if it has any, show that all of these jobs have ended."""
+        return True
 
-Running: TypeAlias = tuple[Tool, Mapping[str, str]]
-"""A tool, and the environment of its workers."""
+    async def clean_up(self) -> None:  # noqa: B027  most tools leave it all to Postgres
+        """Do now what the tool does with ended jobs in the next days."""
+
+    def files(self, *, staying: bool = False) -> Iterable[Path]:  # noqa: ARG002
+        """Its data outside of Postgres. With `staying`, only what no retention deletes."""
+        return ()
 
 
 class Tidelog(Tool):
-    """With an engine in its own process. `enqueue` waits for its reply."""
+    """With an engine and a projector, each in its own process. `enqueue` waits for the engine's reply."""
 
     guarantees = (
         "A repeated enqueue creates no second job. The job of a lost worker runs again, and its late results"
         " are rejected. The log keeps the history."
     )
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    _ENDED = "SELECT coalesce(sum(count), 0) FROM tidelog.queue_depths WHERE state = 'Succeeded'"
+    _producer: Client
+    _engine: AsyncExitStack
 
     async def enqueue(self) -> None:
-        await self._client.enqueue(NewJob(ran.job(**_payload())))
+        await self._producer.enqueue(ran.job(**_payload()))
 
     async def enqueue_many(self, count: int) -> None:
-        await self._client.enqueue_many(
-            [NewJob(ran.job(**_payload())) for _ in range(count)], timeout=_TIMEOUT_SECONDS
-        )
+        jobs = [ran.job(**_payload()) for _ in range(count)]
+        await self._producer.enqueue_many(jobs, timeout=_TIMEOUT_SECONDS)
 
     def worker(self) -> Sequence[str]:
-        return "-m", "tidelog", "worker", "bench.tools:app", "--concurrency", str(_CONCURRENCY)
-
-    @classmethod
-    def running(cls) -> AbstractAsyncContextManager[Running]:
-        """A new installation."""
-        return cls._on(EMBEDDED)
+        if self._setup.scenario == "idle":
+            return _role("up", "bench.tools:app", "--no-monitor")
+        options = ("--concurrency", str(_CONCURRENCY)) if self._setup.is_tuned else ()
+        return _role("worker", "bench.tools:app", *options)
 
     @classmethod
     @asynccontextmanager
-    async def _on(cls, log: str) -> AsyncIterator[Running]:
-        async with installed(log) as installation:
-            environment = {"TIDELOG_LOG": installation.address, "TIDELOG_PREFIX": installation.topics.prefix}
-            yield cls(installation.client), environment
+    async def running(cls, setup: Setup, database: Any) -> AsyncIterator[Tool]:
+        """A new installation."""
+        os.environ.update(
+            TIDELOG_LOG=f"kafka://{setup.kafka}" if setup.kafka else setup.postgres,
+            TIDELOG_POSTGRES=setup.postgres,
+            TIDELOG_PREFIX=setup.scenario,
+            TIDELOG_STORE=f"{setup.folder}/store",
+        )
+        init = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "tidelog", "init", stdout=asyncio.subprocess.DEVNULL
+        )
+        if await init.wait():
+            raise MeasureFailed("`tidelog init` failed")
+        async with AsyncExitStack() as engine, AsyncExitStack() as stack:
+            client = await stack.enter_async_context(app.client())
+            if setup.scenario != "idle":
+                await engine.enter_async_context(process([sys.executable, *_role("engine")]))
+                await stack.enter_async_context(process([sys.executable, *_role("projector")]))
+                await client.resume_queue("bench", timeout=_TIMEOUT_SECONDS)
+            tool = cls(setup, database, client)
+            tool._engine = engine
+            yield tool
+
+    async def shows_ended(self, jobs: int) -> bool:
+        return bool(await self._database.fetchval(self._ENDED) == jobs)
+
+    async def clean_up(self) -> None:
+        """Start the engine again with a retention that has passed, then let the log's cleaner run."""
+        await self._engine.aclose()
+        async with process([sys.executable, *_role("engine")], {"TIDELOG_RETENTION_SUCCEEDED": "1"}):
+            await self._producer.resume_queue("bench", timeout=_TIMEOUT_SECONDS)
+            async with asyncio.timeout(10 * _TIMEOUT_SECONDS):
+                while not await self.shows_ended(0):  # noqa: ASYNC110  there is no event for it
+                    await asyncio.sleep(0.1)
+        if not self.uses_kafka:
+            later = time.time() + _WEEK_SECONDS + 3_600
+            async with await PostgresLog.open(self._setup.postgres, clock=lambda: later) as log:
+                await log.clean()
+
+    def files(self, *, staying: bool = False) -> Iterable[Path]:
+        if self.uses_kafka:
+            topics = "transitions" if staying else "*"
+            yield from Path(self._setup.kafka_data).glob(f"{self._setup.scenario}.{topics}-*/*.log")
+        if not staying:
+            yield from Path(self._setup.folder, "store").rglob("*.*")
+
+
+def _role(*arguments: str) -> Sequence[str]:
+    return "-m", "tidelog", *arguments, "--log-level", "warning"
 
 
 class TidelogSend(Tidelog):
     """`send` and `send_many` return when the log has the jobs, as an INSERT does."""
 
     async def enqueue(self) -> None:
-        await self._client.send(NewJob(ran.job(**_payload())))
+        await self._producer.send(ran.job(**_payload()))
 
     async def enqueue_many(self, count: int) -> None:
-        await self._client.send_many(
-            [NewJob(ran.job(**_payload())) for _ in range(count)], timeout=_TIMEOUT_SECONDS
-        )
+        jobs = [ran.job(**_payload()) for _ in range(count)]
+        await self._producer.send_many(jobs, timeout=_TIMEOUT_SECONDS)
 
 
 class TidelogKafka(Tidelog):
     """With its log in Kafka."""
 
     guarantees = f"{Tidelog.guarantees} {_WITHOUT_REPLICAS}"
-
-    @classmethod
-    @asynccontextmanager
-    async def running(cls) -> AsyncIterator[Running]:
-        """A new broker and installation."""
-        with _kafka() as address:
-            async with cls._on(f"kafka://{address}") as found:
-                yield found
+    uses_kafka = True
 
 
 class Pgqueuer(Tool):
@@ -166,40 +243,39 @@ class Pgqueuer(Tool):
         "The job of a lost worker runs again. Finished jobs are deleted, and a table has their history."
     )
 
-    def __init__(self, dsn: str, queries: Any) -> None:
-        self._dsn = dsn
-        self._queries = queries
-
     async def enqueue(self) -> None:
-        await self._queries.enqueue("bench", orjson.dumps(_payload()))
+        await self._producer.enqueue("bench", orjson.dumps(_payload()))
 
     async def enqueue_many(self, count: int) -> None:
         payloads = [orjson.dumps(_payload()) for _ in range(count)]
-        await self._queries.enqueue(["bench"] * count, payloads, [0] * count)
+        await self._producer.enqueue(["bench"] * count, payloads, [0] * count)
 
     def worker(self) -> Sequence[str]:
-        return "-m", "bench.tools", "pgqueuer", self._dsn
+        return "-m", "bench.tools", "pgqueuer", self._setup.postgres, str(self._setup.is_tuned)
+
+    async def shows_ended(self, jobs: int) -> bool:  # noqa: ARG002
+        return not await self._database.fetchval("SELECT EXISTS (SELECT FROM pgqueuer)")
 
     @classmethod
     @asynccontextmanager
-    async def running(cls) -> AsyncIterator[Running]:
-        """A new server with its tables."""
+    async def running(cls, setup: Setup, database: Any) -> AsyncIterator[Tool]:
+        """Its tables."""
         from pgqueuer.queries import Queries
 
-        async with _server() as dsn, asyncpg.create_pool(dsn) as pool:
+        async with asyncpg.create_pool(setup.postgres) as pool:
             queries = Queries.from_asyncpg_pool(pool)
             await queries.install()
-            yield cls(dsn, queries), {}
+            yield cls(setup, database, queries)
 
     @staticmethod
-    def work(dsn: str) -> None:
+    def work(dsn: str, is_tuned: bool) -> None:
         """Run jobs until the process is killed."""
         import uvloop
 
-        uvloop.run(Pgqueuer._work(dsn))
+        uvloop.run(Pgqueuer._work(dsn, {"batch_size": _FETCHED_AT_ONCE} if is_tuned else {}))
 
     @staticmethod
-    async def _work(dsn: str) -> None:
+    async def _work(dsn: str, options: Mapping[str, int]) -> None:
         from pgqueuer import PgQueuer
 
         async def handle(job: Any) -> None:
@@ -208,7 +284,7 @@ class Pgqueuer(Tool):
         async with asyncpg.create_pool(dsn) as pool:
             queue = PgQueuer.from_asyncpg_pool(pool)
             queue.entrypoint("bench")(handle)
-            await queue.run(batch_size=_FETCHED_AT_ONCE)
+            await queue.run(**options)
 
 
 class Procrastinate(Tool):
@@ -217,19 +293,20 @@ class Procrastinate(Tool):
     guarantees = (
         "The job of a lost worker runs again if a task of your own retries it. Finished jobs are kept."
     )
-
-    def __init__(self, dsn: str, task: Any) -> None:
-        self._dsn = dsn
-        self._task = task
+    share = 0.1
 
     async def enqueue(self) -> None:
-        await self._task.defer_async(**_payload())
+        await self._producer.defer_async(**_payload())
 
     async def enqueue_many(self, count: int) -> None:
-        await self._task.batch_defer_async(*(_payload() for _ in range(count)))
+        await self._producer.batch_defer_async(*(_payload() for _ in range(count)))
 
     def worker(self) -> Sequence[str]:
-        return "-m", "bench.tools", "procrastinate", self._dsn
+        return "-m", "bench.tools", "procrastinate", self._setup.postgres, str(self._setup.is_tuned)
+
+    async def shows_ended(self, jobs: int) -> bool:
+        ended = "SELECT count(*) FROM procrastinate_jobs WHERE status = 'succeeded'"
+        return bool(await self._database.fetchval(ended) == jobs)
 
     @staticmethod
     def _app(dsn: str) -> tuple[Any, Any]:
@@ -241,24 +318,23 @@ class Procrastinate(Tool):
 
     @classmethod
     @asynccontextmanager
-    async def running(cls) -> AsyncIterator[Running]:
-        """A new server with its tables."""
-        async with _server() as dsn:
-            peer, task = cls._app(dsn)
-            async with peer.open_async():
-                await peer.schema_manager.apply_schema_async()
-                yield cls(dsn, task), {}
+    async def running(cls, setup: Setup, database: Any) -> AsyncIterator[Tool]:
+        """Its tables."""
+        peer, task = cls._app(setup.postgres)
+        async with peer.open_async():
+            await peer.schema_manager.apply_schema_async()
+            yield cls(setup, database, task)
 
     @classmethod
-    def work(cls, dsn: str) -> None:
+    def work(cls, dsn: str, is_tuned: bool) -> None:
         """Run jobs until the process is killed."""
-        asyncio.run(cls._work(dsn))
+        asyncio.run(cls._work(dsn, {"concurrency": _CONCURRENCY} if is_tuned else {}))
 
     @classmethod
-    async def _work(cls, dsn: str) -> None:
+    async def _work(cls, dsn: str, options: Mapping[str, int]) -> None:
         peer, _ = cls._app(dsn)
         async with peer.open_async():
-            await peer.run_worker_async(concurrency=_CONCURRENCY)
+            await peer.run_worker_async(**options)
 
 
 class Taskiq(Tool):
@@ -268,40 +344,42 @@ class Taskiq(Tool):
         "A worker commits offsets every 5 s, also of unfinished jobs. If it is lost, these are lost,"
         f" and later ones run again. The topic keeps all jobs until its retention ends. {_WITHOUT_REPLICAS}"
     )
-
-    def __init__(self, task: Any) -> None:
-        self._task = task
+    uses_postgres = False
+    uses_kafka = True
 
     async def enqueue(self) -> None:
-        await self._task.kiq(**_payload())
+        await self._producer.kiq(**_payload())
 
     async def enqueue_many(self, count: int) -> None:
         for first in range(0, count, _KAFKA_AT_ONCE):
             await asyncio.gather(*(self.enqueue() for _ in range(min(_KAFKA_AT_ONCE, count - first))))
 
     def worker(self) -> Sequence[str]:
-        options = "--workers", "1", "--max-async-tasks", str(_CONCURRENCY), "--log-level", "WARNING"
+        options = ["--workers", "1", "--log-level", "WARNING"]
+        if self._setup.is_tuned:
+            options += ["--max-async-tasks", str(_CONCURRENCY)]
         return "-m", "taskiq", "worker", "bench.tools:taskiq_broker", *options
 
     @classmethod
     @asynccontextmanager
-    async def running(cls) -> AsyncIterator[Running]:
-        """A new broker with its topic."""
-        with _kafka() as address:
-            peer = taskiq_broker(address)
-            await peer.startup()
-            try:
-                yield cls(peer.find_task("bench")), {_KAFKA: address}
-            finally:
-                await peer.shutdown()
+    async def running(cls, setup: Setup, database: Any) -> AsyncIterator[Tool]:
+        """A new topic."""
+        os.environ.update({_KAFKA: setup.kafka, _TOPIC: setup.scenario})
+        peer = taskiq_broker()
+        await peer.startup()
+        try:
+            yield cls(setup, database, peer.find_task("bench"))
+        finally:
+            await peer.shutdown()
 
 
-def taskiq_broker(address: str | None = None) -> Any:
+def taskiq_broker() -> Any:
     """Taskiq's command line calls this."""
     from taskiq_aio_kafka import AioKafkaBroker
 
-    peer = AioKafkaBroker(address or os.environ[_KAFKA])
-    peer.configure_consumer(group_id="bench", auto_offset_reset="earliest")
+    topic = os.environ[_TOPIC]
+    peer = AioKafkaBroker(os.environ[_KAFKA], kafka_topic=topic)
+    peer.configure_consumer(group_id=topic, auto_offset_reset="earliest")
     peer.task("bench")(ran.function)
     return peer
 
@@ -317,21 +395,23 @@ class Celery(Tool):
         "A power failure can lose the jobs that were confirmed in the last second. The job of a lost worker"
         " runs again after an hour. Finished jobs are deleted."
     )
-
-    def __init__(self, address: str, task: Any) -> None:
-        self._address = address
-        self._task = task
+    share = 0.1
+    uses_postgres = False
 
     async def enqueue(self) -> None:
-        self._task.apply_async(kwargs=_payload())
+        self._producer.apply_async(kwargs=_payload())
 
     async def enqueue_many(self, count: int) -> None:
-        with self._task.app.producer_or_acquire() as producer:
+        with self._producer.app.producer_or_acquire() as producer:
             for _ in range(count):
-                self._task.apply_async(kwargs=_payload(), producer=producer)
+                self._producer.apply_async(kwargs=_payload(), producer=producer)
 
     def worker(self) -> Sequence[str]:
-        return "-m", "bench.tools", "celery", self._address
+        return "-m", "bench.tools", "celery", self._address(self._setup), str(self._setup.is_tuned)
+
+    @staticmethod
+    def _address(setup: Setup) -> str:
+        return f"redis+socket://{setup.folder}/redis.sock"
 
     @staticmethod
     def _app(address: str) -> tuple[Any, Any]:
@@ -342,81 +422,65 @@ class Celery(Tool):
             task_ignore_result=True,
             task_acks_late=True,  # otherwise the job of a lost worker is lost
             task_reject_on_worker_lost=True,
-            worker_prefetch_multiplier=128,  # for short jobs
         )
         return peer, peer.task(name="bench")(_write)
 
     @classmethod
     @asynccontextmanager
-    async def running(cls) -> AsyncIterator[Running]:
+    async def running(cls, setup: Setup, database: Any) -> AsyncIterator[Tool]:
         """A new server."""
         program = find_program("redis-server")
         if program is None:
             raise MeasureFailed("Celery needs Redis. Install the package redis-server.")
-        with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-            options = "--port 0 --unixsocket redis.sock --appendonly yes --appendfsync everysec"
-            async with process([program, "--dir", folder, "--logfile", "log", *options.split()]):
-                address = f"redis+socket://{folder}/redis.sock"
-                peer, task = cls._app(address)
-                with peer.connection_for_write() as connection:
-                    connection.ensure_connection(max_retries=100, interval_start=0.1, interval_step=0)
-                yield cls(address, task), {}
+        options = "--port 0 --unixsocket redis.sock --appendonly yes --appendfsync everysec"
+        async with process([program, "--dir", setup.folder, "--logfile", "log", *options.split()]):
+            peer, task = cls._app(cls._address(setup))
+            with peer.connection_for_write() as connection:
+                connection.ensure_connection(max_retries=100, interval_start=0.1, interval_step=0)
+            yield cls(setup, database, task)
 
     @classmethod
-    def work(cls, address: str) -> None:
+    def work(cls, address: str, is_tuned: bool) -> None:
         """Run jobs until the process is killed."""
-        cls._app(address)[0].worker_main(["--quiet", "worker"])
+        options = ["--prefetch-multiplier", "128"] if is_tuned else []
+        cls._app(address)[0].worker_main(["--quiet", "worker", *options])
 
 
 TOOLS: Final[Mapping[str, type[Tool]]] = {
-    "tidelog": Tidelog,
-    "tidelog, send": TidelogSend,
-    "tidelog, kafka": TidelogKafka,
     "pgqueuer": Pgqueuer,
+    "tidelog": Tidelog,
+    "tidelog-send": TidelogSend,
+    "tidelog-kafka": TidelogKafka,
     "procrastinate": Procrastinate,
-    "taskiq, kafka": Taskiq,
-    "celery, redis": Celery,
+    "taskiq-kafka": Taskiq,
+    "celery-redis": Celery,
 }
-WORKERS: Final[Mapping[str, Callable[[str], None]]] = {
+WORKERS: Final[Mapping[str, Callable[[str, bool], None]]] = {
     "pgqueuer": Pgqueuer.work,
     "procrastinate": Procrastinate.work,
     "celery": Celery.work,
 }
-"""What `python -m bench.tools NAME ADDRESS` runs."""
-
-
-@asynccontextmanager
-async def _server() -> AsyncIterator[str]:
-    with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-        server = await EmbeddedPostgres.start(Path(folder))
-        try:
-            yield server.dsn
-        finally:
-            await server.stop()
-
-
-@contextmanager
-def _kafka() -> Iterator[str]:
-    prepare()
-    with TemporaryDirectory(prefix="tidelog-bench-") as folder, running_kafka(Path(folder)) as broker:
-        yield broker.address
+"""What `python -m bench.tools NAME ADDRESS IS_TUNED` runs."""
 
 
 @asynccontextmanager
 async def process(
     command: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> AsyncIterator[None]:
-    """Run a program, and kill it and its children at the end."""
+    """Run a program. Stop it at the end, and kill what is left of it and its children."""
     started = await asyncio.create_subprocess_exec(
         *command, env={**os.environ, **(environment or {})}, start_new_session=True
     )
     try:
         yield
     finally:
+        with suppress(ProcessLookupError, TimeoutError):
+            started.terminate()  # a member of a group that is killed keeps its partitions for a while
+            await asyncio.wait_for(started.wait(), _STOP_SECONDS)
         with suppress(ProcessLookupError):
             os.killpg(started.pid, signal.SIGKILL)
         await started.wait()
 
 
 if __name__ == "__main__":
-    WORKERS[sys.argv[1]](sys.argv[2])
+    WORKERS[sys.argv[1]](sys.argv[2], sys.argv[3] == "True")
