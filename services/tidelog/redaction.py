@@ -151,6 +151,24 @@ def apply(redact: Redact, text: str) -> str:
     raise RedactionFailed
 
 
+class WithoutMessages:
+    """The `Redact` of an application with encryption, for what is not encrypted, such as logs and spans.
+
+    The messages and notes of exceptions may quote any value of a job, so they are left out.
+    """
+
+    def __init__(self, redact: Redact) -> None:
+        self._redact = redact
+
+    def __call__(self, text: str) -> str:
+        return self._redact(text)
+
+
+def apply_to_message(redact: Redact, text: str) -> str:
+    """As `apply`, for the message or a note of an exception."""
+    return "" if isinstance(redact, WithoutMessages) else apply(redact, text)
+
+
 def redacted(redact: Redact, text: str, fallback: str) -> str:
     """The text without its secrets, or `fallback` if the application's function fails."""
     try:

@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import Final, TypeVar
 
 from tidelog.client.invalid import InvalidCommand, shown
+from tidelog.encryption.envelope import MAX_DATA_KEY_CHARS, is_data_key
 from tidelog_events.commands import Command
 from tidelog_events.identity import (
     JOB_ID_PATTERN,
@@ -48,6 +49,15 @@ def check_schedule_id(text: str) -> ScheduleId:
     if _SCHEDULE_ID.fullmatch(text) is None:
         raise InvalidCommand("schedule_id", f"schedule_id {shown(text)} must have the form <queue>/<name>")
     return ScheduleId(text)
+
+
+def check_data_key(name: str) -> str:
+    """Check the name of a data key. Raises `InvalidCommand`."""
+    if not is_data_key(name):
+        raise InvalidCommand(
+            "data_key", f"data_key must be a text of 1 to {MAX_DATA_KEY_CHARS} printable characters"
+        )
+    return name
 
 
 @lru_cache(maxsize=1_024)

@@ -7,11 +7,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, TypeAlias, Unpack, cast, get_args
+from typing import Any, Literal, TypeAlias, TypeVar, Unpack, cast, get_args
 
 from tidelog.client.batch import Batch
-from tidelog.client.checking import check_command, check_job_id, check_queue, check_schedule_id
+from tidelog.client.checking import (
+    check_command,
+    check_data_key,
+    check_job_id,
+    check_queue,
+    check_schedule_id,
+)
 from tidelog.client.dispatcher import Dispatcher
+from tidelog.client.encrypting import encrypted_jobs, encrypted_schedule, encrypted_signal
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
     WITHOUT_EFFECT,
@@ -37,6 +44,9 @@ from tidelog.client.reading import LazyProjection, ProjectionOpener, Reads
 from tidelog.client.schedule import Schedule
 from tidelog.client.waiting import wait_in_thread
 from tidelog.client.workflow import Repair, Workflow
+from tidelog.encryption import Encryption, KeyStore
+from tidelog.encryption.cipher import Cipher, erase, store_of
+from tidelog.encryption.envelope import Place
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
 from tidelog.why import Why, ask_why
@@ -82,6 +92,7 @@ from tidelog_events.wire import plain
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
 from tidelog_projections.read.jobs import JobFilter
 
+RowT = TypeVar("RowT", JobRecord, ScheduleView)
 Explain: TypeAlias = Callable[[JobId], Awaitable[Why]]
 CancelResult: TypeAlias = Literal[Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED]
 
@@ -99,6 +110,8 @@ class Client:
             triggers and the closing of batches are sent a second time before this error, which is safe. Other
             commands are sent once.
         ClientClosed: the client was closed before or during the call.
+
+    With encryption, calls that write or read the values of jobs may also raise `KeyStoreUnavailable`.
     """
 
     def __init__(
@@ -106,19 +119,28 @@ class Client:
         dispatcher: Dispatcher,
         reads: Reads,
         *,
+        key_store: KeyStore | None = None,
         explain: Explain | None = None,
         wait_in_thread: Callable[[Awaitable[Any], float], Any],
     ) -> None:
         self._dispatcher = dispatcher
         self._reads = reads
+        self._key_store = key_store
         self._explain = explain
+        self.cipher = dispatcher.cipher
+        """The keys of the application. None without encryption."""
         self.wait_in_thread = wait_in_thread
         """Waits for a call of this client with that timeout, in a thread without an event loop."""
 
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, log: Log, topics: Topics, *, projection: ProjectionOpener | None = None
+        cls,
+        log: Log,
+        topics: Topics,
+        *,
+        projection: ProjectionOpener | None = None,
+        encryption: Encryption | None = None,
     ) -> AsyncIterator[Client]:
         """Open a client on a log that is already open.
 
@@ -126,6 +148,7 @@ class Client:
             log: the log. The caller closes it.
             topics: the topic names of the installation.
             projection: connects to Postgres. Called by the first call that reads.
+            encryption: that of the application.
 
         Raises:
             UnknownTopic: the topics do not exist; `tidelog init` creates them.
@@ -133,23 +156,30 @@ class Client:
         """
         partitions = await log.partitions(topics.commands)
         exchange = Exchange(lambda: nullcontext(log), topics)
-        async with cls.using(exchange, partitions, projection=projection) as client:
+        async with cls.using(exchange, partitions, projection=projection, encryption=encryption) as client:
             await exchange.log()
             yield client
 
     @classmethod
     @asynccontextmanager
     async def using(
-        cls, exchange: Exchange, partitions: int, *, projection: ProjectionOpener | None = None
+        cls,
+        exchange: Exchange,
+        partitions: int,
+        *,
+        projection: ProjectionOpener | None = None,
+        encryption: Encryption | None = None,
     ) -> AsyncIterator[Client]:
         """Open a client that connects to the log when it is first used.
 
         Args:
             exchange: its connection to the log. The client closes it.
             partitions: the number of partitions of the commands topic.
-            projection: as for `open`.
+            projection, encryption: as for `open`.
         """
         postgres = LazyProjection(projection, exchange.written)
+        key_store = store_of(encryption, postgres.open)
+        cipher = None if encryption is None else Cipher(encryption, key_store)
 
         async def explain(job_id: JobId) -> Why:
             return await ask_why(await exchange.log(), exchange.topics, await postgres.open(), job_id)
@@ -158,8 +188,9 @@ class Client:
             stack.push_async_callback(exchange.close)
             stack.push_async_callback(postgres.close)
             yield cls(
-                Dispatcher(exchange, exchange.topics.commands, partitions),
+                Dispatcher(exchange, exchange.topics.commands, partitions, cipher),
                 Reads(postgres),
+                key_store=key_store,
                 explain=explain,
                 wait_in_thread=partial(wait_in_thread, asyncio.get_running_loop()),
             )
@@ -201,7 +232,7 @@ class Client:
             timeout: seconds to wait for the reply.
             options: those of `NewJob`: queue, key, delay, due, parents, mode, tags, retry, trace_context,
                 workflow_id, priority, signal, concurrency_key, unique_key, on_conflict, batch, member_of,
-                actor, command_id.
+                data_key, actor, command_id.
 
         Raises:
             InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job was rejected, in most
@@ -292,8 +323,9 @@ class Client:
         timeout = in_seconds(timeout)
         check_on_duplicate(on_duplicate)
         given = [job if isinstance(job, NewJob) else NewJob(job) async for job in without_blocking(jobs)]
+        encrypted = await encrypted_jobs(self.cipher, given, timeout)  # all, before the first one is sent
         enqueue = partial(self._dispatcher.enqueue, atomic=atomic)
-        return await submit_many(enqueue, given, timeout, on_duplicate, together=atomic)
+        return await submit_many(enqueue, encrypted, timeout, on_duplicate, together=atomic)
 
     # Batches
 
@@ -351,7 +383,7 @@ class Client:
             if batch is None or not (page := await model.members(batch, after=after)):
                 return
             for member in page:
-                yield plain(member)
+                yield await self._readable(member)
             after = page[-1].enqueue_sequence
 
     async def close_batch(
@@ -556,7 +588,8 @@ class Client:
         """Delete a job that has ended, before its retention time is over. Takes the arguments of `cancel`.
 
         If a job that has not ended depends on it, it is deleted when that one has ended. The log keeps its
-        events, with payload, output and errors, until its own retention ends (`tidelog retention`).
+        events, with payload, output and errors, until its own retention ends (`tidelog retention`). To make
+        them unreadable, use `erase`.
 
         Raises:
             NotPurgeable: the job has not ended or does not exist.
@@ -567,12 +600,29 @@ class Client:
             Purge, job_id, timeout, Result.PURGED, actor=actor, command_id=command_id, if_version=if_version
         )
 
+    async def erase(self, data_key: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> bool:
+        """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
+
+        Its jobs that still wait are quarantined when they are due. Other processes may use the key for as
+        long as `Encryption(cache=...)` says. A later job with this `data_key` gets a new key.
+
+        Returns:
+            Whether there was such a key.
+
+        Raises:
+            KeyStoreUnavailable: the key may still exist. Repeat the call.
+        """
+        if self._key_store is None:
+            raise NoProjection("This client was opened without a store of data keys.")
+        return await erase(self._key_store, check_data_key(data_key), in_seconds(timeout))
+
     async def signal(
         self,
         key: str,
         payload: object = None,
         *,
         queue: str = DEFAULT_QUEUE,
+        data_key: str | None = None,
         actor: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> int:
@@ -584,6 +634,7 @@ class Client:
             key: as in the `Signal` of the jobs, or the id of a job.
             payload: any JSON value of up to 8,192 bytes. Handlers read it as `ctx.signal`.
             queue: the queue of the jobs.
+            data_key: encrypts the payload, as in `NewJob`. It does not inherit that of the jobs.
             actor: who sends it.
             timeout: seconds to wait for each reply. 1,000 jobs are reached at a time.
 
@@ -591,7 +642,8 @@ class Client:
             InvalidCommand: an argument is malformed, or the payload is too large.
         """
         timeout = in_seconds(timeout)
-        value = loads(request_of("signal", payload).payload)
+        text, place = request_of("signal", payload).payload, Place("signal", check_queue(queue))
+        value = loads(await encrypted_signal(self.cipher, text, place, data_key, timeout))
         command = check_command(SendSignal, actor=actor, queue=queue, key=key, payload=value)
         count = 0
         while True:
@@ -727,6 +779,7 @@ class Client:
         """
         timeout = in_seconds(timeout)
         command = schedule.command(actor=actor, command_id=command_id)
+        command = encrypted_schedule(self.cipher, command, has_secrets=schedule.has_secrets)
         await self._dispatcher.expect(command, f"put of schedule {schedule.schedule_id}", timeout, Result.OK)
 
     async def remove_schedule(
@@ -785,7 +838,7 @@ class Client:
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
         record = await (await self._reads.current(self._partition_of(known), timeout)).job(known)
-        return None if record is None else plain(record)
+        return None if record is None else await self._readable(record)
 
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until a job has ended, successfully or not: check its `state`.
@@ -800,9 +853,9 @@ class Client:
         left = await self._reads.catch_up(self._partition_of(known), timeout)
         model = await self._reads.model()
         if (ended := await model.wait_terminal(known, timeout=left)) is not None:
-            return plain(ended)
+            return await self._readable(ended)
         record = await model.job(known)
-        raise WaitTimeout(known, timeout, None if record is None else plain(record))
+        raise WaitTimeout(known, timeout, None if record is None else await self._readable(record))
 
     async def why(self, job_id: str) -> Why:
         """Explain why a job is not running. The most important reason comes first.
@@ -846,7 +899,7 @@ class Client:
         timeout = in_seconds(timeout)
         known = check_schedule_id(schedule_id)
         view = await (await self._reads.current(self._partition_of(known), timeout)).schedule(known)
-        return None if view is None else plain(view)
+        return None if view is None else await self._readable(view)
 
     async def schedules(
         self, queue: str | None = None, *, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -857,7 +910,7 @@ class Client:
         model = await self._reads.current(
             None if known is None else self._dispatcher.partition(known), timeout
         )
-        return list(map(plain, await model.schedules(known)))
+        return [await self._readable(view) for view in await model.schedules(known)]
 
     # Workflows
 
@@ -948,6 +1001,10 @@ class Client:
             for job, reply in zip(steps, replies, strict=True)
             if reply.result not in WITHOUT_EFFECT and job.wire_name != JOIN_WIRE_NAME
         ]
+
+    async def _readable(self, row: RowT) -> RowT:
+        """A row as the application gets it: decrypted, as far as it has the keys."""
+        return plain(row if self.cipher is None else await self.cipher.readable(row))
 
     def _partition_of(self, job_or_schedule_id: JobId | ScheduleId) -> Partition:
         return self._dispatcher.partition(queue_of(job_or_schedule_id))

@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from tidelog.client.checking import check_command, check_job_id
+from tidelog.client.encrypting import encrypted_jobs
 from tidelog.client.errors import (
     MAX_ATOMIC_BYTES,
     MAX_ATOMIC_JOBS,
@@ -27,6 +28,7 @@ from tidelog.client.exchange import Channel, Request, in_chunks
 from tidelog.client.ids import new_id
 from tidelog.client.many import Results, result_of, without_blocking
 from tidelog.client.newjob import NewJob
+from tidelog.encryption.cipher import Cipher
 from tidelog.formatting import plural
 from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.shell import suggest
@@ -62,10 +64,12 @@ class Dispatcher:
         channel: carries the commands and their replies.
         topic: the commands topic.
         partitions: the number of its partitions.
+        cipher: encrypts the jobs of `enqueue` and `send`.
     """
 
-    def __init__(self, channel: Channel, topic: str, partitions: int) -> None:
+    def __init__(self, channel: Channel, topic: str, partitions: int, cipher: Cipher | None = None) -> None:
         self.channel = channel
+        self.cipher = cipher
         self._topic = topic
         self._partitions = partitions
 
@@ -149,6 +153,7 @@ class Dispatcher:
         self, jobs: Sequence[NewJob], timeout: float, *, atomic: bool = False, closing: Sequence[str] = ()
     ) -> Results:
         """Enqueue jobs together, and then close the batches in `closing`."""
+        jobs = await encrypted_jobs(self.cipher, jobs, timeout)
         closes = [CloseBatch(command_id=CommandId(new_id()), job_id=JobId(job_id)) for job_id in closing]
         replies = await self._request(_enqueue_of(jobs), [*jobs, *closes], timeout, atomic=atomic)
         results: Results = {}
@@ -162,6 +167,7 @@ class Dispatcher:
 
     async def send(self, jobs: Sequence[NewJob], timeout: float) -> Results:
         """Append enqueues to the log without asking for replies."""
+        jobs = await encrypted_jobs(self.cipher, jobs, timeout)
         results: Results = {}
         for chunk in in_chunks((new, self._record(new.command(), new.queue)) for new in jobs):
             records = {new.command_id: record for new, record in chunk.items()}

@@ -39,6 +39,17 @@ class InvalidCommand(CommandRefused):
         self.message = message
 
 
+class NeedsEncryption(InvalidCommand):
+    """A secret argument or a `data_key` was to be sent without encryption."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(
+            "payload",
+            f"{what} has a data_key or a secret, and would not be encrypted. Send it with the client of an "
+            "App(encryption=...), or pass encryption to outbox.enqueue",
+        )
+
+
 class PayloadTooLarge(CommandRefused):
     """The payload is over the limit.
 
@@ -49,9 +60,10 @@ class PayloadTooLarge(CommandRefused):
 
     result = Result.PAYLOAD_TOO_LARGE
 
-    def __init__(self, job_id: str, size: int) -> None:
+    def __init__(self, job_id: str, size: int, *, is_encrypted: bool = False) -> None:
+        form = "once it is encrypted" if is_encrypted else "of compact JSON"
         super().__init__(
-            f"The payload of {job_id} has {size} bytes of compact JSON; the limit is {MAX_PAYLOAD_BYTES}. "
+            f"The payload of {job_id} has {size} bytes {form}; the limit is {MAX_PAYLOAD_BYTES}. "
             "Store the data elsewhere and enqueue a reference to it."
         )
         self.job_id = job_id

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from tidelog_events.identity import QueueName
 from tidelog_events.retry import RetryPolicy
@@ -20,3 +21,14 @@ class JobRequest:
     payload: bytes
     queue: QueueName
     retry: RetryPolicy
+    has_secrets: ClassVar[bool] = False
+
+
+class SecretJobRequest(JobRequest):
+    """A job whose payload has the values of secrets. It must be encrypted, and is not shown."""
+
+    __slots__ = ()
+    has_secrets = True
+
+    def __repr__(self) -> str:
+        return f"JobRequest(wire_name={self.wire_name!r}, payload=<with secrets>, queue={self.queue!r})"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import reprlib
 import sys
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -12,15 +13,17 @@ from typing import Final, Literal, TypeAlias, TypedDict, get_args
 
 from msgspec.structs import replace
 
-from tidelog.client.checking import check_command, check_queue
+from tidelog.client.checking import check_command, check_data_key, check_queue
 from tidelog.client.ids import new_id, now
 from tidelog.client.invalid import (
     InvalidCommand,
+    NeedsEncryption,
     PayloadTooLarge,
     TooManyParents,
     WireNameTooLong,
 )
 from tidelog.client.job_request import JobRequest
+from tidelog.encryption.envelope import Key, Place
 from tidelog.retry import Retry, policy_of
 from tidelog_events import identity
 from tidelog_events.bounds import MAX_KEY_CHARS, MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
@@ -80,6 +83,7 @@ class _SharedOptions(TypedDict, total=False):
     on_conflict: OnConflictName
     batch: bool
     member_of: str | None
+    data_key: str | None
 
 
 class StepOptions(_SharedOptions, total=False):
@@ -133,6 +137,8 @@ class NewJob:
             `Conflict`. `"replace"` cancels it if it waits, and lets it continue if it is running.
         batch: whether the job waits for members, until `Client.close_batch`. `Client.batch` does it for you.
         member_of: the id of an open batch in the same queue.
+        data_key: encrypts the job with the data key of this name, such as `user-42`, which `Client.erase`
+            deletes. 1 to 200 characters, which stay readable. It needs `App(encryption=...)`.
         actor: who enqueues the job, at most 200 characters.
         command_id: identifies this call. Repeating a call with the same id returns the first result. Random
             by default.
@@ -152,7 +158,18 @@ class NewJob:
             `job` has its own.
     """
 
-    __slots__ = ("_command", "_payload", "command_id", "job_id", "parents", "queue", "wire_name")
+    __slots__ = (
+        "_command",
+        "_payload",
+        "command_id",
+        "data_key",
+        "is_encrypted",
+        "job_id",
+        "needs_encryption",
+        "parents",
+        "queue",
+        "wire_name",
+    )
 
     def __init__(
         self,
@@ -176,6 +193,7 @@ class NewJob:
         on_conflict: OnConflictName = "reject",
         batch: bool = False,
         member_of: str | None = None,
+        data_key: str | None = None,
         actor: str | None = None,
         command_id: str | None = None,
     ) -> None:
@@ -186,6 +204,9 @@ class NewJob:
         self.job_id: str = _job_id(self.queue, key, random_id)
         self.command_id = CommandId(random_id if command_id is None else command_id)
         self.wire_name = request.wire_name
+        self.data_key = None if data_key is None else check_data_key(data_key)
+        self.needs_encryption = data_key is not None or request.has_secrets
+        self.is_encrypted = False
         options: dict[str, Json] = {}
         if command_id is not None:
             options["command_id"] = command_id
@@ -227,6 +248,15 @@ class NewJob:
             trace_context=_current_trace_context() if context is None else context,
         )
 
+    def encrypted(self, key: Key) -> NewJob:
+        """A copy whose payload is an envelope. Raises `PayloadTooLarge`."""
+        envelope = key.encrypt(self._payload, Place("payload", self.queue, self.wire_name))
+        if len(envelope) > MAX_PAYLOAD_BYTES:
+            raise PayloadTooLarge(self.job_id, len(envelope), is_encrypted=True)
+        job = copy(self)
+        job._payload, job.is_encrypted, job.needs_encryption = envelope, True, False  # noqa: SLF001
+        return job
+
     def __repr__(self) -> str:
         return f"NewJob({self.wire_name!r}, job_id={self.job_id!r})"
 
@@ -251,9 +281,16 @@ def new_follow_up(
 ) -> tuple[str, JsonBytes]:
     """The id of a follow-up, and its entry in the report of the attempt. Raises as `NewJob`."""
     new = NewJob(job, payload, key=key, **options)
-    fields = to_wire(new.command())
+    return new.job_id, follow_up_entry(new)
+
+
+def follow_up_entry(job: NewJob) -> JsonBytes:
+    """A job in the report of an attempt. Raises `NeedsEncryption`."""
+    if job.needs_encryption:
+        raise NeedsEncryption(job.job_id)
+    fields = to_wire(job.command())
     del fields["type"], fields["command_id"]
-    return new.job_id, dumps(fields)
+    return dumps(fields)
 
 
 def priority_number(priority: PriorityName | int) -> Json:

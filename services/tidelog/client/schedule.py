@@ -44,7 +44,7 @@ class Schedule:
         ValueError: `payload` is given, but `job` has its own.
     """
 
-    __slots__ = ("_checked", "_fields")
+    __slots__ = ("_checked", "_fields", "has_secrets")
 
     def __init__(
         self,
@@ -61,6 +61,7 @@ class Schedule:
         priority: PriorityName | int = DEFAULT_PRIORITY,
     ) -> None:
         request = request_of(job, payload)
+        self.has_secrets = request.has_secrets
         cron = expand_cron(cron)
         self._fields: dict[str, Json] = {
             "schedule_id": schedule_id,

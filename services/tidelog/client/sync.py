@@ -71,7 +71,7 @@ class SyncClient(BlockingClient):
             timeout: seconds to wait for the reply.
             options: those of `NewJob`: queue, key, delay, due, parents, mode, tags, retry, trace_context,
                 workflow_id, priority, signal, concurrency_key, unique_key, on_conflict, batch, member_of,
-                actor, command_id.
+                data_key, actor, command_id.
 
         Raises:
             InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job was rejected, in most
@@ -379,7 +379,8 @@ class SyncClient(BlockingClient):
         """Delete a job that has ended, before its retention time is over. Takes the arguments of `cancel`.
 
         If a job that has not ended depends on it, it is deleted when that one has ended. The log keeps its
-        events, with payload, output and errors, until its own retention ends (`tidelog retention`).
+        events, with payload, output and errors, until its own retention ends (`tidelog retention`). To make
+        them unreadable, use `erase`.
 
         Raises:
             NotPurgeable: the job has not ended or does not exist.
@@ -393,12 +394,26 @@ class SyncClient(BlockingClient):
             timeout=timeout,
         )
 
+    def erase(self, data_key: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> bool:
+        """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
+
+        Its jobs that still wait are quarantined when they are due. Other processes may use the key for as
+        long as `Encryption(cache=...)` says. A later job with this `data_key` gets a new key.
+
+        Returns:
+            Whether there was such a key.
+
+        Raises:
+            KeyStoreUnavailable: the key may still exist. Repeat the call."""
+        return self._call(Client.erase, data_key=data_key, timeout=timeout)
+
     def signal(
         self,
         key: str,
         payload: object = None,
         *,
         queue: str = DEFAULT_QUEUE,
+        data_key: str | None = None,
         actor: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> int:
@@ -410,12 +425,21 @@ class SyncClient(BlockingClient):
             key: as in the `Signal` of the jobs, or the id of a job.
             payload: any JSON value of up to 8,192 bytes. Handlers read it as `ctx.signal`.
             queue: the queue of the jobs.
+            data_key: encrypts the payload, as in `NewJob`. It does not inherit that of the jobs.
             actor: who sends it.
             timeout: seconds to wait for each reply. 1,000 jobs are reached at a time.
 
         Raises:
             InvalidCommand: an argument is malformed, or the payload is too large."""
-        return self._call(Client.signal, key=key, payload=payload, queue=queue, actor=actor, timeout=timeout)
+        return self._call(
+            Client.signal,
+            key=key,
+            payload=payload,
+            queue=queue,
+            data_key=data_key,
+            actor=actor,
+            timeout=timeout,
+        )
 
     def pause_queue(
         self,

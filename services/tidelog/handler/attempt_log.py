@@ -64,10 +64,10 @@ class AttemptLog:
                 self._lines = deque(maxlen=_MAX_RECORDS)
             self._lines.append(_line(*previous))
 
-    def appended_to(self, traceback: str) -> str:
+    def appended_to(self, traceback: str, max_bytes: int = MAX_TEXT_BYTES) -> str:
         """A `failure_detail` with the traceback, truncated if necessary, and then the lines. Never raises."""
         if self._newest is None:
-            return traceback
+            return keep_head_and_tail(traceback, max_bytes)
         lines = [*(self._lines or ()), _line(*self._newest)]
         kept: list[str] = []
         room = MAX_LOG_BYTES
@@ -80,9 +80,9 @@ class AttemptLog:
                     break
                 kept.append(line)
         if not kept:
-            return traceback
+            return keep_head_and_tail(traceback, max_bytes)
         log = _HEADING + "\n".join(reversed(kept))
-        return keep_head_and_tail(traceback, MAX_TEXT_BYTES - len(log.encode())) + log
+        return keep_head_and_tail(traceback, max_bytes - len(log.encode())) + log
 
 
 def split_detail(failure_detail: str) -> tuple[str, str]:

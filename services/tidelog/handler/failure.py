@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from types import FrameType, TracebackType
 from typing import Final
 
-from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply
+from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply, apply_to_message
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog_events.bounds import MAX_TEXT_BYTES, cut_text
 from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds, later
@@ -175,7 +175,7 @@ def shortened(text: str) -> str:
 
 def _headline(error: BaseException, redact: Redact) -> str:
     # Without the class: `InvalidToken: …` looks like the value of a token.
-    message = shortened(apply(redact, message_of(error)))
+    message = shortened(apply_to_message(redact, message_of(error)))
     return f"{_type_name(error)}: {message}" if message else _type_name(error)
 
 
@@ -213,7 +213,7 @@ def _links(error: BaseException) -> list[tuple[str, BaseException]]:
 
 def _exception_lines(error: BaseException, redact: Redact, depth: int) -> list[str]:
     lines = [_headline(error, redact)]
-    lines += [f"  note: {shortened(apply(redact, note))}" for note in notes_of(error)]
+    lines += [f"  note: {shortened(apply_to_message(redact, note))}" for note in notes_of(error)]
     if stack := _stack_lines(error.__traceback__):
         lines += apply(redact, "\n".join(stack)).split("\n")  # it quotes the source
     if isinstance(error, BaseExceptionGroup):

@@ -8,7 +8,7 @@ from typing import Final
 
 from tidelog.formatting import escape_lines
 from tidelog.handler.failure import MAX_SCANNED_CHARS, message_of, notes_of, shortened
-from tidelog.redaction import Redact, apply
+from tidelog.redaction import Redact, apply, apply_to_message
 
 _MAX_EXCEPTIONS: Final = 100
 """Of a chain, and in its groups."""
@@ -79,6 +79,6 @@ class _StandIns:
         return id(error) not in self._seen
 
     def _text(self, text: str) -> str:
-        clean = apply(self._redact, text)
+        clean = apply_to_message(self._redact, text)
         self.differ |= clean != text or len(text) >= MAX_SCANNED_CHARS
         return shortened(clean).replace("\n", "\n  ")

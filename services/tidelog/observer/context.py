@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Final, TypeAlias
 
+from tidelog.encryption.cipher import Cipher
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import JobTransition, Transition
@@ -20,6 +21,18 @@ _FIND_SECONDS: Final = 600.0
 
 async def _no_job() -> JobRecord | None:
     return None
+
+
+def decrypting(find_job: FindJob, cipher: Cipher | None) -> FindJob:
+    """Finds the same job, with its values decrypted."""
+    if cipher is None:
+        return find_job
+
+    async def find_and_decrypt() -> JobRecord | None:
+        record = await find_job()
+        return None if record is None else await cipher.readable(record)
+
+    return find_and_decrypt
 
 
 class ObserverContext:

@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, NewType, Self, TypeAlias, TypeVar, get_type_hints
 
+from tidelog.encryption import Encryption
 from tidelog.handler.django_connections import around_async_handler
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, UnknownObserver
-from tidelog.redaction import DEFAULT_REDACTOR, Redact
+from tidelog.redaction import DEFAULT_REDACTOR, Redact, WithoutMessages
 from tidelog_events.identity import InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS, NotAnInstant, from_datetime
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
@@ -128,6 +129,7 @@ class ObserverDefinition:
         parameters: what the handler takes, in order.
         redact: removes secrets from its errors.
         thread_hooks: surround a plain handler, in its thread.
+        encryption: decrypts the events and jobs that the handler gets.
     """
 
     observer_id: ObserverId
@@ -140,6 +142,7 @@ class ObserverDefinition:
     parameters: tuple[Parameter, ...]
     redact: Redact = DEFAULT_REDACTOR
     thread_hooks: tuple[ThreadHook, ...] = ()
+    encryption: Encryption | None = None
 
     async def call(self, context: ObserverContext) -> None:
         """Run the handler on the current event loop. Raises what it raises."""
@@ -205,6 +208,7 @@ def declare_observer(
     retry: RetryPolicy = DEFAULT_RETRY,
     thread_hooks: tuple[ThreadHook, ...] = (),
     redact: Redact = DEFAULT_REDACTOR,
+    encryption: Encryption | None = None,
     register: Callable[[ObserverDefinition], None],
 ) -> Callable[[HandlerT], HandlerT]:
     """Create the decorator that `App.observer` returns.
@@ -230,7 +234,8 @@ def declare_observer(
                 start=start,
                 timeout=timeout,
                 retry=retry,
-                redact=redact,
+                redact=redact if encryption is None else WithoutMessages(redact),
+                encryption=encryption,
                 thread_hooks=thread_hooks,
                 is_async=_is_async(function),
                 parameters=_parameters_of(function, subject),

@@ -9,11 +9,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tidelog.clock import Backoff, Clock, pause, wall_clock
+from tidelog.encryption import KeyStoreUnavailable
+from tidelog.encryption.cipher import Cipher
 from tidelog.formatting import escape
 from tidelog.handler.failure import FailureText
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer, Record
 from tidelog.log.topics import Topics
-from tidelog.observer.context import FindJob, ObserverContext
+from tidelog.observer.context import FindJob, ObserverContext, decrypting
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.handlers import Handlers, Refusal
@@ -36,7 +38,7 @@ class ObserverCounters:
         delivered: events whose handler returned.
         failed_tries: tries that failed or timed out.
         dead_lettered: events that it gave up on.
-        retries: retries because the log was unavailable.
+        retries: retries because the log or the key store was unavailable.
     """
 
     skipped: int = 0
@@ -59,6 +61,7 @@ class Deliveries:
     definition: ObserverDefinition
     handlers: Handlers
     clock: Clock = wall_clock
+    cipher: Cipher | None = None
     counters: ObserverCounters = field(default_factory=ObserverCounters)
     _producer: Producer | None = None
     _appending: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -83,13 +86,16 @@ class Deliveries:
         loop = asyncio.get_running_loop()
         tries = 0
         while not stop.is_set():
+            readable = event if self.cipher is None else await self._decrypt(self.cipher, event, stop)
+            if readable is None:
+                break
             tries += 1
             context = ObserverContext(
-                event,
+                readable,
                 observer_id=definition.observer_id,
                 try_number=tries,
                 is_redrive=redrives > 0,
-                find_job=find_job,
+                find_job=decrypting(find_job, self.cipher),
                 loop=loop,
             )
             failure = await self.handlers.run(context)
@@ -142,6 +148,24 @@ class Deliveries:
         if self._producer is not None:
             await self._producer.close()
             self._producer = None
+
+    async def _decrypt(self, cipher: Cipher, event: Transition, stop: asyncio.Event) -> Transition | None:
+        """Wait for the key store, without using up the handler's tries. None if `stop` is set first."""
+        backoff = Backoff()
+        while not stop.is_set():
+            try:
+                return await cipher.readable(event)
+            except KeyStoreUnavailable as error:
+                self.counters.retries += 1
+                _logger.log(
+                    backoff.log_level,
+                    "Observer %s cannot decrypt an event; retrying in %.1f s: %s",
+                    self.definition.observer_id,
+                    backoff.seconds,
+                    error,
+                )
+                await backoff.pause(stop)
+        return None
 
     async def _give_up(
         self,

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tidelog.clock import Backoff, Clock, pause, wall_clock
+from tidelog.encryption.cipher import Cipher
 from tidelog.formatting import listed
 from tidelog.log.port import Log, LogUnavailable, Member, OffsetOutOfRange, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
@@ -100,6 +101,7 @@ class Observer:
         starts: Mapping[int, int],
         settings: ObserverSettings | None = None,
         clock: Clock = wall_clock,
+        cipher: Cipher | None = None,
     ) -> None:
         self._log = log
         self._topics = topics
@@ -107,7 +109,7 @@ class Observer:
         self._observer_id = definition.observer_id
         self._settings = settings or ObserverSettings()
         self._handlers = Handlers(definition, cancel_seconds=self._settings.cancel_seconds)
-        self._deliveries = Deliveries(log, topics, definition, self._handlers, clock)
+        self._deliveries = Deliveries(log, topics, definition, self._handlers, clock, cipher)
         self._consumers: dict[int, PartitionConsumer] = {}
         self._revoked: dict[int, PartitionConsumer] = {}
         """The consumers of revoked partitions whose last try is still running."""

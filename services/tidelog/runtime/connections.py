@@ -14,6 +14,7 @@ from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
     from tidelog.client.client import Client
+    from tidelog.encryption import Encryption
     from tidelog.log.port import Log
     from tidelog.settings import Settings
     from tidelog_projections.projection import Projection
@@ -49,7 +50,9 @@ async def open_projection(settings: Settings, *, create: bool = False) -> AsyncI
 
 
 @asynccontextmanager
-async def open_client(settings: Settings, *, reads: bool = False) -> AsyncIterator[Client]:
+async def open_client(
+    settings: Settings, *, reads: bool = False, encryption: Encryption | None = None
+) -> AsyncIterator[Client]:
     """Open a client. With `reads`, it can also read from Postgres. Errors include the address of the log."""
     from tidelog.client.client import Client
     from tidelog.client.errors import CommandRefused
@@ -58,7 +61,9 @@ async def open_client(settings: Settings, *, reads: bool = False) -> AsyncIterat
     projection = partial(Projection.connect, settings.postgres) if reads else None
     async with open_log(settings) as log:
         try:
-            async with Client.open(log, settings.topics, projection=projection) as client:
+            async with Client.open(
+                log, settings.topics, projection=projection, encryption=encryption
+            ) as client:
                 yield client
         except CommandRefused:
             raise

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
+from tidelog.client.encrypting import open_cipher
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.observer import Observer, ObserverSettings, run_observer
 from tidelog.observer.offsets import start_offsets
@@ -52,7 +53,7 @@ async def _open_observer(
     settings: Settings, definition: ObserverDefinition, grace_seconds: float, *, metrics_enabled: bool
 ) -> AsyncIterator[Role]:
 
-    async with open_log(settings) as log:
+    async with open_log(settings) as log, open_cipher(definition.encryption, settings.postgres) as cipher:
         await require_topics(log, settings.topics)
         starts = await start_offsets(log, settings.topics.transitions, definition.start)
         logger.info("Observer %s started. Log: %s.", definition.observer_id, log.address)
@@ -62,7 +63,9 @@ async def _open_observer(
 
         def make() -> Observer:
             nonlocal observer
-            observer = Observer(log, settings.topics, definition, settings=chosen, starts=starts)
+            observer = Observer(
+                log, settings.topics, definition, settings=chosen, starts=starts, cipher=cipher
+            )
             return observer
 
         run = partial(run_observer, definition.observer_id, make)

@@ -20,19 +20,23 @@ from tidelog.client.client import Client
 from tidelog.client.newjob import new_follow_up
 from tidelog.client.sync import SyncClient
 from tidelog.clock import wall_clock
+from tidelog.encryption import KeyStoreUnavailable
+from tidelog.encryption.cipher import DataKeyErased
+from tidelog.encryption.envelope import Envelope, Undecryptable
 from tidelog.formatting import escape
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.django_connections import around_async_handler, uses_django
-from tidelog.handler.failure import failure_text, next_due
+from tidelog.handler.failure import FailureText, failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
-from tidelog.redaction import Redact, redacted
+from tidelog.redaction import Redact, WithoutMessages, redacted
 from tidelog.retry import BY_POLICY
 from tidelog.shell import suggest
 from tidelog.threads import CallQueue, DaemonThreads, Work
 from tidelog.worker import outcomes
+from tidelog.worker.encrypted import AttemptCipher, EncryptedAttemptLog, erased
 from tidelog.worker.messages import (
     Action,
     Began,
@@ -101,7 +105,10 @@ class HandlerExecutor:
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """One attempt. `lock` guards `has_begun` and `stop`, since a stop may come while the handler starts."""
+    """One attempt. `lock` guards `has_begun` and `stop`, since a stop may come while the handler starts.
+
+    `redact` is for logs and for the `error` of a failure, which are never encrypted.
+    """
 
     key: LeaseKey
     grant: Grant
@@ -109,6 +116,7 @@ class _Run:
     context: JobContext
     redact: Redact
     log: AttemptLog
+    cipher: AttemptCipher | None
     lock: threading.Lock = field(default_factory=threading.Lock)
     has_begun: bool = False
     began_at: float = 0.0
@@ -123,7 +131,7 @@ class Runner:
         registry: the application's jobs.
         loop: the application's event loop, for async handlers.
         cancel_by_exception: whether an async handler gets a `CancelledError` when its job is cancelled.
-        client: the `ctx.client` of handlers.
+        client: the `ctx.client` of handlers. If it has encryption, so have the attempts.
         on_event: called when a handler starts or ends, from any thread.
         state: the `ctx.state` of handlers.
         executor: a `HandlerExecutor` by default.
@@ -146,7 +154,9 @@ class Runner:
         metrics: WorkerMetrics | None = None,
     ) -> None:
         self._registry = registry
-        self._middleware = (*tracing_middleware(registry.redact), *registry.middleware)
+        self._cipher = client.cipher
+        self._redact = registry.redact if self._cipher is None else WithoutMessages(registry.redact)
+        self._middleware = (*tracing_middleware(self._redact), *registry.middleware)
         self._loop = loop
         self._calls = CallQueue(loop)
         self._cancel_by_exception = cancel_by_exception
@@ -179,19 +189,21 @@ class Runner:
         except UnroutableJob as error:
             self._on_event(Ended(key, self._unroutable(grant, error)))
             return
+        cipher = None if self._cipher is None else AttemptCipher(self._cipher, grant)
         context = JobContext(
             grant,
             client=self._client,
             sync_client=self._sync_client,
-            new_follow_up=new_follow_up,
+            new_follow_up=new_follow_up if cipher is None else cipher.new_follow_up,
             on_progress=lambda read: self._on_event(Progressed(key, read)),
             cancelled=self._executor.cancel_signal(grant),
             state=self._state,
             redact=self._registry.redact,
         )
-        log = AttemptLog(self._registry.redact, self._executor.now)
-        run = self._runs[key] = _Run(key, grant, definition, context, self._registry.redact, log)
-        if not (definition.signature.is_async or self._middleware):
+        redact, now = self._registry.redact, self._executor.now
+        log = AttemptLog(redact, now) if cipher is None else EncryptedAttemptLog(redact, now, cipher)
+        run = self._runs[key] = _Run(key, grant, definition, context, self._redact, log, cipher)
+        if not (definition.signature.is_async or self._middleware or cipher):
             self._executor.submit(grant, lambda: self._run_in_thread(run))
         elif not self._calls.call_soon(lambda: self._run_on_loop(run)):
             # The application closed its event loop before the worker ended.
@@ -250,9 +262,28 @@ class Runner:
             self._on_event(Ended(run.key, outcome))
 
     def _run_on_loop(self, run: _Run) -> None:
-        if self._begin(run):
-            run.task = self._executor.create_task(run.grant, self._loop, self._run_as_task(run))
-            run.task.add_done_callback(lambda task: self._task_done(run, task))
+        if run.cipher is not None and run.stop is None:
+            work = self._decrypt_and_run(run, run.cipher)
+        elif self._begin(run):
+            work = self._run_as_task(run)
+        else:
+            return
+        run.task = self._executor.create_task(run.grant, self._loop, work)
+        run.task.add_done_callback(lambda task: self._task_done(run, task))
+
+    async def _decrypt_and_run(self, run: _Run, cipher: AttemptCipher) -> None:
+        """The attempt begins once it has its keys, so that a slow key store cannot make it time out."""
+        try:
+            await cipher.decrypt_grant()
+        except DataKeyErased as error:
+            self._end(run, erased(run.grant, error))
+        except Undecryptable as error:
+            self._end(run, self._unroutable(run.grant, UnroutableJob(str(error))))
+        except KeyStoreUnavailable as error:
+            self._end(run, self._return(run.grant, str(error).rstrip("."), "It waits for the store."))
+        else:
+            if self._begin(run):
+                await self._run_as_task(run)
 
     async def _run_as_task(self, run: _Run) -> None:
         run.log.capture()
@@ -275,6 +306,10 @@ class Runner:
     async def _async_outcome(self, run: _Run) -> Outcome | None:
         try:
             arguments = _arguments(run)
+            if run.cipher is not None:
+                value = await self._call_through_middleware(run, arguments)
+                await run.cipher.fetch_keys_of_follow_ups()
+                return self._returned(run, value)
             if self._middleware:
                 return self._returned(run, await self._call_through_middleware(run, arguments))
             return self._returned(run, await run.definition.function(**arguments))
@@ -344,18 +379,23 @@ class Runner:
     def _unroutable(self, grant: Grant, error: UnroutableJob) -> Outcome:
         """Return a job that no handler accepts, for a while: a newer release may run it during a deploy."""
         reason = redacted(self._registry.redact, str(error), "UnroutableJob")
-        returns = grant.returned or 0
-        if sum(map(_return_delay, range(returns))) >= self._quarantine_after:
+        if sum(map(_return_delay, range(grant.returned or 0))) >= self._quarantine_after:
             return _unroutable(grant, reason)
+        return self._return(grant, reason, "If no other worker can run it, it will be quarantined.")
+
+    def _return(self, grant: Grant, reason: str, outlook: str) -> Outcome:
+        """Return a job that cannot start now, for longer each time."""
+        returns = grant.returned or 0
         # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
         # go to the same wrong worker every time.
         delay = _return_delay(returns) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
         logger.warning(
-            "Job %s (%s) is returned for %.0f s: %s. If no other worker can run it, it will be quarantined.",
+            "Job %s (%s) is returned for %.0f s: %s. %s",
             grant.job_id,
             grant.wire_name,
             delay,
             escape(reason),
+            outlook,
             extra=job_fields(grant),
         )
         due = later(self._executor.now(), from_seconds(delay))
@@ -372,11 +412,14 @@ class Runner:
                 f"OutputNotStored: {error}. The handler finished. Make it return plain JSON values, or a "
                 "reference to data stored elsewhere."
             )
-            outcome: Outcome = outcomes.not_stored(
-                run.grant, redacted(run.redact, message, "OutputNotStored"), tags
-            )
+            detail = redacted(run.redact, message, "OutputNotStored")
+            text = FailureText(detail if run.cipher is None else "OutputNotStored", detail)
+            outcome: Outcome = outcomes.failed(run.grant, text, tags, due=None)
         else:
-            outcome = outcomes.succeeded(run.grant, output, tags, run.context.follow_ups)
+            follow_ups = run.context.follow_ups
+            if run.cipher is not None:
+                output, follow_ups = run.cipher.encrypt("output", output), run.cipher.follow_ups(follow_ups)
+            outcome = outcomes.succeeded(run.grant, output, tags, follow_ups)
         if isinstance(outcome, Failure):
             log_failure(run.grant, outcome.error, due=None)
         return outcome
@@ -391,6 +434,8 @@ class Runner:
         if due is BY_POLICY and run.stop is None:
             due = run.definition.rules.due_after(error, run.grant, now)
         text = failure_text(error, run.redact)
+        if run.cipher is not None:  # the traceback will be encrypted, so it has the messages
+            text = FailureText(text.error, failure_text(error, self._registry.redact).detail)
         # Client libraries turn a cancellation into errors of their own, such as "connection interrupted".
         # `GiveUp` and `TryAgain` are deliberate: the handler knows what another attempt would do.
         if run.stop is StopReason.LEASE_LOST or (run.stop is StopReason.SHUT_DOWN and due is BY_POLICY):
@@ -455,6 +500,9 @@ def _arguments(run: _Run) -> dict[str, object]:
     try:
         arguments = signature.decode_arguments(run.grant.payload)
     except PayloadUndecodable as error:
+        if run.cipher is None and (envelope := Envelope.parse(run.grant.payload)) is not None:
+            reason = f"it is encrypted with {envelope.key_name}, and this application has no encryption"
+            raise UnroutableJob(reason) from None
         raise UnroutableJob(
             f"payload for wire name '{run.grant.wire_name}' does not fit its handler: {error}"
         ) from None

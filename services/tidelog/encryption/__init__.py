@@ -1,0 +1,10 @@
+"""Encryption of the values of jobs, and their erasure (contract section 14).
+
+Clients, workers and observers encrypt and decrypt. Engines and projectors see envelopes, which are JSON like
+any other value. `cryptography` is imported when the first `Keys` are created.
+"""
+
+from tidelog.encryption.keys import Encryption, Keys
+from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, MemoryKeyStore
+
+__all__ = ["Encryption", "KeyStore", "KeyStoreUnavailable", "Keys", "MemoryKeyStore"]

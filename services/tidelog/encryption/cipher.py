@@ -1,0 +1,175 @@
+"""`Cipher`: finds the keys of an application, also its data keys, and decrypts what a process reads."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable
+from copy import copy
+from dataclasses import is_dataclass
+from dataclasses import replace as replace_fields
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from tidelog.encryption.envelope import KEY_BYTES, Envelope, Key, Place, Undecryptable
+from tidelog.encryption.keys import Encryption
+from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, PostgresKeyStore, asking
+from tidelog_events.jsontext import JsonBytes
+from tidelog_events.specs import JobSignal
+from tidelog_events.transitions import Signalled
+
+if TYPE_CHECKING:
+    from tidelog_projections.projection import Projection
+
+STORE_SECONDS: Final = 10.0
+_MAX_CACHED: Final = 10_000
+_FIELDS: Final = {
+    "payload": "payload",
+    "output": "output",
+    "failure_detail": "traceback",
+    "traceback": "traceback",
+}
+"""The attributes of records, events and rows that may be envelopes, and the field of their `Place`."""
+
+T = TypeVar("T")
+
+_last_erasure = object()
+"""Replaced at each erasure in this process. That ends all of its caches, in any thread, without a lock."""
+
+
+class DataKeyErased(Undecryptable):
+    """The store has answered, and does not have the data key. No process can decrypt the value."""
+
+
+class _Cached(NamedTuple):
+    key: Key
+    until: float
+    erasure: object
+
+
+def store_of(encryption: Encryption | None, projection: Callable[[], Awaitable[Projection]]) -> KeyStore:
+    """The store that an application has chosen, or else the table in Postgres."""
+    chosen = None if encryption is None else encryption.store
+    return PostgresKeyStore(projection) if chosen is None else chosen
+
+
+async def erase(store: KeyStore, name: str, timeout: float = STORE_SECONDS) -> bool:
+    """Delete a data key. Returns whether there was one. Raises `KeyStoreUnavailable`."""
+    global _last_erasure
+    try:
+        async with asking(store, timeout):
+            return await store.delete(name)
+    finally:
+        _last_erasure = object()
+
+
+class Cipher:
+    """The keys of an application on one event loop. Each method may raise `KeyStoreUnavailable`."""
+
+    def __init__(self, encryption: Encryption, store: KeyStore) -> None:
+        self.current = encryption.keys.current
+        self._encryption = encryption
+        self._store = store
+        self._cache: OrderedDict[tuple[str, str], _Cached] = OrderedDict()
+
+    async def keys_to_write(
+        self, names: Iterable[str | None], timeout: float = STORE_SECONDS
+    ) -> dict[str | None, Key]:
+        """The data keys with these names, which are created if necessary, and the current key for None.
+
+        They never come from the cache: what is written with a key that another process has erased is lost.
+
+        Raises:
+            Undecryptable: this process lacks the key that a data key is wrapped with.
+        """
+        keys: dict[str | None, Key] = {None: self.current}
+        wanted = sorted({name for name in names if name is not None})
+        if not wanted:
+            return keys
+        async with asking(self._store, timeout):
+            found = dict(await self._store.get(wanted))
+            if missing := [name for name in wanted if name not in found]:
+                await self._store.add(
+                    {name: self.current.encrypt(os.urandom(KEY_BYTES), _place_of(name)) for name in missing}
+                )
+                found |= await self._store.get(missing)  # another process may have been first
+        for name in wanted:
+            if name not in found:
+                raise KeyStoreUnavailable(f"The store does not have the data key {name} that was just added.")
+            keys[name] = self._unwrap(name, found[name])
+        return keys
+
+    async def key_of(self, envelope: Envelope) -> Key:
+        """The key that an envelope names. Raises `Undecryptable`, or its subclass `DataKeyErased`."""
+        name = envelope.data_key
+        if name is None:
+            return self._own_key(envelope, "it")
+        now, erasure = time.monotonic(), _last_erasure  # before the store answers, which may take long
+        while self._cache and (
+            len(self._cache) > _MAX_CACHED or next(iter(self._cache.values())).until <= now
+        ):
+            self._cache.popitem(last=False)
+        cached = self._cache.get((name, envelope.key))
+        if cached is not None and cached.until > now and cached.erasure is erasure:
+            return cached.key
+        self._cache.pop((name, envelope.key), None)
+        async with asking(self._store, STORE_SECONDS):
+            wrapped = (await self._store.get([name])).get(name)
+        key = None if wrapped is None else self._unwrap(name, wrapped)
+        if key is None or key.id != envelope.key:
+            raise DataKeyErased(f"its data key {name!r} was erased")
+        self._cache[name, key.id] = _Cached(key, now + self._encryption.cache_seconds, erasure)
+        return key
+
+    async def decrypt(self, text: bytes, place: Place) -> bytes:
+        """The value in an envelope, or a plain value as it is. Raises `Undecryptable`."""
+        envelope = Envelope.parse(text)
+        return text if envelope is None else (await self.key_of(envelope)).decrypt(envelope, place)
+
+    async def decrypt_or_keep(self, text: bytes, place: Place) -> bytes:
+        """As `decrypt`, but a value without its key stays an envelope."""
+        try:
+            return await self.decrypt(text, place)
+        except Undecryptable:
+            return text
+
+    async def readable(self, row: T, job: object = None) -> T:
+        """A copy of a record, a schedule, an event or a row, with the values decrypted that can be.
+
+        `job` has the queue and the wire name, if the row does not.
+        """
+        queue, wire_name = (getattr(job or row, name, "") for name in ("queue", "wire_name"))
+        changes: dict[str, Any] = {}
+        for name, field in _FIELDS.items():
+            value = getattr(row, name, None)
+            is_signal = isinstance(row, Signalled | JobSignal)
+            place = Place("signal", queue) if is_signal else Place(field, queue, wire_name)
+            if isinstance(value, bytes):
+                changes[name] = JsonBytes(await self.decrypt_or_keep(value, place))
+            elif isinstance(value, str) and Envelope.parse(value) is not None:
+                changes[name] = (await self.decrypt_or_keep(value.encode(), place)).decode(errors="replace")
+        if isinstance(signal := getattr(row, "signal", None), JobSignal):
+            changes["signal"] = await self.readable(signal, row)
+        if is_dataclass(row) and not hasattr(row, "__struct_fields__"):
+            return replace_fields(row, **changes)  # type: ignore[type-var]
+        result = copy(row)
+        for name, value in changes.items():
+            setattr(result, name, value)
+        return result
+
+    def _own_key(self, envelope: Envelope, what: str) -> Key:
+        key = self._encryption.keys.by_id.get(envelope.key)
+        if key is None:
+            raise Undecryptable(f"{what} is encrypted with {envelope.key_name}, which this process lacks")
+        return key
+
+    def _unwrap(self, name: str, wrapped: bytes) -> Key:
+        envelope = Envelope.parse(wrapped)
+        if envelope is None:
+            raise Undecryptable(f"the data key {name!r} is damaged in its store")
+        key = self._own_key(envelope, f"the data key {name!r}")
+        return Key.for_data(name, key.decrypt(envelope, _place_of(name)))
+
+
+def _place_of(data_key: str) -> Place:
+    return Place(f"data_key:{data_key}")

@@ -1,0 +1,130 @@
+"""The envelope: an encrypted value as JSON (contract section 14).
+
+Each value is encrypted with a key of its own, derived from a salt of 24 bytes. So the nonce can be constant.
+AES-GCM with one key and random nonces is safe for 2**32 values, which a busy installation writes in days.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from tidelog_events.errors import TidelogError
+from tidelog_events.jsontext import JsonBytes
+
+KEY_BYTES: Final = 32
+KEY_ID: Final = re.compile(r"[A-Za-z0-9._:@+=-]{1,64}")
+MAX_DATA_KEY_CHARS: Final = 200
+_SALT_BYTES: Final = 24
+_TAG_BYTES: Final = 16
+_NONCE: Final = bytes(12)
+# The first byte of each HMAC's message says what it derives, so that no result has two uses.
+_VALUE_KEY, _FIXED_SALT, _DATA_KEY_ID = b"\x01", b"\x02", b"\x03"
+
+
+class Undecryptable(TidelogError):
+    """This process lacks the key of an envelope, or the envelope was changed or belongs elsewhere."""
+
+
+class Place(NamedTuple):
+    """Where a value belongs. Its envelope cannot be decrypted anywhere else."""
+
+    field: str
+    queue: str = ""
+    wire_name: str = ""
+
+
+def is_data_key(name: object) -> bool:
+    """Whether this may be the name of a data key."""
+    return isinstance(name, str) and 0 < len(name) <= MAX_DATA_KEY_CHARS and name.isprintable()
+
+
+class Envelope(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """An encrypted value. `key` is the id of its key, and `data_key` the name if that is a data key."""
+
+    version: Literal[1] = msgspec.field(name="$encrypted")
+    key: str
+    data_key: str | None = None
+    data: bytes
+
+    @staticmethod
+    def parse(text: bytes | str) -> Envelope | None:
+        """The envelope in a JSON value or a traceback. None if it is a plain one."""
+        if not ('"$encrypted"' in text if isinstance(text, str) else b'"$encrypted"' in text):
+            return None
+        try:
+            found = _DECODER.decode(text)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
+            return None
+        # Anybody who may enqueue can write these names, and they reach logs and the key store.
+        is_valid = KEY_ID.fullmatch(found.key) and (found.data_key is None or is_data_key(found.data_key))
+        return found if is_valid else None
+
+    @property
+    def key_name(self) -> str:
+        """Its key, for messages."""
+        return f"key {self.key}" if self.data_key is None else f"data key {self.data_key}"
+
+
+_DECODER: Final = msgspec.json.Decoder(Envelope)
+_ENCODER: Final = msgspec.json.Encoder()
+
+
+class Key:
+    """A key of the application, or a data key. Raises `ModuleNotFoundError` without `cryptography`."""
+
+    __slots__ = ("_aes", "_secret", "data_key", "id")
+
+    def __init__(self, key_id: str, secret: bytes, data_key: str | None = None) -> None:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        self.id = key_id
+        self.data_key = data_key
+        self._secret = secret
+        self._aes = AESGCM
+
+    @classmethod
+    def for_data(cls, name: str, secret: bytes) -> Key:
+        """A data key. Its id tells it from those that had the same name and were erased."""
+        return cls(hmac.digest(secret, _DATA_KEY_ID, "sha256")[:8].hex(), secret, name)
+
+    def encrypt(self, plain: bytes, place: Place, *, repeatable: bool = False) -> JsonBytes:
+        """The envelope of a value. If it is `repeatable`, the same value and place give the same one."""
+        bound = self._associated_data(place)
+        salt = (
+            self._derive(_FIXED_SALT + bound + plain)[:_SALT_BYTES] if repeatable else os.urandom(_SALT_BYTES)
+        )
+        return self._envelope(salt + self._aes(self._derive(_VALUE_KEY + salt)).encrypt(_NONCE, plain, bound))
+
+    def decrypt(self, envelope: Envelope, place: Place) -> bytes:
+        """The value in an envelope that names this key. Raises `Undecryptable`."""
+        from cryptography.exceptions import InvalidTag
+
+        salt, sealed = envelope.data[:_SALT_BYTES], envelope.data[_SALT_BYTES:]
+        aes = self._aes(self._derive(_VALUE_KEY + salt))
+        try:
+            return aes.decrypt(_NONCE, sealed, self._associated_data(place))
+        except InvalidTag:
+            raise Undecryptable(
+                f"its {place.field} does not match {envelope.key_name}: it was encrypted with another key "
+                "of that name, for another queue or job type, or it was changed"
+            ) from None
+
+    def capacity(self, envelope_bytes: int) -> int:
+        """The size of the largest value whose envelope has at most so many bytes."""
+        return (envelope_bytes - len(self._envelope(b""))) // 4 * 3 - _SALT_BYTES - _TAG_BYTES
+
+    def _envelope(self, data: bytes) -> JsonBytes:
+        return JsonBytes(_ENCODER.encode(Envelope(version=1, key=self.id, data_key=self.data_key, data=data)))
+
+    def _derive(self, message: bytes) -> bytes:
+        return hmac.digest(self._secret, message, "sha256")
+
+    def _associated_data(self, place: Place) -> bytes:
+        """Each part has its length before it, so that no two places have the same bytes."""
+        parts = map(str.encode, (*place, self.id, self.data_key or ""))
+        return b"".join([len(part).to_bytes(4, "big") + part for part in parts])

@@ -1,0 +1,80 @@
+"""`Keys` and `Encryption`: what an application says about its encryption."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Final
+
+from tidelog.encryption.envelope import KEY_BYTES, KEY_ID, Key
+from tidelog.encryption.stores import KeyStore
+from tidelog_events.spellings import in_seconds
+
+_NEW_KEY: Final = "Create one with `openssl rand -base64 32`, and pass base64.b64decode(text)"
+
+
+class Keys:
+    """The keys of an application. `current` encrypts, and each of them decrypts what it has encrypted.
+
+    Args:
+        keys: 32 random bytes for each id. An id has 1 to 64 characters of `A-Z a-z 0-9 . _ : @ + = -`. It is
+            not secret: each envelope has it.
+        current: the id of the key that encrypts. It may be left out if there is only one.
+
+    Raises:
+        ValueError: an id or a key is malformed, or `current` is not among them.
+        ModuleNotFoundError: `cryptography` is not installed.
+    """
+
+    def __init__(self, keys: Mapping[str, bytes], *, current: str | None = None) -> None:
+        if not keys or not hasattr(keys, "items"):
+            raise ValueError('keys must have at least one id and its key: Keys({"2026-12": key})')
+        for key_id, secret in keys.items():
+            if type(key_id) is not str or KEY_ID.fullmatch(key_id) is None:
+                # Not quoted: if id and key were swapped, this is the key.
+                raise ValueError("the id of a key must be 1 to 64 characters of A-Z a-z 0-9 . _ : @ + = -")
+            if not isinstance(secret, bytes | bytearray):
+                raise ValueError(f"the key {key_id!r} is a {type(secret).__name__}, not bytes. {_NEW_KEY}")  # noqa: TRY004
+            if len(secret) != KEY_BYTES:
+                raise ValueError(f"the key {key_id!r} has {len(secret)} bytes, not {KEY_BYTES}. {_NEW_KEY}")
+        if current is None and len(keys) == 1:
+            [current] = keys
+        if current is None or current not in keys:
+            raise ValueError(f"current must be the id of one of the keys: {', '.join(keys)}")
+        try:
+            self.by_id = {key_id: Key(key_id, bytes(secret)) for key_id, secret in keys.items()}
+        except ModuleNotFoundError as error:
+            message = "Encryption needs cryptography. Run: pip install 'tidelog[encryption]'"
+            raise ModuleNotFoundError(message, name=error.name) from None
+        self.current = self.by_id[current]
+
+    def __repr__(self) -> str:
+        return f"Keys({list(self.by_id)}, current={self.current.id!r})"
+
+
+class Encryption:
+    """Encrypts the payloads, outputs, signals and tracebacks of an application. Pass it to `App`.
+
+    Args:
+        keys: the application's keys.
+        store: where data keys are kept. By default in the table `tidelog.data_keys`.
+        cache: for how many seconds a process reads with a data key before it asks the store again. For so
+            long after an `erase`, other processes may still use the key. 0 turns the cache off.
+
+    Raises:
+        TypeError: `keys` are not `Keys`, or `store` lacks a method.
+        ValueError: `cache` is negative.
+    """
+
+    def __init__(self, keys: Keys, *, store: KeyStore | None = None, cache: float | timedelta = 10.0) -> None:
+        if not isinstance(keys, Keys):
+            raise TypeError(f'keys is a {type(keys).__name__}; pass Keys({{"2026-12": key}})')
+        if store is not None and not isinstance(store, KeyStore):
+            raise TypeError(f"store is a {type(store).__name__}; a KeyStore has get, add and delete")
+        self.keys = keys
+        self.store = store
+        self.cache_seconds = in_seconds(cache)
+        if not self.cache_seconds >= 0:
+            raise ValueError(f"cache is {cache}; it must be 0 seconds or more")
+        self.postgres: Callable[[], str] | None = None
+        """Returns the address of the application's Postgres, for the outbox, which has no client."""
