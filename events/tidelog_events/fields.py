@@ -36,7 +36,7 @@ from tidelog_events.instants import (
     from_seconds,
     parse_instant,
 )
-from tidelog_events.jsontext import HugeInt, Json, JsonBytes, NotStorable, dumps
+from tidelog_events.jsontext import HugeInt, Json, JsonBytes, NotStorable, dumps, loads
 from tidelog_events.wire import NO_TAGS, Tag, Tags
 
 Schema: TypeAlias = dict[str, Any]
@@ -71,11 +71,10 @@ class Field:
 def _string(value: Any) -> str:
     if not isinstance(value, str):
         raise InvalidValue("must be a string")
-    if not value.isascii():
-        try:
-            value.encode()
-        except UnicodeEncodeError:
-            raise InvalidValue("must not contain a lone surrogate") from None
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise InvalidValue("must not contain a lone surrogate") from None
     return value
 
 
@@ -83,7 +82,7 @@ def text(min_chars: int = 0, max_chars: int | None = None) -> Field:
     """A string."""
 
     def read(value: Any) -> str:
-        found = _string(value)
+        found = value if type(value) is str and value.isascii() else _string(value)
         if len(found) < min_chars:
             raise InvalidValue(f"has {len(found)} characters; at least {min_chars} required")
         if max_chars is not None and len(found) > max_chars:
@@ -110,7 +109,7 @@ def whole_number(minimum: int | None = None, maximum: int | None = None) -> Fiel
     """An integer of any size between the bounds."""
 
     def read(value: Any) -> int:
-        if isinstance(value, HugeInt):  # any number beyond all bounds, attempts and leases
+        if type(value) is HugeInt:  # any number beyond all bounds, attempts and leases
             value = -(1 << 63) if value.digits.startswith("-") else 1 << 63
         if type(value) is not int:
             raise InvalidValue("must be an integer")
@@ -306,9 +305,25 @@ def _field_of(hint: Any) -> Field:
         if issubclass(hint, bool):
             return Field(_read_boolean, {"type": "boolean"})
         if issubclass(hint, Struct):
-            return object_of(hint)
+            return _shared(object_of(hint)) if hint.__struct_config__.frozen else object_of(hint)
     (only,) = (part for part in get_args(hint) if part not in (NoneType, UnsetType))
     return _field_of(only)
+
+
+def _shared(field: Field) -> Field:
+    """The same, but equal values are checked once and share their object: the retry policy of many jobs."""
+
+    @lru_cache(maxsize=256)
+    def read_text(text: JsonBytes) -> Any:
+        return field.read(loads(text))
+
+    def read(value: Any) -> Any:
+        try:
+            return read_text(dumps(value))
+        except NotStorable:
+            return field.read(value)
+
+    return Field(read, field.schema)
 
 
 def _allows_null(hint: Any) -> bool:
@@ -330,13 +345,20 @@ def declared_fields(cls: type[Struct]) -> dict[str, DeclaredField]:
 
 
 @lru_cache(maxsize=1_024)  # a program sends the same fields again and again
-def _fields_to_read(cls: type[Struct], names: tuple[str, ...]) -> list[tuple[str, DeclaredField]]:
-    """The named and the required fields, in the order of validation. Raises `InvalidValue`."""
+def _fields_to_read(cls: type[Struct], *names: str) -> list[tuple[str, Callable[[Any], Any], DeclaredField]]:
+    """The named and the required fields with their readers, in the order of validation.
+
+    Raises `InvalidValue` for an unknown name.
+    """
     fields = declared_fields(cls)
     for name in names:
         if name not in fields and name != cls.__struct_config__.tag_field:
             raise InvalidValue("is an unknown field", f".{name}")
-    return [(name, declared) for name, declared in fields.items() if declared.is_required or name in names]
+    return [
+        (name, declared.field.read, declared)
+        for name, declared in fields.items()
+        if declared.is_required or name in names
+    ]
 
 
 def object_of(cls: type[Struct]) -> Field:
@@ -360,11 +382,11 @@ def read_fields(cls: type[StructT], given: Mapping[str, Json]) -> StructT:
         InvalidValue: names the first unknown field, or else the first invalid one in the order of the class.
     """
     values: dict[str, Any] = {}
-    for name, declared in _fields_to_read(cls, tuple(given)):
+    for name, read, declared in _fields_to_read(cls, *given):
         value = given.get(name)
         if value is not None:
             try:
-                values[name] = declared.field.read(value)
+                values[name] = read(value)
             except InvalidValue as error:
                 raise InvalidValue(error.message, f".{name}{error.path}") from None
         elif declared.takes_null and name in given:

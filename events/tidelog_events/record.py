@@ -16,7 +16,7 @@ from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, loads
-from tidelog_events.specs import BatchCounts, JobHeader, JobSignal, JobSpec, Progress, copy_optional_fields
+from tidelog_events.specs import BatchCounts, JobHeader, JobSignal, JobSpec, Progress, copy_job_spec
 from tidelog_events.states import DependencyMode, JobState
 from tidelog_events.transitions import (
     BatchClosed,
@@ -44,7 +44,7 @@ from tidelog_events.transitions import (
     Signalled,
     Succeeded,
 )
-from tidelog_events.wire import Tags, derive
+from tidelog_events.wire import NO_TAGS, Tags, derive
 
 
 class JobRecord(JobHeader, JobSpec):
@@ -100,8 +100,8 @@ class JobRecord(JobHeader, JobSpec):
         return self.state is JobState.CANCELLED and CancelCause.parse(self.terminal_cause).is_revivable
 
     @classmethod
-    def created(cls, event: Enqueued, **others: Any) -> Self:
-        """Create the record of a new job. `others` are the fields that a subclass adds."""
+    def created(cls, event: Enqueued) -> Self:
+        """Create the record of a new job."""
         record = cls(
             job_id=event.job_id,
             queue=event.queue,
@@ -109,25 +109,19 @@ class JobRecord(JobHeader, JobSpec):
             state=event.state,
             enqueue_sequence=event.sequence,
             due_time=event.due_time,
-            mode=event.mode,
-            parents_remaining=event.parents_remaining,
-            terminal_at=event.terminal_at,
-            terminal_cause=event.terminal_cause,
             enqueued_at=event.at,
             updated_at=event.at,
             partition=event.partition,
             sequence=event.sequence,
-            version=event.sequence,
-            payload=event.payload,
-            tags=event.tags,
-            retry=event.retry,
-            trace_context=event.trace_context,
-            workflow_id=event.workflow_id,
-            schedule_id=event.schedule_id,
-            member_of=event.member_of,
-            **others,
         )
-        copy_optional_fields(event, record)
+        # An assignment takes half as long as an argument.
+        record.version = event.sequence
+        record.mode = event.mode
+        record.parents_remaining = event.parents_remaining
+        record.terminal_at = event.terminal_at
+        record.terminal_cause = event.terminal_cause
+        record.member_of = event.member_of
+        copy_job_spec(event, record)
         if event.signal is not None:
             record.signal = derive(JobSignal, event.signal)
         if event.batch:
@@ -161,7 +155,7 @@ def _end_lease(record: JobRecord) -> None:
 
 
 def _add_tags(record: JobRecord, added: Tags) -> None:
-    if added:
+    if added is not NO_TAGS and added:
         record.tags = Tags(Tags((*record.tags, *added))[:MAX_JOB_TAGS])
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 from tidelog_events.bounds import (
     MAX_EXACT_INTEGER,
@@ -75,12 +75,18 @@ _read_optional_fields: Final = attrgetter(*_OPTIONAL_FIELDS)
 _OPTIONAL_DEFAULTS: Final = _read_optional_fields(JobSpec())
 
 
-def copy_optional_fields(source: object, target: object) -> None:
-    """Copy every field of `JobSpec` that is not in `_REQUIRED_FIELDS` to an object that has its default.
+def copy_job_spec(source: Any, target: Any) -> None:
+    """Copy the fields of `JobSpec` to a new event, record or grant.
 
-    The code that creates events, records and grants passes the required fields to the constructor, because
-    `derive` takes three times as long. Most jobs use none of the others.
+    It runs three times for each job, and a loop takes three times as long as assignments. So there is a loop
+    only for the optional fields, which most jobs do not use.
     """
+    target.payload = source.payload
+    target.tags = source.tags
+    target.retry = source.retry
+    target.trace_context = source.trace_context
+    target.workflow_id = source.workflow_id
+    target.schedule_id = source.schedule_id
     if _read_optional_fields(source) != _OPTIONAL_DEFAULTS:
         for name in _OPTIONAL_FIELDS:
             setattr(target, name, getattr(source, name))

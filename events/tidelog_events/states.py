@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
 
 class JobState(StrEnum):
@@ -28,6 +29,11 @@ class JobState(StrEnum):
     # `Enum.__hash__` is written in Python, and would slow down each lookup in a set or dict of states.
     __hash__ = str.__hash__
 
+
+SCHEDULED: Final = JobState.SCHEDULED
+LEASED: Final = JobState.LEASED
+SUCCEEDED: Final = JobState.SUCCEEDED
+"""For code that runs for each job. In Python 3.11, reading a member of an enum takes as long as two calls."""
 
 STATE_ORDINALS = {
     JobState.SCHEDULED: 0,

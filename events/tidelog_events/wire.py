@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
+from operator import attrgetter
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar, cast, dataclass_transform, get_type_hints
 
 import msgspec
@@ -138,13 +139,6 @@ _READERS: Final[dict[type, Callable[[Any], object]]] = {
 }
 
 
-def _write(value: object) -> object:
-    write = _WRITERS.get(type(value))
-    if write is None:
-        raise TypeError(f"{type(value).__name__} cannot be written as JSON")
-    return write(value)
-
-
 def _read(cls: type, value: object) -> object:
     try:
         return _READERS[cls](value)
@@ -152,7 +146,10 @@ def _read(cls: type, value: object) -> object:
         raise ValueError(str(error)) from None
 
 
-_encoder: Final = msgspec.json.Encoder(enc_hook=_write)
+# The encoder needs a writer 20 times for each job. As properties, most are found and run without Python code.
+for _cls, _writer in _WRITERS.items():
+    setattr(_cls, "_json_value", property(_writer))  # noqa: B010  only the encoder knows it
+_encoder: Final = msgspec.json.Encoder(enc_hook=attrgetter("_json_value"))
 
 
 @cache
@@ -162,7 +159,10 @@ def _decoder(cls: type[StructT]) -> msgspec.json.Decoder[StructT]:
 
 def encode(value: object) -> bytes:
     """Encode a message, or a Python value that contains messages, as JSON."""
-    return _encoder.encode(value)
+    try:
+        return _encoder.encode(value)
+    except AttributeError as error:
+        raise TypeError(f"{type(error.obj).__name__} cannot be written as JSON") from None
 
 
 def decode(cls: type[StructT], text: bytes) -> StructT:
@@ -218,6 +218,17 @@ def encodable(message: StructT) -> StructT:
         if type(tags := getattr(message, name)) is tuple:
             restored[name] = Tags(tags) if tags else NO_TAGS
     return replace(message, **restored) if restored else message
+
+
+def constructor(cls: type[MessageT]) -> Callable[..., MessageT]:
+    """A faster way to create messages with many fields. The caller may set required fields afterwards.
+
+    It copies a blank message, because Python 3.11 packs the arguments of a class with a metaclass into a dict
+    and unpacks them again. A message that lacks a required field cannot be encoded.
+    """
+    if any(field.default_factory is not NODEFAULT for field in fields(cls)):
+        raise TypeError(f"all objects of {cls.__name__} would share a mutable default")
+    return partial(replace, cls(**{field.name: NODEFAULT for field in fields(cls) if field.required}))
 
 
 @cache

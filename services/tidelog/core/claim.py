@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from heapq import heapify, heappop, heapreplace
+from typing import Final
 
 from msgspec import UNSET
 
@@ -14,9 +15,12 @@ from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.instants import later
 from tidelog_events.replies import ClaimReply, Grant
-from tidelog_events.specs import copy_optional_fields
-from tidelog_events.states import JobState
+from tidelog_events.specs import copy_job_spec
+from tidelog_events.states import LEASED
 from tidelog_events.transitions import Leased
+from tidelog_events.wire import constructor
+
+_new_grant: Final = constructor(Grant)
 
 
 def claim(decision: Decision, command: Claim) -> None:
@@ -119,7 +123,7 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
             Leased(
                 **fields,
                 actor=command.actor,
-                state=JobState.LEASED,
+                state=LEASED,
                 attempt=job.attempt + 1,
                 worker_id=command.worker_id,
                 lease_expiry=expiry,
@@ -133,7 +137,7 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
 def _grant_of(job: Job) -> Grant:
     if job.lease is None or job.lease_expiry is None:
         raise ValueError(f"{job.job_id} was granted, but has no lease")
-    grant = Grant(
+    grant = _new_grant(
         job_id=job.job_id,
         queue=job.queue,
         wire_name=job.wire_name,
@@ -144,15 +148,11 @@ def _grant_of(job: Job) -> Grant:
         due_time=job.due_time,
         returned=job.returned or UNSET,
         expired=job.expired or UNSET,
-        payload=job.payload,
-        tags=job.tags,
-        retry=job.retry,
-        trace_context=job.trace_context,
-        workflow_id=job.workflow_id,
-        schedule_id=job.schedule_id,
+        signal=job.signal,
+        batch=job.batch,
+        member_of=job.member_of,
     )
-    copy_optional_fields(job, grant)
-    grant.signal, grant.batch, grant.member_of = job.signal, job.batch, job.member_of
+    copy_job_spec(job, grant)
     return grant
 
 

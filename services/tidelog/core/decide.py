@@ -132,7 +132,8 @@ def end_parked_waits(state: PartitionState, now: Instant) -> Decision:
 
 
 def _begin(state: PartitionState, now: Instant) -> Decision:
-    state.now = max(state.now, now)
+    if now > state.now:
+        state.now = now
     if now >= state.next_sweep:
         state.forget_idle_queues()
     return Decision(state, state.now)
@@ -164,11 +165,13 @@ def partition_for(command: Command, partitions: int) -> int | Invalid | None:
     Returns `Invalid` if its rows belong to several partitions, and None if it has no rows: any partition may
     decide it.
     """
-    found = {partition_of(queue, partitions) for queue in command.routing_keys()}
+    found = set()
+    for queue in command.routing_keys():
+        found.add(partition_of(queue, partitions))
     if len(found) > 1:
         return invalid(
             command,
             command.ROWS or "type",
             f"belong to {len(found)} partitions; send one {command.TYPE} for each partition",
         )
-    return next(iter(found), None)
+    return found.pop() if found else None

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from collections.abc import Sequence as Rows
-from typing import Any, NamedTuple, TypeAlias, TypedDict
+from typing import Any, TypeAlias, TypedDict
+
+import msgspec
 
 from tidelog.core.entities import HeldCommand, Job
 from tidelog.core.evolve import evolve
@@ -27,7 +29,7 @@ from tidelog_events.transitions import (
     Requeued,
     Transition,
 )
-from tidelog_events.wire import NO_TAGS, Message, Tags, encode
+from tidelog_events.wire import Message, Tags, encode
 
 Position: TypeAlias = tuple[int, ...]
 """The position of a command in its input. Job ids are generated from it, so a replay creates the same ids."""
@@ -36,11 +38,15 @@ _FRAME_BYTES = 2_048
 """An upper bound for the size of a reply without its rows."""
 
 
-class OutgoingReply(NamedTuple):
-    """A reply or notification, and the client to send it to. If `to` is None, the engine drops it."""
+class OutgoingReply(msgspec.Struct, frozen=True, gc=False):
+    """A reply or notification, and the client to send it to. If `to` is None, the engine drops it.
+
+    `encoded` is its JSON, if that was needed to decide whether it must be split.
+    """
 
     to: ClientId | None
     answer: AnyReply
+    encoded: bytes | None = None
 
 
 Output: TypeAlias = Transition | OutgoingReply
@@ -143,17 +149,12 @@ class Decision:
 
     def reply(self, command: Command, result: Result, cls: type[Reply] = Reply, **fields: Any) -> None:
         """Reply to a command with a result, and with the fields that `cls` adds."""
-        self.send(
-            command.reply_to,
-            cls(
-                command_id=command.command_id,
-                type=command.TYPE,
-                result=result,
-                partition=self.state.partition,
-                sequence=self.state.last_sequence,
-                **fields,
-            ),
-        )
+        self.outputs.append(OutgoingReply(command.reply_to, self._answer(command, result, cls, fields)))
+
+    def _answer(self, command: Command, result: Result, cls: type[Reply], fields: dict[str, Any]) -> Reply:
+        fields["command_id"], fields["type"], fields["result"] = command.command_id, command.TYPE, result
+        fields["partition"], fields["sequence"] = self.state.partition, self.state.last_sequence
+        return cls(**fields)
 
     def reply_in_parts(
         self, command: Command, cls: type[Reply], name: str, rows: Rows[Message], **fields: Any
@@ -167,8 +168,10 @@ class Decision:
             rows: keep their order.
             fields: the other fields, the same in each reply.
         """
-        if len(rows) <= 1 or len(encode(rows)) <= MAX_REPLY_BYTES - _FRAME_BYTES:
-            self.reply(command, Result.OK, cls, **{name: tuple(rows)}, **fields)
+        whole = self._answer(command, Result.OK, cls, {name: tuple(rows), **fields})
+        encoded = encode(whole)
+        if len(rows) <= 1 or len(encoded) <= MAX_REPLY_BYTES - _FRAME_BYTES:
+            self.outputs.append(OutgoingReply(command.reply_to, whole, encoded))
             return
         parts: list[list[Message]] = [[]]
         total = _FRAME_BYTES
@@ -232,7 +235,7 @@ class Decision:
     def purge(self, job: Job) -> None:
         """Delete a job."""
         fields = self.event_fields()
-        self.emit(Purged(**fields, job_id=job.job_id, queue=job.queue, job_tags=job.tags or NO_TAGS))
+        self.emit(Purged(**fields, job_id=job.job_id, queue=job.queue, job_tags=job.tags))
 
     def event_fields(self) -> EventFields:
         """The fields of the next event."""
@@ -253,12 +256,14 @@ class Decision:
             "job_id": job.job_id,
             "queue": job.queue,
             "wire_name": job.wire_name,
-            "job_tags": job.tags or NO_TAGS,  # msgspec omits only the default object itself
+            "job_tags": job.tags,
         }
 
     def transition_fields(self, job: Job) -> TransitionFields:
         """The fields of the next event, if it changes the state of a job."""
-        return {**self.job_fields(job), "ordinal": job.ordinal + 1}
+        fields: Any = self.job_fields(job)
+        fields["ordinal"] = job.ordinal + 1
+        return fields  # type: ignore[no-any-return]
 
 
 Rules: TypeAlias = Mapping[type[Command], Callable[[Decision, Any], None]]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from tidelog.core.batches import counts_after_revival, may_join
 from tidelog.core.decision import Decision
@@ -27,12 +27,15 @@ from tidelog_events.causes import CancelCause
 from tidelog_events.commands import Enqueue, Revive
 from tidelog_events.identity import JobId, WorkerId, derived_key
 from tidelog_events.replies import EnqueueReply, Result
-from tidelog_events.specs import SignalSpec, copy_optional_fields
-from tidelog_events.states import JobState, OnConflict
+from tidelog_events.specs import SignalSpec, copy_job_spec
+from tidelog_events.states import SCHEDULED, JobState, OnConflict
 from tidelog_events.transitions import Enqueued, Revived
+from tidelog_events.wire import constructor
 
 Parents: TypeAlias = Mapping[JobId, ParentState | None]
 """The parents of a new job, in the order of its command. None if the state of a parent is not known yet."""
+
+_new_enqueued: Final = constructor(Enqueued)
 
 
 class EnqueueRefusal(NamedTuple):
@@ -72,7 +75,10 @@ def enqueue(decision: Decision, command: Enqueue) -> None:
     if state.was_purged(job_id):
         decision.reply(command, Result.DUPLICATE, EnqueueReply, job_id=job_id, purged=True)
         return
-    parents = _find_parents(decision, command.parents) if command.parents else {}
+    if not command.parents:
+        _create_or_reject(decision, command, job_id, {})
+        return
+    parents = _find_parents(decision, command.parents)
     if UNKNOWN_PARENT in parents.values():
         _reject_unknown_parent(decision, command, parents)
     elif None in parents.values():
@@ -125,14 +131,15 @@ def create_job(
         parents = {id_: jobs[id_].state if id_ in jobs else state for id_, state in parents.items()}
         cause = _failure(command, parents)
     is_waiting = has_gates and any(gate.closes(command, parents) for gate in GATES)
-    state = JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED
+    state = JobState.AWAITING_PARENT if is_waiting else SCHEDULED
     if cause is not None:
         state, is_waiting = JobState.CANCELLED, False
     queue = command.target_queue
-    event = Enqueued(
-        **decision.event_fields(),
-        actor=command.actor,
-        worker_id=worker_id,
+    event = _new_enqueued(
+        at=decision.now,
+        partition=decision.state.partition,
+        sequence=decision.state.sequence,
+        cause_command_id=decision.cause,
         job_id=job_id,
         queue=queue,
         wire_name=command.wire_name,
@@ -140,29 +147,22 @@ def create_job(
         attempt=0,
         ordinal=0,
         due_time=decision.now if command.due_time is None else command.due_time,
-        parents=command.parents,
-        mode=command.mode,
         parents_remaining=sum(not parent.is_terminal for parent in parents.values())
         if is_waiting and PARENTS.closes(command, parents)
         else 0,
         terminal_at=None if cause is None else decision.now,
         terminal_cause=None if cause is None else cause.text,
-        payload=command.payload,
-        tags=command.tags,
-        retry=command.retry,
-        trace_context=command.trace_context,
-        workflow_id=command.workflow_id,
-        schedule_id=command.schedule_id,
-        batch=command.batch,
-        member_of=command.member_of,
-    )
-    copy_optional_fields(command, event)
+    )  # a call with more than 15 keywords builds a dict
+    event.actor, event.worker_id = command.actor, worker_id
+    event.parents, event.mode = command.parents, command.mode
+    event.batch, event.member_of = command.batch, command.member_of
+    copy_job_spec(command, event)
     if command.signal is not None:
         event.signal = SignalSpec(
             key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds
         )
     decision.emit(event)
-    if state is JobState.SCHEDULED:
+    if state is SCHEDULED:
         decision.wake_claims(queue)
     elif cause is not None and command.member_of is not None:
         resolve_dependents(decision, decision.state.jobs[job_id])

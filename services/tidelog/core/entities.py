@@ -107,7 +107,8 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
         """Create a job from its first event, without its parents."""
-        job = cls.created(event, parents={}, enqueue_command_id=event.cause_command_id)
+        job = cls.created(event)
+        job.enqueue_command_id = event.cause_command_id
         if job.signal is not None:
             job.start_signal_timeout(event.at)
         return job

@@ -17,7 +17,7 @@ from tidelog.core.rate import TokenBucket
 from tidelog.core.schedule_index import ScheduleEntry
 from tidelog.core.state import PartitionState
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated
-from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.states import LEASED, REQUEUEABLE_STATES, SCHEDULED, JobState
 from tidelog_events.transitions import (
     JOB_EVENT_CLASSES,
     ConcurrencyLimitSet,
@@ -59,36 +59,34 @@ def evolve(state: PartitionState, event: Transition) -> None:
             f"partition {state.partition}: expected event {state.sequence}, got {event.sequence}"
         )
     state.sequence = Sequence(event.sequence + 1)
-    match event:
-        case Enqueued():
-            _create_job(state, event)
-        case JobEvent():
-            _change_job(state, event)
-        case Purged():
-            _purge(state, event.job_id)
-        case QueueEvent():
-            _set_queue(state, event)
-        case ScheduleEvent():
-            _set_schedule(state, event)
+    if type(event) is Enqueued:
+        _create_job(state, event)
+    elif isinstance(event, JobEvent):
+        _change_job(state, event)
+    elif isinstance(event, Purged):
+        _purge(state, event.job_id)
+    elif isinstance(event, QueueEvent):
+        _set_queue(state, event)
+    elif isinstance(event, ScheduleEvent):
+        _set_schedule(state, event)
 
 
 def index_job(state: PartitionState, job: Job) -> None:
     """Add a job to the indexes that its state needs."""
-    match job.state:
-        case JobState.SCHEDULED:
-            state.queue(job.queue).add_ready(job)
-        case JobState.LEASED:
-            state.queue(job.queue).add_lease(job)
-            state.lease_timers.set(job.timer_key, job.lease_expiry)
-        case JobState.AWAITING_PARENT:
-            for gate in GATES:
-                gate.watch(state, job)
-        case _:
-            due = state.retained.retained_until(job)
-            if due is not None:
-                state.retained.add_timer(job, due)
-            if job.state in REQUEUEABLE_STATES:
-                state.failed[job.queue, job.state] += 1
+    if job.state is SCHEDULED:
+        state.queue(job.queue).add_ready(job)
+    elif job.state is LEASED:
+        state.queue(job.queue).add_lease(job)
+        state.lease_timers.set(job.timer_key, job.lease_expiry)
+    elif job.state.is_terminal:
+        due = state.retained.retained_until(job)
+        if due is not None:
+            state.retained.add_timer(job, due)
+        if job.state in REQUEUEABLE_STATES:
+            state.failed[job.queue, job.state] += 1
+    else:
+        for gate in GATES:
+            gate.watch(state, job)
 
 
 def index_live_job(state: PartitionState, job: Job) -> None:
@@ -154,11 +152,11 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
             state.schedule_index.job_changed(
                 job.schedule_id, was_ended=before.is_terminal, is_ended=job.state.is_terminal
             )
-        if isinstance(event, Leased):
+        if type(event) is Leased:
             job.set_lease(event)
             if event.queue in state.settings:
                 _take_token(state, event)
-        elif isinstance(event, Requeued | Revived):
+        elif before.is_terminal and isinstance(event, Requeued | Revived):
             _restart(state, job, event)
         index_job(state, job)
         if job.concurrency_key is not None:
@@ -214,20 +212,20 @@ def _take_token(state: PartitionState, event: Leased) -> None:
 
 def _unindex_job(state: PartitionState, job: Job, before: JobState, owner: WorkerId | None) -> None:
     """Remove a job from the indexes that its previous state needed."""
-    match before:
-        case JobState.LEASED:
-            state.queue(job.queue).remove_lease(job, owner)
-            state.lease_timers.set(job.timer_key, None)
-            job.lease = None
-            job.lease_command_id = None
-            job.lease_reply_to = None
-        case JobState.AWAITING_PARENT:
-            for gate in GATES:
-                gate.unwatch(state, job)
-        case JobState.SCHEDULED if job.state is not JobState.LEASED:  # a claim has removed those
+    if before is SCHEDULED:
+        if job.state is not LEASED:  # a claim has removed those
             state.queue(job.queue).count_stale()
-        case JobState.DEAD_LETTERED | JobState.QUARANTINED:
-            state.failed[job.queue, before] -= 1
+    elif before is LEASED:
+        state.queue(job.queue).remove_lease(job, owner)
+        state.lease_timers.set(job.timer_key, None)
+        job.lease = None
+        job.lease_command_id = None
+        job.lease_reply_to = None
+    elif before is JobState.AWAITING_PARENT:
+        for gate in GATES:
+            gate.unwatch(state, job)
+    elif before in REQUEUEABLE_STATES:
+        state.failed[job.queue, before] -= 1
 
 
 def _purge(state: PartitionState, job_id: JobId) -> None:

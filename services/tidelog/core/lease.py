@@ -14,7 +14,7 @@ from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, later
 from tidelog_events.replies import HeartbeatReply, LeaseResult
 from tidelog_events.specs import Progress
-from tidelog_events.states import JobState
+from tidelog_events.states import LEASED, JobState
 from tidelog_events.transitions import LeaseExpired, LeaseRenewed
 
 
@@ -23,7 +23,7 @@ def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow) -> Job | 
     job = decision.state.jobs.load(row.job_id)
     if (
         job is None
-        or job.state is not JobState.LEASED
+        or job.state is not LEASED
         or job.lease_owner != worker_id
         or job.attempt != row.attempt
         or (row.lease is not None and row.lease != job.lease)

@@ -26,7 +26,7 @@ from tidelog_events.commands import (
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, later
 from tidelog_events.replies import ReportReply, Result, RowResult
-from tidelog_events.states import JobState
+from tidelog_events.states import SUCCEEDED, JobState
 from tidelog_events.transitions import (
     Cancelled,
     DeadLettered,
@@ -58,17 +58,14 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
                 return RowResult.FOLLOW_UP_REFUSED
             follow_ups = started
 
-    fields: dict[str, Any] = {
-        **decision.transition_fields(job),
-        "actor": command.actor,
-        "worker_id": command.worker_id,
-        "attempt": job.attempt,
-    }
+    fields: Any = decision.transition_fields(job)
+    fields["actor"], fields["worker_id"], fields["attempt"] = command.actor, command.worker_id, job.attempt
     now = decision.now
     match row:
         case Success():
-            fields |= {"output": row.output, "add_tags": row.add_tags, "terminal_at": now}
-            event: JobTransition = Succeeded(state=JobState.SUCCEEDED, follow_ups=follow_ups, **fields)
+            fields["output"], fields["add_tags"], fields["terminal_at"] = row.output, row.add_tags, now
+            fields["state"], fields["follow_ups"] = SUCCEEDED, follow_ups
+            event: JobTransition = Succeeded(**fields)
         case Failure():
             fields |= {"error": row.error, "failure_detail": row.failure_detail, "add_tags": row.add_tags}
             due = _retry_at(decision, job, row)

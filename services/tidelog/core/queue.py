@@ -29,7 +29,7 @@ from tidelog_events.identity import (
 )
 from tidelog_events.instants import Instant
 from tidelog_events.specs import PRIORITY_STEP
-from tidelog_events.states import JobState
+from tidelog_events.states import SCHEDULED
 
 ORDER_FIELDS: Final = frozenset({"due_time", "priority", "paused"})
 """The fields that decide where a Scheduled job is in the claim order. Call `reorder` after one changes."""
@@ -241,7 +241,7 @@ class Queue:
         return (
             job is not None
             and job.enqueue_sequence == entry[1]
-            and job.state is JobState.SCHEDULED
+            and job.state is SCHEDULED
             and job.due_time == entry[0]
             and job.priority == priority
             and not job.paused

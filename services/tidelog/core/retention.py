@@ -17,7 +17,7 @@ from tidelog_events.identity import (
     JobId,
 )
 from tidelog_events.instants import SECOND, Instant, Micros
-from tidelog_events.states import JobState
+from tidelog_events.states import SUCCEEDED, JobState
 
 _DAY: Final = 24 * 3_600 * SECOND
 _PURGE_DELAY: Final = 1_000
@@ -39,9 +39,9 @@ class Retention:
 
     def of(self, state: JobState) -> Micros:
         """The retention time of a terminal state."""
+        if state is SUCCEEDED:
+            return self.succeeded
         match state:
-            case JobState.SUCCEEDED:
-                return self.succeeded
             case JobState.CANCELLED:
                 return self.cancelled
             case JobState.DEAD_LETTERED:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from tidelog.core.changelog import Change, InputPositions, position_change, take_changes
-from tidelog.core.decision import Decision
+from tidelog.core.decision import Decision, OutgoingReply
 from tidelog.core.messages import encode_message, target_of
 from tidelog.core.state import PartitionState
 from tidelog.log.port import NewRecord, Record, truncate
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
 
 MESSAGE = ("message", b"1")
 """The header of a message between partitions. Forwarded commands in `links` do not have it."""
+
+_new_record: Final = partial(tuple.__new__, NewRecord)
+"""Makes a record of a tuple with all its fields, in half the time that `NewRecord(…)` takes."""
 
 
 class CommitBatch:
@@ -73,10 +77,10 @@ class CommitBatch:
         """
         return not (self._records or self.has_changes) and self.inputs == self.parked
 
-    def count_input(self, record: Record) -> None:
-        """Count an input record that was processed."""
+    def count_input(self, size: int) -> None:
+        """Count a command or message that was processed, with its bytes."""
         self.inputs += 1
-        self.size += len(record.value or b"")
+        self.size += size
 
     def add(self, decision: Decision, sender: ClientId | None = None) -> None:
         """Add events, messages and replies of a decision. Drops replies to commands without `reply_to`.
@@ -87,19 +91,17 @@ class CommitBatch:
         if self.tally is not None:
             self.tally.add(decision)
         for output in decision.outputs:
-            if isinstance(output, Transition):
+            if not isinstance(output, OutgoingReply):
                 self._add_event(decision.state, output)
-            elif output.to is not None and (output.to == sender or output.to in self._arrays):
-                reply = encode_reply(output.answer)
-                self._arrays.setdefault(output.to, []).append(reply)
-                self.size += len(reply)
-            elif output.to is not None:
-                self._append(
-                    self._replies_topic,
-                    partition_of(output.to, self._reply_partitions),
-                    output.to.encode(),
-                    encode_reply(output.answer),
-                )
+            elif (to := output.to) is not None:
+                reply = output.encoded or encode(output.answer)
+                if to == sender or to in self._arrays:
+                    self._arrays.setdefault(to, []).append(reply)
+                    self.size += len(reply)
+                else:
+                    self._append(
+                        self._replies_topic, partition_of(to, self._reply_partitions), to.encode(), reply
+                    )
         for message in decision.messages:
             self._append(
                 self._topics.links,
@@ -110,10 +112,12 @@ class CommitBatch:
             )
 
     def _add_event(self, state: PartitionState, event: Transition) -> None:
-        self._count_change(state, event.record_key)
-        if isinstance(event, Enqueued) and event.member_of is not None:
+        key = event.record_key
+        if key in state.jobs.changed or key in state.schedules:
+            self._count_change(state, key)
+        if type(event) is Enqueued and event.member_of is not None:
             self._count_change(state, event.member_of)
-        self._append(self._transitions_topic, self._partition, event.record_key.encode(), encode(event))
+        self._append(self._transitions_topic, self._partition, key.encode(), encode(event))
 
     def _count_change(self, state: PartitionState, key: str) -> None:
         """Count the large fields of a job or schedule whose state entry will be written again."""
@@ -160,7 +164,9 @@ class CommitBatch:
                 self._append(self._replies_topic, partition, to.encode(), array)
         self.changes = (*take_changes(state), position_change(state, positions))
         topic, partition = self._topics.state, self._partition
-        self._records += [NewRecord(topic, partition, key.encode(), value) for key, value in self.changes]
+        self._records += [
+            _new_record((topic, partition, key.encode(), value, ())) for key, value in self.changes
+        ]
         return self._records
 
     def _append(
@@ -171,5 +177,5 @@ class CommitBatch:
         value: bytes | None,
         headers: tuple[tuple[str, bytes], ...] = (),
     ) -> None:
-        self._records.append(NewRecord(topic, partition, key, value, headers))
+        self._records.append(_new_record((topic, partition, key, value, headers)))
         self.size += len(key or b"") + len(value or b"")

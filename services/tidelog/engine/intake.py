@@ -13,7 +13,6 @@ from tidelog.engine.batch import MESSAGE, CommitBatch
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog_events.bounds import cut_text
-from tidelog_events.codec import values_in
 from tidelog_events.commands import Claim, Command
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
@@ -30,13 +29,12 @@ def is_message(record: Record) -> bool:
     return MESSAGE in record.headers
 
 
-def commands_in(record: Record) -> list[Record]:
-    """Split an array of commands into one record for each. Any other record is returned as it is."""
-    values = values_in(record.value)
-    topic, partition, offset, key, _, headers = record
-    if key and len(values) > 1:
-        key = key[:TRUNCATED_KEY_BYTES]  # it is written again for every rejected or forwarded command
-    return [Record(topic, partition, offset, key, value, headers) for value in values]
+def _single(record: Record, value: bytes | None, index: int | None) -> Record:
+    """A record with only one of its commands, to reject or forward."""
+    key = record.key
+    if key and index is not None:
+        key = key[:TRUNCATED_KEY_BYTES]  # it is written again for every such command of the array
+    return record._replace(key=key, value=value)
 
 
 class Intake:
@@ -71,33 +69,36 @@ class Intake:
         batch.add(receive(self._state, message, now, until=commands_end))
 
     def decide_command(
-        self, batch: CommitBatch, record: Record, now: Instant, index: int | None = None
+        self, batch: CommitBatch, record: Record, value: bytes | None, index: int | None, now: Instant
     ) -> None:
-        """Decide a command, forward it to its partition, or reject a record that is not a command.
+        """Decide a command, forward it to its partition, or reject a value that is not a command.
 
-        `index` is the place of a command in an array. Its reply is then in an array, too.
+        `value` is one of `values_in` the record. `index` is its place in an array, and None if it is alone.
+        The reply to a command in an array is in an array, too.
         """
         try:
-            command = parse_command(read_object(record.value))
+            command = parse_command(read_object(value))
         except NotACommand as error:
-            self._reject(batch, record, str(error))
+            self._reject(batch, _single(record, value, index), str(error))
             return
         if not isinstance(command, Invalid):
             target = partition_for(command, self._partitions)
-            if isinstance(target, Invalid):
+            if target is not None and target != self._state.partition:
+                if not isinstance(target, Invalid):
+                    self._forward(batch, _single(record, value, index), command, target)
+                    return
                 command = target
-            elif target is not None and target != self._state.partition:
-                self._forward(batch, record, command, target)
-                return
-        if isinstance(command, Invalid) and command.reply_to is None:
-            self._reject(batch, record, command.message)
+        if command.reply_to is None and isinstance(command, Invalid):
+            self._reject(batch, _single(record, value, index), command.message)
             return
         source = 0 if record.topic == self._commands_topic else 1
-        waits = isinstance(command, Claim) and source == 0 and 0 < command.wait_seconds <= _LONGEST_WAIT
-        if isinstance(command, Claim) and source == 0 and record.offset < self._claims_from:
-            if command.wait_seconds:
-                return
-            command = replace(command, max_jobs=0)
+        waits = False
+        if type(command) is Claim and source == 0:
+            waits = 0 < command.wait_seconds <= _LONGEST_WAIT
+            if record.offset < self._claims_from:
+                if command.wait_seconds:
+                    return
+                command = replace(command, max_jobs=0)
         position = (source, record.offset) if index is None else (source, record.offset, index)
         decision = decide(self._state, command, now, position)
         if waits and not decision.outputs:

@@ -16,12 +16,13 @@ from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
 from tidelog.engine.batch import CommitBatch
-from tidelog.engine.intake import Intake, commands_in, is_message
+from tidelog.engine.intake import Intake, is_message
 from tidelog.engine.pipeline import Pipeline
 from tidelog.engine.takeover import Term, release_free_memory, take_over
 from tidelog.formatting import span
 from tidelog.log.port import Isolation, Log, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition
 from tidelog_events.instants import LAST_INSTANT, SECOND, Instant
 
@@ -242,22 +243,23 @@ class Processor:
         self, term: Term, pipeline: Pipeline, intake: Intake, record: Record, now: Instant, commands_end: int
     ) -> None:
         """Decide the message or the commands of a record. A large array takes several transactions."""
-        commands = commands_in(record)
+        values, has_message = values_in(record.value), is_message(record)
         is_from_clients = record.topic == self._commands.topic  # `links` has messages and forwarded commands
         decided = term.positions.decided if is_from_clients else 0
-        for index, command in enumerate(commands[decided:], decided):
+        for index, value in enumerate(values[decided:], decided):
             if is_from_clients and index and pipeline.batch.size >= self._settings.max_bytes:
                 term.positions.commands, term.positions.decided = record.offset, index
                 await pipeline.flush()
                 self._checkpoint(term.state, pipeline, now)
-            if len(command.value or b"") > _LARGE_BYTES:
+            size = len(value or b"")
+            if size > _LARGE_BYTES:
                 await pipeline.yield_to_commit()
             self._step_began = time.monotonic()
-            if is_message(record):
+            if has_message:
                 intake.decide_message(pipeline.batch, record, now, commands_end)
             else:
-                intake.decide_command(pipeline.batch, command, now, None if len(commands) == 1 else index)
-            pipeline.batch.count_input(command)
+                intake.decide_command(pipeline.batch, record, value, None if len(values) == 1 else index, now)
+            pipeline.batch.count_input(size)
             if time.monotonic() - self._step_began > _SLOW_SECONDS:
                 await pipeline.finish_commit()
                 await asyncio.sleep(0)

@@ -24,15 +24,24 @@ import shutil
 import struct
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 from threading import Lock
-from typing import Any, Final
+from typing import Any, Final, TypeAlias, cast
 
 import msgspec
-from rocksdict import BlockBasedOptions, Cache, DbClosedError, DBCompressionType, Options, Rdict, WriteBatch
+from rocksdict import (
+    BlockBasedOptions,
+    Cache,
+    DbClosedError,
+    DBCompressionType,
+    Options,
+    Rdict,
+    ReadOptions,
+    WriteBatch,
+)
 
 from tidelog.core.changelog import (
     POSITION_KEY,
@@ -54,6 +63,9 @@ from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
 from tidelog_events.wire import decode
 
 logger = logging.getLogger("tidelog.engine")
+
+Changes: TypeAlias = Mapping[str, bytes | None]
+"""Entries of the changelog by key. None deletes one."""
 
 _FORMAT: Final = 2
 _SAVE_SECONDS: Final = 1.0
@@ -78,6 +90,8 @@ _TIME: Final = struct.Struct(">Q")
 _PURGED: Final = struct.Struct(">cQQ")
 _PURGED_PREFIX: Final = PURGED_JOBS.encode()
 _CHECKPOINT_KEY: Final = b"@"
+_LAST_KEY: Final = b"\xff" * 32
+"""After a prefix, it sorts behind all keys with that prefix."""
 _ANY_JOB: Final = "queue/job"
 """A placeholder key for the entries of jobs. `restore` takes the id from the entry."""
 _ENDED: Final = b'"terminal_at":'
@@ -271,16 +285,19 @@ class Store:
         self.write({}, _checkpoint_at(log, source, end))
         self._next_checkpoint_at = end, 0
 
-    def write(self, changes: Mapping[str, bytes | None], checkpoint: StoreCheckpoint | None = None) -> None:
+    def write(self, changes: Changes, checkpoint: StoreCheckpoint | None = None) -> None:
         """Write entries of the changelog, then the checkpoint. Raises `StoreFailed` or `UnreadableState`."""
-        purges = [key for key in changes if key.startswith(PURGED_JOBS)]
-        others = [key for key in changes if not key.startswith(PURGED_JOBS)]
+        jobs: list[str] = []
+        purges: list[str] = []
+        others: list[str] = []
+        for key in changes:
+            (jobs if is_job_key(key) else purges if key.startswith(PURGED_JOBS) else others).append(key)
         with self._failing():
-            for keys in (others, purges):  # a purge deletes the job's entry, then writes its id
+            # A purge deletes the job's entry, then writes its id.
+            for keys, add in ((others, _write_entries), (jobs, _write_jobs), (purges, _write_entries)):
                 for start in range(0, len(keys), _SLICE):
                     batch = WriteBatch(raw_mode=True)
-                    for key in keys[start : start + _SLICE]:
-                        self._add(batch, key, changes[key])
+                    add(batch, self._db, keys[start : start + _SLICE], changes)
                     self._db.write(batch)
                     time.sleep(0)
             if checkpoint is not None:
@@ -360,19 +377,6 @@ class Store:
 
     # RocksDB
 
-    def _add(self, batch: WriteBatch, key: str, value: bytes | None) -> None:
-        """Add an entry of the changelog to a batch, or its deletion."""
-        if is_job_key(key):
-            _write_job(batch, self._db, JobId(key), value)
-            return
-        row = b"t" + key.encode()
-        if key.startswith(PURGED_JOBS):
-            _write_purged(batch, self._db, row, value)
-        if value is None:
-            batch.delete(row)
-        else:
-            batch.put(row, value)
-
     @contextmanager
     def _failing(self) -> Iterator[None]:
         try:
@@ -395,19 +399,16 @@ class Store:
 
     def _scan(self, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """The keys with a prefix, and their values."""
+        # Without a bound, RocksDB would pass over all deleted keys after the prefix, to find one that exists.
+        options = ReadOptions()
+        options.set_iterate_upper_bound(prefix + _LAST_KEY)
         with self._failing():
-            entries = self._db.iter()
+            entries = self._db.iter(options)
             entries.seek(max(prefix, start))
-        while True:
-            with self._failing():
-                if not entries.valid():
-                    entries.status()  # raises if a block was damaged
-                    return
-                key, value = entries.key(), entries.value()
+            while entries.valid():
+                yield entries.key(), entries.value()
                 entries.next()
-            if not key.startswith(prefix):
-                return
-            yield key, value
+            entries.status()  # raises if a block was damaged
 
     def _find_first_ends(self) -> None:
         ends: dict[JobState, Instant] = {}
@@ -418,29 +419,47 @@ class Store:
         self._first_ends = ends
 
 
-def _write_job(batch: WriteBatch, db: Rdict, job_id: JobId, value: bytes | None) -> None:
-    """Write or delete a job. Deletes the keys of the old entry, which may be of an earlier job."""
-    digest = id_digest(job_id)
-    old = db.get(b"j" + digest)
-    if old is not None:
-        batch.delete(b"j" + digest)
-        if not old.startswith(_PURGED_PREFIX):
-            for key in _index(digest, decode_index(old)):
-                batch.delete(key)
-    if value is None:
-        batch.delete(b"l" + digest)
-        return
-    job = decode_index(value) if _ENDED in value else None
-    if job is None or job.terminal_at is None:
-        batch.put(b"l" + digest, value)
-        return
-    if job.purge_requested:
-        batch.put(b"l" + digest, value)
-    else:
-        batch.delete(b"l" + digest)
-    batch.put(b"j" + digest, value)
-    for key in _index(digest, job):
-        batch.put(key, job_id.encode())
+def _write_entries(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Changes) -> None:
+    """Write or delete entries that are not jobs."""
+    for key in keys:
+        row, value = b"t" + key.encode(), changes[key]
+        if key.startswith(PURGED_JOBS):
+            _write_purged(batch, db, row, value)
+        if value is None:
+            batch.delete(row)
+        else:
+            batch.put(row, value)
+
+
+def _write_jobs(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Changes) -> None:
+    """Write or delete jobs. Deletes the keys of their old entries, which may be of earlier jobs."""
+    digests = [id_digest(JobId(key)) for key in keys]
+    for key, digest, old in zip(keys, digests, _ended_entries(db, digests), strict=True):
+        value = changes[key]
+        if old is not None:
+            batch.delete(b"j" + digest)
+            if not old.startswith(_PURGED_PREFIX):
+                for row in _index(digest, decode_index(old)):
+                    batch.delete(row)
+        if value is None:
+            batch.delete(b"l" + digest)
+            continue
+        job = decode_index(value) if _ENDED in value else None
+        if job is None or job.terminal_at is None:
+            batch.put(b"l" + digest, value)
+            continue
+        if job.purge_requested:
+            batch.put(b"l" + digest, value)
+        else:
+            batch.delete(b"l" + digest)
+        batch.put(b"j" + digest, value)
+        for row in _index(digest, job):
+            batch.put(row, key.encode())
+
+
+def _ended_entries(db: Rdict, digests: Sequence[bytes]) -> list[bytes | None]:
+    """The values of the `j` keys, in one look-up."""
+    return cast("list[bytes | None]", db.get([b"j" + digest for digest in digests]))
 
 
 def _index(digest: bytes, job: JobIndex) -> list[bytes]:
@@ -448,8 +467,7 @@ def _index(digest: bytes, job: JobIndex) -> list[bytes]:
     keys = []
     if job.terminal_at is not None and not job.purge_requested:
         keys.append(_end_key(digest, job.state, job.terminal_at))
-    succeeded_at_once = job.state is JobState.SUCCEEDED and job.last_end == NO_SEQUENCE
-    if job.member_of is not None and not succeeded_at_once:
+    if job.member_of is not None and (job.state is not JobState.SUCCEEDED or job.last_end != NO_SEQUENCE):
         keys.append(b"m" + id_digest(job.member_of) + digest)
     return keys
 
@@ -465,8 +483,8 @@ def _write_purged(batch: WriteBatch, db: Rdict, key: bytes, value: bytes | None)
         return
     purged = decode(PurgedJobs, raw)
     row = _PURGED.pack(_PURGED_PREFIX, purged.at, purged.first)
-    for digest in purged.split():
-        old = db.get(b"j" + digest)
+    digests = purged.split()
+    for digest, old in zip(digests, _ended_entries(db, digests), strict=True):
         if value is None and old == row:
             batch.delete(b"j" + digest)
         elif value is not None and (old is None or old.startswith(_PURGED_PREFIX)):
