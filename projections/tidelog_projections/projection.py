@@ -23,6 +23,7 @@ from tidelog_projections.read.queries import ControlRequest, HistoryStep
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables import failures, idempotency, schedules, statistics, workers, workflows
 from tidelog_projections.tables.history import History
+from tidelog_projections.tables.jobs import LiveJobs
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 from tidelog_projections.tables.workers import WorkerRow
@@ -58,6 +59,7 @@ class Projection:
         self._history = history
         self._archive = archive
         self._names = NameLimit()
+        self._live = LiveJobs()
         self._reached = SharedPoll(self._find_reached)
         self._ended = SharedPoll(self._find_ended)
 
@@ -171,6 +173,7 @@ class Projection:
                 archive=self._archive,
                 now=now,
                 names=self._names,
+                live=self._live,
             )
         )
 

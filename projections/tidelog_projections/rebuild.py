@@ -225,10 +225,12 @@ class Rebuild:
                 await connection.execute(f"DROP TABLE {NEW_SCHEMA}.{table}")
         await connection.execute(_COPY_GRANTS)
         created = await connection.fetch(_CREATED, NEW_SCHEMA)
-        for kind, names in created:
-            # Without CASCADE, which would drop users' views over these tables.
-            old = ", ".join(f"{SCHEMA}.{name}" for name in names)
-            await connection.execute(f"DROP {kind} IF EXISTS {old}")
+        replaced = {name for _, names in created for name in names}
+        # By their old kinds: `job_transitions` may still be a table.
+        for kind, names in await connection.fetch(_CREATED, SCHEMA):
+            if old := ", ".join(f"{SCHEMA}.{name}" for name in names if name in replaced):
+                # Without CASCADE, which would drop users' views over these tables.
+                await connection.execute(f"DROP {kind} {old}")
         for kind, names in created:
             for name in names:
                 await connection.execute(f"ALTER {kind} {NEW_SCHEMA}.{name} SET SCHEMA {SCHEMA}")

@@ -75,7 +75,8 @@ class Tables:
 
     async def clear(self) -> None:
         """Delete all rows."""
-        await self.connection.execute(f"TRUNCATE {', '.join(_ALL_ROWS)}")
+        tables = ", ".join(_ALL_ROWS).replace("job_transitions", "stored_transitions")
+        await self.connection.execute(f"TRUNCATE {tables}")
 
     async def check_counts(self) -> None:
         """Fail unless the counts of jobs and leases are those of the rows in `jobs`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from dataclasses import astuple
 
 import pytest
 from tests.fold import Folded, folded
@@ -13,10 +14,11 @@ from tests.projection.tables import Tables
 
 from tidelog.projector import Projector, rebuild
 from tidelog_events.record import RECORD_FIELDS, JobRecord
-from tidelog_events.transitions import Purged
+from tidelog_events.transitions import JobTransition, Purged
 from tidelog_events.wire import Tags
 from tidelog_projections.projection import Projection
 from tidelog_projections.read.jobs import JobFilter, page
+from tidelog_projections.tables.rows import step_row
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -29,12 +31,14 @@ async def test_batches_redelivery_and_rebuilds_lead_to_the_same_rows(
     snapshot = story.changelog(TOPICS, story.state.now)
     events = random_story(seed, steps=100, story=story).events
     choose = random.Random(seed)  # noqa: S311
+    other = Projection(projection.postgres, archive=archive)
     done = 0
     while done < len(events):
         # A projector that was killed reads some events again.
         start = max(0, done - choose.choice([0, 0, 1, 10]))
         done = min(len(events), done + choose.choice([1, 7, 40, 80]))
-        await projection.apply(batch_of(events[start:done]))
+        # Another projector makes the jobs that this one remembers out of date.
+        await choose.choice([projection, projection, other]).apply(batch_of(events[start:done]))
         await tables.check_counts()
     rows = await tables.everything()
     purged = sum(isinstance(event, Purged) for event in events)
@@ -44,6 +48,8 @@ async def test_batches_redelivery_and_rebuilds_lead_to_the_same_rows(
     listed = await projection.read(page, JobFilter(), limit=500)
     jobs = {job.job_id: await projection.job(job.job_id) for job in listed.jobs}
     assert jobs == {job_id: _as_stored(record) for job_id, record in folded(events).items()}
+    steps = {job_id: [astuple(step) for step in await projection.history(job_id)] for job_id in jobs}
+    assert steps == _histories(events)
     schedules = {each.schedule_id: each for each in await projection.schedules()}
     assert schedules.keys() == story.state.schedules.keys()
     for schedule_id, record in story.state.schedules.items():
@@ -95,9 +101,13 @@ async def test_a_rebuild_restores_jobs_whose_events_have_expired(
     log.store.append(story.changelog(TOPICS))
     await projection.apply(batch_of(story.events))
 
-    # Only the events have when a job was leased, and why it is retried.
+    # Only the events have the history of a job, when it was leased, and why it is retried.
     async def forget_attempts() -> None:
-        await tables.rows("UPDATE jobs SET leased_at = NULL")
+        await tables.rows("DELETE FROM job_transitions")
+        await tables.rows(
+            "UPDATE jobs SET leased_at = NULL, first_leased_at = NULL, first_lease_expiry = NULL,"
+            " first_worker_id = NULL"
+        )
         await tables.rows("UPDATE jobs SET last_error = NULL, failure_group = NULL WHERE terminal_at IS NULL")
 
     await forget_attempts()
@@ -112,6 +122,16 @@ async def test_a_rebuild_restores_jobs_whose_events_have_expired(
     story.enqueue("alpha/after")
     write(log, story)
     await project(log, projection, story)
+
+
+def _histories(events):
+    histories = {}
+    for event in events:
+        if isinstance(event, Purged):
+            del histories[event.job_id]
+        elif isinstance(event, JobTransition):
+            histories.setdefault(event.job_id, []).append(step_row(event))
+    return {job_id: steps[-64:] for job_id, steps in histories.items()}
 
 
 def _as_stored(folded: Folded) -> JobRecord:

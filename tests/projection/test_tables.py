@@ -100,6 +100,7 @@ async def test_a_job_has_a_row_with_tags_and_parents(projection: Projection, tab
     )
     start = datetime(2026, 1, 1, tzinfo=UTC)
     unset = ("output", "lease_owner", "lease_expiry", "leased_at", "terminal_at", "terminal_cause")
+    row = {name: value for name, value in row.items() if not name.startswith("first_")}
     assert row == dict.fromkeys((*unset, "last_error", "failure_group", "batch", "member_of", "progress")) | {
         "job_id": JOB,
         "queue": "default",
@@ -385,13 +386,13 @@ async def test_a_heartbeat_does_not_write_the_payload_to_the_wal(
 
 async def test_hanging_handlers_are_found_by_index(tables: Tables) -> None:
     await tables.rows(
-        "INSERT INTO job_transitions"
+        "INSERT INTO stored_transitions"
         " (job_id, ordinal, at, type, state, attempt, error, partition, sequence)"
         " SELECT 'q/' || n, 0, now(), 'dead_lettered', 'DeadLettered', 1, 'ValueError: ' || n, 0, n"
         " FROM generate_series(1, 20000) AS n"
     )
-    await tables.rows("ANALYZE job_transitions")
+    await tables.rows("ANALYZE stored_transitions")
     query = HANGING_QUERY.replace("$1", "now() - interval '1 hour'")
     plan = "\n".join(line for (line,) in await tables.tuples(f"EXPLAIN {query}"))
     assert "job_transitions_hanging" in plan
-    assert "Seq Scan on job_transitions" not in plan
+    assert "Seq Scan on stored_transitions" not in plan

@@ -5,6 +5,8 @@ Rows are sent as one array for each column. `unnest` turns the arrays back into 
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from functools import cache
 from typing import TYPE_CHECKING, Final, TypeAlias, overload
 
 from asyncpg import UniqueViolationError
@@ -54,10 +56,12 @@ def unnest(columns: Columns) -> str:
     return f"unnest({arguments}) AS new ({names(columns)})"
 
 
-def insert(table: str, columns: Columns, on_conflict: str) -> str:
-    """SQL that inserts rows. `on_conflict` says what to do if one exists."""
+@cache
+def insert(table: str, columns: Columns, on_conflict: str | None) -> str:
+    """SQL that inserts rows. `on_conflict` says what to do if one exists. None: fail."""
     listed = names(columns)
-    return f"INSERT INTO {table} ({listed}) SELECT {listed} FROM {unnest(columns)} ON CONFLICT {on_conflict}"  # noqa: S608  our own names
+    statement = f"INSERT INTO {table} ({listed}) SELECT {listed} FROM {unnest(columns)}"  # noqa: S608  our own names
+    return statement if on_conflict is None else f"{statement} ON CONFLICT {on_conflict}"
 
 
 def keep_newer(table: str, key: str, columns: Columns) -> str:
@@ -81,22 +85,28 @@ async def execute_columns(connection: Connection, statement: str, columns: list[
         await connection.execute(statement, *arrays)
 
 
-async def copy_rows(
-    connection: Connection, table: str, columns: Columns, rows: list[Row], statement: str
+async def copy_columns(
+    connection: Connection,
+    table: str,
+    columns: Columns,
+    arrays: list[list[object]],
+    *,
+    may_exist: bool = False,
 ) -> None:
-    """Insert rows that probably do not exist, in the caller's transaction.
+    """Insert rows, given as one array for each column, in the caller's transaction.
 
-    Many are inserted with COPY, which takes a third of the time. `statement` inserts few rows, or all if one
-    exists.
+    Many are inserted with COPY, which takes a third of the time. If rows `may_exist`, these are skipped.
+    Otherwise they raise `UniqueViolationError`.
     """
-    if len(rows) >= _MIN_COPIED:
+    if arrays and len(arrays[0]) >= _MIN_COPIED:
         try:
-            async with connection.transaction():  # a savepoint
+            async with connection.transaction() if may_exist else nullcontext():  # a savepoint
                 await connection.copy_records_to_table(
-                    table, records=rows, columns=[name for name, _ in columns]
+                    table, records=zip(*arrays, strict=True), columns=[name for name, _ in columns]
                 )
         except UniqueViolationError:
-            pass
+            if not may_exist:
+                raise
         else:
             return
-    await execute_rows(connection, statement, rows)
+    await execute_columns(connection, insert(table, columns, "DO NOTHING" if may_exist else None), arrays)

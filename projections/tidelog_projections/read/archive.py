@@ -22,6 +22,7 @@ from tidelog_projections.postgres.paging import (
 )
 from tidelog_projections.postgres.statements import storable, storable_tags, unnest
 from tidelog_projections.read.jobs import JobFilter, equalities
+from tidelog_projections.tables.jobs import DELETIONS
 from tidelog_projections.tables.rows import JOB_COLUMN_NAMES, read_job
 
 if TYPE_CHECKING:
@@ -49,8 +50,6 @@ class ArchivePage:
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
-DELETIONS: Final = (("job_id", "text"), ("sequence", "bigint"), ("purged_at", "timestamptz"))
-"""The columns of `Deletion`."""
 _COPIED: Final = (*JOB_COLUMN_NAMES, "state_ordinal", "leased_at", "at", "last_error", "failure_group")
 _COLUMNS: Final = f"{', '.join(_COPIED)}, tags, parents, purged_at"
 ARCHIVE: Final = f"""

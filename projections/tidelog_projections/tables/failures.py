@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidelog_events.causes import LEASE_EXPIRED, is_lease_expiry, lease_expired
 from tidelog_events.identity import JobId, QueueName
@@ -27,7 +27,7 @@ from tidelog_projections.postgres.statements import Row, names, storable, unnest
 from tidelog_projections.tables.statistics import OTHER, NameLimit
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from tidelog_projections.postgres.connection import Connection
 
@@ -58,6 +58,13 @@ class JobFailure(NamedTuple):
     error: str
 
 
+_ERRORS: Final[dict[type[JobEvent], Callable[[Any], str]]] = {
+    RetryScheduled: lambda event: event.error,
+    DeadLettered: lambda event: event.error,
+    Quarantined: lambda event: event.terminal_cause,
+    LeaseExpired: lambda event: event.terminal_cause or lease_expired(event.attempt),
+}
+_FORGET_FAILURE: Final = frozenset({Succeeded, Cancelled, Requeued})
 _COUNTS: Final = ("retrying", "dead_lettered", "quarantined")
 _COUNT_OF_STATE: Final = {
     JobState.SCHEDULED: "retrying",
@@ -93,17 +100,10 @@ class FailureChanges:
 
     def record(self, event: JobEvent, before: JobFailure | None) -> JobFailure | None:
         """Note a failed attempt. `before` and the result are why the job's last attempt failed, if it did."""
-        match event:
-            case RetryScheduled() | DeadLettered():
-                error = event.error
-            case Quarantined():
-                error = event.terminal_cause
-            case LeaseExpired():
-                error = event.terminal_cause or lease_expired(event.attempt)
-            case Succeeded() | Cancelled() | Requeued():
-                return None
-            case _:
-                return before
+        error_of = _ERRORS.get(type(event))
+        if error_of is None:
+            return None if type(event) in _FORGET_FAILURE else before
+        error = error_of(event)
         return self.add(event.queue, event.wire_name, error, event.at, has_ended=event.state.is_terminal)
 
     def add(

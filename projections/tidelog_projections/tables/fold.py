@@ -8,12 +8,13 @@ What runs for each event compares types: because of their metaclass, `isinstance
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from dataclasses import dataclass, replace
+from operator import attrgetter
+from typing import Final, NamedTuple, TypeAlias
 
-from msgspec import structs
+from msgspec import Struct, field, structs
 
 from tidelog_events.causes import CancelCause
 from tidelog_events.identity import (
@@ -25,9 +26,9 @@ from tidelog_events.identity import (
     ScheduleId,
     Sequence,
     WorkerId,
-    queue_of,
 )
 from tidelog_events.instants import Instant, to_seconds
+from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import JobState
@@ -55,7 +56,7 @@ from tidelog_events.wire import NO_TAGS, Tags, encode
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 from tidelog_projections.postgres.statements import storable, storable_tags
 from tidelog_projections.tables.failures import FailureChanges, JobFailure
-from tidelog_projections.tables.history import History
+from tidelog_projections.tables.history import STORED_STEPS, FirstSteps, History
 from tidelog_projections.tables.schedules import ScheduleChanges
 from tidelog_projections.tables.statistics import ActivityChanges, NameLimit
 from tidelog_projections.tables.workers import WorkerChanges
@@ -105,42 +106,46 @@ class Deletion(NamedTuple):
     at: Instant
 
 
-class _Counted(NamedTuple):
-    """The keys of the counters that include a job."""
-
-    state: JobState
-    wire_name: str
-    owner: WorkerId | None
-    failure: JobFailure | None
-    schedule_id: ScheduleId | None
-    workflow_id: str | None
+_Counted: TypeAlias = tuple[
+    tuple[QueueName, str, JobState, WorkerId | None, ScheduleId | None, str | None], JobFailure | None
+]
+"""The keys of the counters that include a job."""
+_counted_fields: Final = attrgetter(
+    "queue", "wire_name", "state", "lease_owner", "schedule_id", "workflow_id"
+)
 
 
-@dataclass(slots=True)
-class JobChange:
-    """What changes about one job. `record` is None if it has no row or loses it.
+class JobChange(Struct, gc=False):
+    """A job and what changes about it. `record` is None if it has no row or loses it.
 
     Attributes:
+        leased_at: when the newest attempt began.
+        failure: why the last attempt failed.
         stored_tags: how many of its tags `job_tags` has. New ones are appended.
         is_new: write the whole row, payload included. Otherwise only the columns that can change.
-        leased_at: when the newest attempt began. None if the events do not say.
-        failure: why the last attempt failed.
+        output: None unless it has to be written.
         counted: by what the tables count the job. None if they do not.
         deletion: applied before the other changes.
-        history: steps to add.
+        history: steps to add, other than `first`.
     """
 
-    record: JobRecord | None
+    record: JobRecord | None = None
+    first: FirstSteps = field(default_factory=FirstSteps)
+    leased_at: Instant | None = None
+    failure: JobFailure | None = None
     stored_tags: int = 0
     is_new: bool = False
     is_changed: bool = False
-    has_output: bool = False
-    leased_at: Instant | None = None
-    failure: JobFailure | None = None
+    output: JsonBytes | None = None
     counted: _Counted | None = None
     deletion: Deletion | None = None
     parents: tuple[JobId, ...] = ()
     history: list[JobTransition] = field(default_factory=list)
+
+    def set_stored_tags(self, tags: Tags) -> None:
+        """Complete a stored record, before an event adds tags to it."""
+        if self.record is not None:
+            self.record.tags, self.stored_tags = tags, len(tags)
 
     def delete(self, event: Enqueued | Purged) -> None:
         """Delete what the job has from before the event. A newer row stays."""
@@ -148,8 +153,9 @@ class JobChange:
         self.history.clear()
         if self.record is not None and self.record.sequence < event.sequence:
             self.record = None
-            self.is_new = self.is_changed = self.has_output = False
-            self.leased_at = self.failure = None
+            self.first = FirstSteps()
+            self.is_new = self.is_changed = False
+            self.leased_at = self.failure = self.output = None
             self.stored_tags = 0
             self.parents = ()
 
@@ -161,32 +167,34 @@ class Changes:
     """Everything that consecutive events of one partition change.
 
     Args:
-        jobs: the stored records of the jobs that the events name. Payload and output are not needed, tags
-            only for jobs to which an event adds some.
+        jobs: the stored jobs that the events name. Payload and output are not needed, tags only for jobs to
+            which an event adds some.
         queues: the stored settings of the queues that the events change.
         history: which steps to keep.
         schedules: the stored records of the schedules that the events name.
-        due_or_leased_at, now: see `ActivityChanges`.
-        failures: why the last attempts of the jobs have failed.
+        due_or_leased_at, now: see `ActivityChanges`. By default, the times are those of `jobs`.
         names: limits the rows of statistics and failures.
+        steps_table: `STORED_STEPS` or `ALL_STEPS`.
     """
 
     def __init__(
         self,
-        jobs: Mapping[JobId, JobRecord],
+        jobs: dict[JobId, JobChange],
         queues: Mapping[QueueName, QueueRow] | None = None,
         history: History = History.DETAIL,
         schedules: Mapping[ScheduleId, ScheduleRecord] | None = None,
         due_or_leased_at: dict[JobId, Instant] | None = None,
         now: Instant | None = None,
-        failures: Mapping[JobId, JobFailure] | None = None,
         names: NameLimit | None = None,
+        steps_table: str = STORED_STEPS,
     ) -> None:
-        self._stored = jobs
-        self._stored_failures = failures or {}
+        for change in jobs.values():
+            change.counted = _counted(change)
+        self.jobs = jobs
+        self.steps_table = steps_table
         self._history = history
+        self._has_first_steps = history is not History.OFF and steps_table == STORED_STEPS
         self._now = Instant(0)
-        self.jobs: dict[JobId, JobChange] = {}
         self.queues: dict[QueueName, QueueRow] = dict(queues or {})
         self.schedules = ScheduleChanges(schedules or {})
         self.audit: list[AuditRow] = []
@@ -195,7 +203,9 @@ class Changes:
         self.failures = FailureChanges(names)
         self.workers = WorkerChanges()
         self.workflows = WorkflowChanges()
-        self.activity = ActivityChanges({} if due_or_leased_at is None else due_or_leased_at, names, now)
+        self.activity = ActivityChanges(
+            _began(jobs) if due_or_leased_at is None else due_or_leased_at, names, now
+        )
         self.partition_of: dict[QueueName, Partition] = {}
 
     @property
@@ -221,9 +231,8 @@ class Changes:
         """Add the record of a job that has no row yet, for a rebuild."""
         record.tags = storable_tags(record.tags)
         record.wire_name = storable(record.wire_name)
-        change = self.jobs[record.job_id] = JobChange(
-            record, is_new=True, has_output=record.state is JobState.SUCCEEDED, parents=parents
-        )
+        output = record.output if record.state is JobState.SUCCEEDED else None
+        change = self.jobs[record.job_id] = JobChange(record, is_new=True, output=output, parents=parents)
         if record.state in _FAILED_STATES and record.terminal_cause is not None:
             at = record.terminal_at or record.updated_at
             change.failure = self.failures.add(
@@ -247,40 +256,36 @@ class Changes:
             )
         )
 
-    def _change(self, job_id: JobId) -> JobChange:
-        change = self.jobs.get(job_id)
-        if change is None:
-            record, failure = self._stored.get(job_id), self._stored_failures.get(job_id)
-            stored_tags = 0 if record is None else len(record.tags)
-            change = self.jobs[job_id] = JobChange(record, stored_tags, failure=failure)
-            change.counted = _counted(change)
-        return change
-
     def _add_job_event(self, event: JobEvent) -> None:
-        change = self._change(event.job_id)
+        change = self.jobs.get(event.job_id) or self.jobs.setdefault(event.job_id, JobChange())
         if type(event) is Enqueued:
             self._add_enqueue(change, event)
         elif change.record is not None and event.sequence > change.record.sequence:
-            change.record.apply(_with_storable_tags(event))
+            change.record.apply(_with_storable_tags(event) if "tags" in event.CHANGES else event)
             change.is_changed = True
-            change.has_output |= type(event) is Succeeded
+            if type(event) is Succeeded:
+                change.output = change.record.output
         failure = self.failures.record(event, change.failure)
+        is_of_row = False
         if change.record is not None:
             self.partition_of[event.queue] = event.partition
             # During a rebuild, the record may be that of a later job with the same id.
-            if event.sequence > change.record.enqueue_sequence:
-                if type(event) is Leased:
-                    change.leased_at = event.at
-                    change.is_changed = True
-                if failure is not change.failure:
-                    change.failure = failure
-                    change.is_changed = True
+            is_of_row = event.sequence >= change.record.enqueue_sequence
+        if is_of_row:
+            if type(event) is Leased:
+                change.leased_at = event.at
+                change.is_changed = True
+            if failure is not change.failure:
+                change.failure = failure
+                change.is_changed = True
         self.workers.add(event)
         if type(event) is Rescheduled:
             self.activity.reschedule(event)
         if isinstance(event, JobTransition):
             self.activity.add(event)
-            if (step := self._history.kept(event)) is not None:
+            if is_of_row and self._has_first_steps and change.first.take(event):
+                change.is_changed = True
+            elif (step := self._history.kept(event)) is not None:
                 change.history.append(step)
 
     def _add_enqueue(self, change: JobChange, event: Enqueued) -> None:
@@ -296,9 +301,8 @@ class Changes:
         change.is_new = True
 
     def _add_purge(self, event: Purged) -> None:
-        change = self._change(event.job_id)
         self.partition_of[event.queue] = event.partition
-        change.delete(event)
+        self.jobs.setdefault(event.job_id, JobChange()).delete(event)
 
     def _add_queue_event(self, event: QueueEvent) -> None:
         settings = self.queues.get(event.queue) or QueueRow(queue=event.queue, partition=event.partition)
@@ -307,40 +311,50 @@ class Changes:
 
     def count(self) -> None:
         """Count each job by what it is now instead of what it was. Call this once, after the last event."""
-        for job_id, change in self.jobs.items():
-            before, after = change.counted, _counted(change)
-            if before == after:
+        numbers: defaultdict[_Counted | None, int] = defaultdict(int)
+        first_at: dict[str | None, Instant] = {}
+        for change in self.jobs.values():
+            before, after, record = change.counted, _counted(change), change.record
+            if before != after:
+                numbers[before] -= 1
+                numbers[after] += 1
+                if (
+                    record is not None
+                    and record.workflow_id is not None
+                    and record.wire_name != JOIN_WIRE_NAME
+                ):
+                    # Records from Postgres do not have the time. Then the workflow has an earlier one.
+                    at = record.enqueued_at or self._now
+                    first_at[record.workflow_id] = min(at, first_at.get(record.workflow_id, at))
+        for counted, number in numbers.items():
+            if counted is None:
                 continue
-            change.counted = after
-            queue, record = queue_of(job_id), change.record
+            (queue, wire_name, state, owner, schedule_id, workflow_id), failure = counted
             partition = self.partition_of[queue]
-            # Records from Postgres do not have the time. Then the workflow has an earlier one.
-            enqueued_at = (None if record is None else record.enqueued_at) or self._now
-            for counted, number in ((before, -1), (after, 1)):
-                if counted is None:
-                    continue
-                self.counts[counted.wire_name, queue, counted.state] += number
-                self.failures.count(counted.failure, queue, counted.state, number)
-                if counted.owner is not None:
-                    self.workers.count_leases(counted.owner, partition, number)
-                if counted.schedule_id is not None:
-                    self.schedules.runs.add(counted.schedule_id)
-                if counted.workflow_id is not None and counted.wire_name != JOIN_WIRE_NAME:
-                    self.workflows.count(counted.workflow_id, partition, counted.state, number, enqueued_at)
+            self.counts[wire_name, queue, state] += number
+            self.failures.count(failure, queue, state, number)
+            if owner is not None:
+                self.workers.count_leases(owner, partition, number)
+            if schedule_id is not None:
+                self.schedules.runs.add(schedule_id)
+            if workflow_id is not None and wire_name != JOIN_WIRE_NAME:
+                self.workflows.count(
+                    workflow_id, partition, state, number, first_at.get(workflow_id, self._now)
+                )
 
 
 def _counted(change: JobChange) -> _Counted | None:
-    record = change.record
-    if record is None:
-        return None
-    return _Counted(
-        record.state,
-        record.wire_name,
-        record.lease_owner,
-        change.failure,
-        record.schedule_id,
-        record.workflow_id,
-    )
+    return None if change.record is None else (_counted_fields(change.record), change.failure)
+
+
+def _began(jobs: Mapping[JobId, JobChange]) -> dict[JobId, Instant]:
+    """When each job fell due or, if it is running, was leased."""
+    times = {
+        job_id: change.leased_at if change.record.state is JobState.LEASED else change.record.due_time
+        for job_id, change in jobs.items()
+        if change.record is not None
+    }
+    return {job_id: time for job_id, time in times.items() if time is not None}
 
 
 def _is_automatic(event: Transition) -> bool:

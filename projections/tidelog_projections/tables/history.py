@@ -1,12 +1,30 @@
-"""The setting `TIDELOG_HISTORY` (contract section 11)."""
+"""The history of jobs: which steps are kept (contract section 11), and where."""
 
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from tidelog_events.transitions import DeadLettered, JobTransition, RetryScheduled
+from tidelog_events.identity import Sequence
+from tidelog_events.instants import Instant
+from tidelog_events.states import JobState
+from tidelog_events.transitions import (
+    DeadLettered,
+    Enqueued,
+    JobTransition,
+    Leased,
+    RetryScheduled,
+    Succeeded,
+)
+from tidelog_projections.postgres.statements import storable
+
+STORED_STEPS: Final = "stored_transitions"
+"""The table of the steps that are not `FirstSteps`."""
+ALL_STEPS: Final = "job_transitions"
+"""A view of both. If users had built on the table of 0.2.0, it is still that table, with all steps."""
 
 
 class History(StrEnum):
@@ -28,3 +46,41 @@ class History(StrEnum):
                 return replace(event, failure_detail=None)
             case _:
                 return event
+
+
+class FirstSteps(Struct, gc=False):
+    """The steps of a job that is enqueued, leased and succeeds: the columns `first_…` of its row.
+
+    The view in `021_first_steps.sql` turns them back into steps. None leaves a column as it is.
+    """
+
+    due_time: Instant | None = None
+    leased_at: Instant | None = None
+    lease_expiry: Instant | None = None
+    lease_sequence: Sequence | None = None
+    success_sequence: Sequence | None = None
+    worker_id: str | None = None
+
+    def take(self, event: JobTransition) -> bool:
+        """Keep a step of this job, if the view can show it exactly. Returns whether it was kept."""
+        if event.actor is not None:
+            return False
+        if type(event) is Enqueued and (event.ordinal, event.attempt, event.state, event.worker_id) == (
+            0,
+            0,
+            JobState.SCHEDULED,
+            None,
+        ):
+            self.due_time = event.due_time
+        elif type(event) is Leased and event.ordinal == event.attempt == 1:
+            self.leased_at, self.lease_expiry = event.at, event.lease_expiry
+            self.lease_sequence, self.worker_id = event.sequence, storable(event.worker_id)
+        elif (
+            type(event) is Succeeded
+            and (event.ordinal, event.attempt, event.terminal_at) == (2, 1, event.at)
+            and event.worker_id == self.worker_id
+        ):
+            self.success_sequence = event.sequence
+        else:
+            return False
+        return True

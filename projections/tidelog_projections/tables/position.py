@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence as SequenceOf
 from dataclasses import dataclass
 
+from msgspec import Struct
+
 from tidelog_events.identity import NO_SEQUENCE, Partition, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.transitions import Transition
 from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, SequenceGap
 
 
-@dataclass(frozen=True, slots=True)
-class LoggedEvent:
+class LoggedEvent(Struct, frozen=True, gc=False):
     """An event and its offset in the log."""
 
     offset: int

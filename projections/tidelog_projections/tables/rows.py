@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from enum import StrEnum
 from functools import partial
@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 class JobColumn(NamedTuple):
     """A column of `jobs`: the field of `JobRecord` with the same name.
 
-    `write` converts a value for the column, `read` converts it back. None means no conversion.
+    `write` converts a value for the column, and leaves an empty one as it is. `read` converts it back. None
+    means no conversion.
     """
 
     name: str
@@ -76,7 +77,7 @@ CHANGING_COLUMNS: Final = tuple(
     column for column in JOB_COLUMNS if column.name in {"job_id", *CHANGING_FIELDS} - {"output"}
 )
 """The key, and the columns that an update writes. The output is written only if it changed."""
-_NEEDED: Final = frozenset({"wire_name", "schedule_id", "workflow_id", "enqueue_sequence"})
+_NEEDED: Final = frozenset({"queue", "wire_name", "schedule_id", "workflow_id", "enqueue_sequence"})
 READ_COLUMNS: Final = (*CHANGING_COLUMNS, *(column for column in JOB_COLUMNS if column.name in _NEEDED))
 """The columns to read before events are applied."""
 _BLANK_FIELDS: Final[dict[str, Any]] = dict.fromkeys(RECORD_FIELDS) | {"output": NULL, "tags": NO_TAGS}
@@ -87,8 +88,8 @@ def job_arrays(records: Sequence[JobRecord], columns: Sequence[JobColumn]) -> li
     """One array of values for each column, for `unnest`."""
     arrays: list[list[object]] = []
     for column in columns:
-        values: Iterable[object] = map(attrgetter(column.name), records)
-        arrays.append(list(values if column.write is None else map(column.write, values)))
+        values = list(map(attrgetter(column.name), records))
+        arrays.append(list(map(column.write, values)) if column.write and any(values) else values)
     return arrays
 
 
@@ -157,7 +158,8 @@ def read_changing(row: asyncpg.Record) -> JobRecord:
     """A record to apply events to, from a row that begins with `READ_COLUMNS`. The other fields are blank."""
     record = copy(_BLANK)
     for (name, _, _, read), value in zip(READ_COLUMNS, row, strict=False):
-        setattr(record, name, value if read is None or value is None else read(value))
+        if value is not None:
+            setattr(record, name, value if read is None else read(value))
     return record
 
 
@@ -216,7 +218,7 @@ def position_row(position: ProjectionPosition) -> Row:
 
 
 def read_position(row: asyncpg.Record) -> ProjectionPosition:
-    """A position from a row of `POSITION_COLUMNS`."""
-    partition, sequence, next_offset, unread, last_offset, last_digest, last_event_at = row
+    """A position from a row that begins with `POSITION_COLUMNS`."""
+    partition, sequence, next_offset, unread, last_offset, last_digest, last_event_at, *_ = row
     last = None if last_offset is None or last_digest is None else Mark(last_offset, last_digest)
     return ProjectionPosition(partition, sequence, next_offset, unread, last, last_event_at)

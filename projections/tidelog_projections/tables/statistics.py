@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
@@ -227,7 +227,7 @@ class _Window:
     __slots__ = ("counts", "run", "wait")
 
     def __init__(self) -> None:
-        self.counts: Counter[str] = Counter()
+        self.counts = dict.fromkeys(_COUNTS, 0)
         self.wait = [0] * (len(_BUCKETS) + 1)
         self.run = [0] * (len(_BUCKETS) + 1)
 
@@ -249,27 +249,28 @@ class ActivityChanges:
         self._due_or_leased_at = due_or_leased_at
         self._minutes_from = 0 if now is None else _oldest_minute(now)
         self._windows: defaultdict[tuple[int, int, QueueName, str], _Window] = defaultdict(_Window)
+        self._of_minute: dict[tuple[int, QueueName, str], _Window] = {}
 
     def add(self, event: JobTransition) -> None:
         """Count the next event."""
-        window = self._window_of(event)
-        if event.state in _COUNT_OF_STATE:
-            window.counts[_COUNT_OF_STATE[event.state]] += 1
+        kind, key = type(event), (event.at // _MINUTE, event.queue, event.wire_name)
+        window = self._of_minute.get(key) or self._of_minute.setdefault(key, self._window_of(event))
+        ending = _COUNT_OF_STATE.get(event.state)
+        if ending is not None:
+            window.counts[ending] += 1
         # Up to this event, the job has either waited since its due time or run since its lease.
         since = self._due_or_leased_at.pop(event.job_id, None)
         if type(event) is DeadLettered and event.worker_id is None:
             return  # Its signal did not come in time, so there was no attempt.
-        for name in _COUNTS_OF_TYPE.get(type(event), ()):
+        for name in _COUNTS_OF_TYPE.get(kind, ()):
             window.counts[name] += 1
-        if since is not None:
-            bucket = bisect_left(_BUCKETS, event.at - since)
-            if type(event) is Leased:
-                window.wait[bucket] += 1
-            elif type(event) in _RUN_ENDS:
-                window.run[bucket] += 1
-        next_since = event.at if type(event) is Leased else getattr(event, "due_time", None)
-        if next_since is not None and not event.state.is_terminal:
-            self._due_or_leased_at[event.job_id] = next_since
+        if since is not None and (kind is Leased or kind in _RUN_ENDS):
+            histogram = window.wait if kind is Leased else window.run
+            histogram[bisect_left(_BUCKETS, event.at - since)] += 1
+        if ending is None:
+            next_since = event.at if kind is Leased else getattr(event, "due_time", None)
+            if next_since is not None:
+                self._due_or_leased_at[event.job_id] = next_since
 
     def _window_of(self, event: JobTransition) -> _Window:
         length = _MINUTE if event.at >= self._minutes_from else _HOUR
@@ -285,7 +286,7 @@ class ActivityChanges:
     def rows(self) -> Iterator[Row]:
         """A row for each window, for `ADD_ACTIVITY`."""
         for key, window in self._windows.items():
-            yield *key, *(window.counts[name] for name in _COUNTS), _array(window.wait), _array(window.run)
+            yield *key, *window.counts.values(), _array(window.wait), _array(window.run)
 
 
 def _array(histogram: list[int]) -> str:

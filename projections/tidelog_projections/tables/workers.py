@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct, structs
 
 from tidelog_events.identity import Partition, WorkerId
 from tidelog_events.instants import SECOND, Instant
@@ -23,8 +25,7 @@ if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
 
-@dataclass(slots=True)
-class _Counts:
+class _Counts(Struct):
     """What to add for one worker. `last_seen` is None if no event came from the worker itself."""
 
     first_seen: Instant | None = None
@@ -50,7 +51,7 @@ class WorkerChanges:
         worker_id: WorkerId | None = getattr(event, "worker_id", None)
         if worker_id is None:
             return
-        counts = self._counts_of(worker_id, event.partition)
+        counts = self._counts.get((worker_id, event.partition)) or self._counts_of(worker_id, event.partition)
         counts.first_seen = counts.first_seen or event.at
         kind = type(event)
         if kind is LeaseExpired:
@@ -87,7 +88,7 @@ class WorkerChanges:
     def rows(self) -> Iterator[Row]:
         """A row of `_COLUMNS` for each worker."""
         for key, counts in self._counts.items():
-            yield (*key, *astuple(counts))
+            yield (*key, *structs.astuple(counts))
 
 
 SILENT_DAYS: Final = 7
