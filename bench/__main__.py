@@ -14,6 +14,7 @@ import typer
 from rich.console import Console
 from tests.providers.kafka_jars import NoBroker
 
+from bench.encryption import encryption
 from bench.figures import Figure, Reading
 from bench.installation import EMBEDDED, KAFKA, addresses, installed
 from bench.machine import this_machine
@@ -21,7 +22,7 @@ from bench.measures import MEASURES, Load, core
 from bench.report import Report, to_facts, to_json, to_table
 from tidelog_events.errors import TidelogError
 
-Name = StrEnum("Name", {name: name for name in ("core", *MEASURES)})  # type: ignore[misc]  # not literals
+Name = StrEnum("Name", {name: name for name in ("core", "encryption", *MEASURES)})  # type: ignore[misc]  # not literals
 
 _stderr = Console(stderr=True)
 
@@ -68,6 +69,9 @@ async def _measure(names: list[str], logs: list[str], load: Load, repeat: int) -
     for name in names:
         if name == "core":
             readings += _readings(name, None, [core(load.jobs) for _ in range(repeat)])
+            continue
+        if name == "encryption":
+            readings += _readings(name, None, [await encryption(load.jobs) for _ in range(repeat)])
             continue
         for log in logs:
             values = []

@@ -17,8 +17,8 @@ class Figure:
     """A number that a measure returns.
 
     Attributes:
-        unit: `jobs/s`, `commands/s`, `CPU µs/job`, `ms` or `times`.
-        target: on two cores with an embedded Postgres. The most that is acceptable for `ms` and `times`,
+        unit: `jobs/s`, `commands/s`, `CPU µs/job`, `CPU µs`, `ms` or `times`.
+        target: on two cores with an embedded Postgres. The most that is acceptable for the last three,
             else the least.
         kafka_target: the same on Kafka.
     """
@@ -31,7 +31,7 @@ class Figure:
     @property
     def is_cost(self) -> bool:
         """Whether less is better."""
-        return self.unit in {"ms", "times"}
+        return self.unit in {"ms", "times", "CPU µs"}
 
     def target_on(self, log: str | None) -> float | None:
         """The target on the log with this address."""

@@ -13,7 +13,7 @@ from tidelog.client.invalid import NeedsEncryption, PayloadTooLarge
 from tidelog.client.many import without_blocking
 from tidelog.client.newjob import NewJob
 from tidelog.client.reading import LazyProjection
-from tidelog.encryption import Encryption
+from tidelog.encryption import Encryption, KeyStore
 from tidelog.encryption.cipher import Cipher, store_of
 from tidelog.encryption.envelope import Place
 from tidelog_events.bounds import MAX_PAYLOAD_BYTES
@@ -23,13 +23,13 @@ from tidelog_events.jsontext import NULL
 
 
 @asynccontextmanager
-async def open_cipher(encryption: Encryption | None, postgres: str) -> AsyncIterator[Cipher | None]:
-    """The keys of an application, for code without a client. The first data key connects to Postgres."""
+async def open_key_store(encryption: Encryption | None, postgres: str) -> AsyncIterator[KeyStore]:
+    """The store of the data keys, for code without a client. It connects when it is first used."""
     from tidelog_projections.projection import Projection
 
     projection = LazyProjection(partial(Projection.connect, postgres), {})
     try:
-        yield None if encryption is None else Cipher(encryption, store_of(encryption, projection.open))
+        yield store_of(encryption, projection.open)
     finally:
         await projection.close()
 

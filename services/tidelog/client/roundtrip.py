@@ -7,7 +7,7 @@ nothing about classes without `__eq__`. Messages name places and types, never va
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, time
 from math import isfinite
 from typing import Any, Final, NamedTuple
@@ -166,6 +166,16 @@ def is_json(value: object, dumped: object) -> bool:
         return bool(dumped == value)
     except (TypeError, ValueError):  # see `_equal`
         return False
+
+
+def kind_of_error(error: ValidationError, names: Container[str] = ()) -> str:
+    """The type of the first error, for a value that was encrypted: messages and paths may quote it.
+
+    It begins with the first step of the path, if that is one of `names`.
+    """
+    wrong = error.errors(include_url=False, include_context=False, include_input=False)[0]
+    name = str(wrong["loc"][0]) if wrong["loc"] else ""
+    return f"{name}: {wrong['type']}" if name in names else wrong["type"]
 
 
 def first_error(error: ValidationError) -> str:

@@ -6,9 +6,9 @@ AES-GCM with one key and random nonces is safe for 2**32 values, which a busy in
 
 from __future__ import annotations
 
-import hmac
 import os
 import re
+from functools import lru_cache
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -77,24 +77,29 @@ _ENCODER: Final = msgspec.json.Encoder()
 class Key:
     """A key of the application, or a data key. Raises `ModuleNotFoundError` without `cryptography`."""
 
-    __slots__ = ("_aes", "_secret", "data_key", "id")
+    __slots__ = ("_aes", "_hmac", "_invalid_tag", "data_key", "id")
 
     def __init__(self, key_id: str, secret: bytes, data_key: str | None = None) -> None:
+        from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+        from cryptography.hazmat.primitives.hashes import SHA256
+        from cryptography.hazmat.primitives.hmac import HMAC
 
         self.id = key_id
         self.data_key = data_key
-        self._secret = secret
-        self._aes = AESGCM
+        self._hmac = HMAC(secret, SHA256())
+        self._aes, self._invalid_tag = AESGCM, InvalidTag
 
     @classmethod
     def for_data(cls, name: str, secret: bytes) -> Key:
         """A data key. Its id tells it from those that had the same name and were erased."""
-        return cls(hmac.digest(secret, _DATA_KEY_ID, "sha256")[:8].hex(), secret, name)
+        key = cls("", secret, name)
+        key.id = key._derive(_DATA_KEY_ID)[:8].hex()
+        return key
 
     def encrypt(self, plain: bytes, place: Place, *, repeatable: bool = False) -> JsonBytes:
         """The envelope of a value. If it is `repeatable`, the same value and place give the same one."""
-        bound = self._associated_data(place)
+        bound = _associated_data(place, self.id, self.data_key)
         salt = (
             self._derive(_FIXED_SALT + bound + plain)[:_SALT_BYTES] if repeatable else os.urandom(_SALT_BYTES)
         )
@@ -102,13 +107,12 @@ class Key:
 
     def decrypt(self, envelope: Envelope, place: Place) -> bytes:
         """The value in an envelope that names this key. Raises `Undecryptable`."""
-        from cryptography.exceptions import InvalidTag
-
+        bound = _associated_data(place, self.id, self.data_key)
         salt, sealed = envelope.data[:_SALT_BYTES], envelope.data[_SALT_BYTES:]
         aes = self._aes(self._derive(_VALUE_KEY + salt))
         try:
-            return aes.decrypt(_NONCE, sealed, self._associated_data(place))
-        except InvalidTag:
+            return aes.decrypt(_NONCE, sealed, bound)
+        except self._invalid_tag:
             raise Undecryptable(
                 f"its {place.field} does not match {envelope.key_name}: it was encrypted with another key "
                 "of that name, for another queue or job type, or it was changed"
@@ -122,9 +126,13 @@ class Key:
         return JsonBytes(_ENCODER.encode(Envelope(version=1, key=self.id, data_key=self.data_key, data=data)))
 
     def _derive(self, message: bytes) -> bytes:
-        return hmac.digest(self._secret, message, "sha256")
+        state = self._hmac.copy()
+        state.update(message)
+        return state.finalize()
 
-    def _associated_data(self, place: Place) -> bytes:
-        """Each part has its length before it, so that no two places have the same bytes."""
-        parts = map(str.encode, (*place, self.id, self.data_key or ""))
-        return b"".join([len(part).to_bytes(4, "big") + part for part in parts])
+
+@lru_cache(maxsize=1_024)
+def _associated_data(place: Place, key_id: str, data_key: str | None) -> bytes:
+    """Each part has its length before it, so that no two places have the same bytes."""
+    parts = map(str.encode, (*place, key_id, data_key or ""))
+    return b"".join(len(part).to_bytes(4, "big") + part for part in parts)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
 from tidelog.encryption.envelope import KEY_BYTES, KEY_ID, Key
 from tidelog.encryption.stores import KeyStore
@@ -76,5 +76,5 @@ class Encryption:
         self.cache_seconds = in_seconds(cache)
         if not self.cache_seconds >= 0:
             raise ValueError(f"cache is {cache}; it must be 0 seconds or more")
-        self.postgres: Callable[[], str] | None = None
-        """Returns the address of the application's Postgres, for the outbox, which has no client."""
+        self.client: Callable[[float], Any] | None = None
+        """Set by `App`: returns, within a timeout, the client through which the outbox gets data keys."""

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from functools import update_wrapper
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
-from tidelog.client.job_request import JobRequest
+from tidelog.client.job_request import JobRequest, SecretJobRequest
 from tidelog.handler.context import JobContext
+from tidelog.handler.secrets import WithSecrets
 from tidelog.handler.signature import DefinitionError, HandlerSignature
 from tidelog.retry import Retry, check_retry
 from tidelog_events.bounds import MAX_WIRE_NAME_CHARS
@@ -43,6 +44,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         queue: QueueName = DEFAULT_QUEUE,
         retry: Retry | None = None,
         timeout: float | None = None,
+        is_encrypted: bool = False,
     ) -> None:
         self.wire_name = wire_name
         self.queue = queue
@@ -50,7 +52,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.retry = self.rules.policy
         self.timeout = timeout
         self.function = function
-        self.signature = HandlerSignature(function, f"job {wire_name!r}")
+        self.signature = HandlerSignature(function, f"job {wire_name!r}", is_encrypted=is_encrypted)
         update_wrapper(self, function, updated=())  # the function's attributes must not overwrite ours
 
     def __call__(self, *args: CallP.args, **kwargs: CallP.kwargs) -> R_co:
@@ -63,11 +65,12 @@ class JobDefinition(Generic[CallP, P, R_co]):
 
         Raises:
             TypeError: an argument is missing or unknown.
-            InvalidArguments: an argument does not match its type hint, is a secret, or would not reach the
-                handler equal.
+            InvalidArguments: an argument does not match its type hint, would not reach the handler equal,
+                or is a secret although the application has no encryption.
         """
         payload = self.signature.encode_arguments(args, kwargs)
-        return JobRequest(self.wire_name, bytes(payload), self.queue, self.retry)
+        request = SecretJobRequest if type(payload) is WithSecrets else JobRequest
+        return request(self.wire_name, bytes(payload), self.queue, self.retry)
 
     def __repr__(self) -> str:
         return f"<job {self.wire_name!r} on {self.queue}>"
@@ -95,6 +98,7 @@ def declare(
     queue: str = DEFAULT_QUEUE,
     retry: Retry | None = None,
     timeout: float | None = None,
+    is_encrypted: bool = False,
     register: Callable[[AnyJobDefinition], None],
 ) -> JobDecorator:
     """The decorator of `App.job`, which documents the arguments.
@@ -125,7 +129,12 @@ def declare(
         if isinstance(function, JobDefinition):
             raise DefinitionError(f"{what} must decorate a function, and {function!r} is a job already.")
         definition: JobDefinition[Any, Any, Any] = JobDefinition(
-            function, wire_name=wire_name, queue=checked_queue, retry=rules, timeout=timeout
+            function,
+            wire_name=wire_name,
+            queue=checked_queue,
+            retry=rules,
+            timeout=timeout,
+            is_encrypted=is_encrypted,
         )
         register(definition)
         return definition

@@ -24,9 +24,10 @@ from pydantic import (
 )
 from pydantic_core import PydanticUndefined
 
-from tidelog.client.roundtrip import NOT_ENCRYPTED, difference, first_error, is_json, omission
+from tidelog.client.roundtrip import NOT_ENCRYPTED, difference, first_error, is_json, kind_of_error, omission
 from tidelog.handler.context import JobContext
 from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
+from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL, JsonBytes, from_python
 
@@ -68,6 +69,10 @@ _DUMPS: Final[tuple[dict[str, Any], ...]] = (
 """The options of `model_dump`. The payload is the first dump that comes back equal."""
 _MAX_PARSED_DEPTH: Final = 200
 """pydantic reads fewer levels of JSON than it writes."""
+_MASKED: Final = (
+    "is a secret that would not arrive as one. Only arguments may be secrets, and their type hint must say so"
+)
+"""Takes the place of `NOT_ENCRYPTED` in an application with encryption."""
 
 
 class HandlerSignature:
@@ -76,13 +81,15 @@ class HandlerSignature:
     Args:
         function: the handler. If its first parameter is a `JobContext`, this is not an argument of the job.
         what: the job, for error messages ("job 'send-invoice'").
+        is_encrypted: whether the application has encryption. Then arguments may be secrets.
 
     Raises:
         DefinitionError: the signature is not supported. The message names the part that is wrong.
     """
 
-    def __init__(self, function: Callable[..., object], what: str) -> None:
+    def __init__(self, function: Callable[..., object], what: str, *, is_encrypted: bool = False) -> None:
         self._what = what
+        self._is_encrypted = is_encrypted
         hints = _hints(function, what)
         parameters = list(inspect.signature(function).parameters.values())
         has_context = bool(parameters) and _is_context(hints.get(parameters[0].name))
@@ -93,8 +100,8 @@ class HandlerSignature:
         arguments = parameters[1:] if has_context else parameters
         self._signature = inspect.Signature(arguments)
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
-        self._model = _model(arguments, hints, what)
-        self._result = _result_model(hints.get("return", Any), what)
+        self._model = _model(arguments, hints, what, is_encrypted=is_encrypted)
+        self._result = _result_model(hints.get("return", Any), what, self._reason(NOT_ENCRYPTED))
         checks = {field: check_of(schema) for field, schema in _field_schemas(self._model).items()}
         self._checks = {field: check for field, check in checks.items() if check}
 
@@ -141,18 +148,34 @@ class HandlerSignature:
     def _dump(self, model: BaseModel, options: Mapping[str, Any]) -> tuple[dict[str, Any], JsonBytes]:
         """The given arguments as JSON values by name, and as text. Raises `InvalidArguments`."""
         try:
-            dumped = model.__pydantic_serializer__.to_python(
-                model, mode="json", include=model.model_fields_set, warnings=False, **options
-            )
-            if not options["by_alias"]:
-                dumped = {self._names[field]: value for field, value in dumped.items()}
-            return dumped, from_python(dumped)
+            dumped = self._by_name(model, "json", options)
+            payload = from_python(dumped)
+            if self._is_encrypted and payload.count(MASK.encode()):
+                whole = revealed(self._by_name(model, "python", options), dumped)
+                if whole != dumped:
+                    return whole, WithSecrets(from_python(whole))
+            return dumped, payload  # noqa: TRY300
         except (TypeError, ValueError, RuntimeError) as error:
             names = [self._names[f] for f in sorted(model.model_fields_set) if not _can_dump(model, f)]
             raise self._refusal(
                 names[0] if names else ", ".join(self._names.values()),
                 f"cannot be converted to JSON: {error}. Pass plain data, or an id to look it up",
             ) from None
+
+    def _by_name(self, model: BaseModel, mode: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        dumped: dict[str, Any] = model.__pydantic_serializer__.to_python(
+            model, mode=mode, include=model.model_fields_set, warnings=False, **options
+        )
+        return dumped if options["by_alias"] else {self._names[f]: value for f, value in dumped.items()}
+
+    def _read(self, payload: bytes) -> BaseModel:
+        """The arguments in a payload. Raises `ValidationError`."""
+        if self._is_encrypted and BASE64_PATHS.encode() in payload and (arguments := with_bytes(payload)):
+            return self._model.model_validate(arguments, strict=False)
+        return self._model.model_validate_json(payload)
+
+    def _reason(self, reason: str) -> str:
+        return _MASKED if self._is_encrypted and reason == NOT_ENCRYPTED else reason
 
     def _check_arrival(self, sent: Mapping[str, object], dumped: Mapping[str, Any], payload: bytes) -> None:
         """Read the payload as a worker will. Raises `InvalidArguments` unless that gives what was sent."""
@@ -165,7 +188,7 @@ class HandlerSignature:
             return
         field, loss = next(iter(doubtful or sent), "a0"), None
         try:
-            model = self._model.model_validate_json(payload)
+            model = self._read(payload)
             for field in doubtful:
                 received = getattr(model, field)
                 loss = difference(sent[field], list(received) if isinstance(received, Iterator) else received)
@@ -194,7 +217,7 @@ class HandlerSignature:
         )
 
     def _refusal(self, name: str, reason: str, path: str = "") -> InvalidArguments:
-        return InvalidArguments(f"The argument {name + path!r} of {self._what} {reason}.")
+        return InvalidArguments(f"The argument {name + path!r} of {self._what} {self._reason(reason)}.")
 
     def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Mapping[str, object]:
         """The arguments by name. Raises `TypeError`, for an unknown one before a missing one."""
@@ -213,8 +236,10 @@ class HandlerSignature:
             PayloadUndecodable: the payload does not match the type hints.
         """
         try:
-            model = self._model.model_validate_json(b"{}" if payload == NULL else payload)
+            model = self._read(b"{}" if payload == NULL else payload)
         except ValidationError as error:
+            if self._is_encrypted:
+                raise PayloadUndecodable(kind_of_error(error, self._signature.parameters)) from None
             raise PayloadUndecodable(first_error(error)) from None
         return {self._names[field]: getattr(model, field) for field in model.model_fields_set}
 
@@ -236,7 +261,7 @@ class HandlerSignature:
         except Exception as error:  # noqa: BLE001  serializers may be the application's
             raise OutputNotJson(f"the output of {self._what} is not valid JSON: {error}") from None
         if loss is not None:
-            raise OutputNotJson(f"the output{loss.path} of {self._what} {loss.reason}")
+            raise OutputNotJson(f"the output{loss.path} of {self._what} {self._reason(loss.reason)}")
         return output
 
 
@@ -255,7 +280,9 @@ def _is_context(hint: Any) -> bool:
     return hint is JobContext or get_origin(hint) is JobContext
 
 
-def _model(parameters: list[inspect.Parameter], hints: Mapping[str, Any], what: str) -> type[BaseModel]:
+def _model(
+    parameters: list[inspect.Parameter], hints: Mapping[str, Any], what: str, *, is_encrypted: bool
+) -> type[BaseModel]:
     """A model of the parameters. Their names are aliases, since some (`_id`) cannot be field names."""
     fields: dict[str, Any] = {}
     for number, parameter in enumerate(parameters):
@@ -272,7 +299,7 @@ def _model(parameters: list[inspect.Parameter], hints: Mapping[str, Any], what: 
             )
         schema = _schema_of(hint, f"the argument {parameter.name!r} of {what}")
         if parameter.default is inspect.Parameter.empty:
-            _check_required(parameter.name, schema, what)
+            _check_required(parameter.name, schema, what, is_encrypted=is_encrypted)
         # None only marks the argument as optional; the function's own default applies.
         default = PydanticUndefined if parameter.default is inspect.Parameter.empty else None
         fields[f"a{number}"] = (Annotated[hint, Field(alias=parameter.name)], default)
@@ -280,14 +307,14 @@ def _model(parameters: list[inspect.Parameter], hints: Mapping[str, Any], what: 
     return model
 
 
-def _check_required(name: str, schema: Schema, what: str) -> None:
+def _check_required(name: str, schema: Schema, what: str, *, is_encrypted: bool) -> None:
     """Raise `DefinitionError` if no payload can give this argument."""
     if (path := required_object(schema)) is not None:
         raise DefinitionError(
             f"The argument {name + path!r} of {what} is a function, class or object that no JSON can give. "
             "Take its name or id instead."
         )
-    if (path := required_secret(schema)) is not None:
+    if not is_encrypted and (path := required_secret(schema)) is not None:
         # No error: the handler can still read payloads that were written without `.job(...)`.
         _logger.warning(
             "The argument %r of %s %s. `.job(...)` will refuse it.", name + path, what, NOT_ENCRYPTED
@@ -312,10 +339,10 @@ def _can_dump(model: BaseModel, field: str) -> bool:
     return True
 
 
-def _result_model(hint: Any, what: str) -> type[BaseModel]:
+def _result_model(hint: Any, what: str, if_secret: str) -> type[BaseModel]:
     """A model around the result, since `_CONFIG` needs one."""
     if (path := required_secret(_schema_of(hint, f"the result of {what}"))) is not None:
-        raise DefinitionError(f"The result{path} of {what} {NOT_ENCRYPTED}.")
+        raise DefinitionError(f"The result{path} of {what} {if_secret}.")
     model: type[BaseModel] = create_model(f"Result of {what}", __config__=_CONFIG, value=(hint, ...))
     return model
 

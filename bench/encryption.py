@@ -1,0 +1,38 @@
+"""Measures what encryption adds to a job with a payload of 1 KB: no log, no processes."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import Final
+
+from bench.figures import Figure, MeasureFailed
+from tidelog import NewJob
+from tidelog.client.encrypting import encrypted_jobs
+from tidelog.encryption import Encryption, Keys, MemoryKeyStore
+from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.envelope import Place
+
+_FIGURES: Final = {
+    None: Figure("Encrypt and decrypt 1 KB", "CPU µs", target=50),
+    "user-1": Figure("The same with a data key, without the wait for its store", "CPU µs", target=50),
+}
+
+
+async def encryption(jobs: int) -> dict[Figure, float]:
+    """Encrypt payloads as `enqueue_many` does, and decrypt each as a worker does."""
+    cipher = Cipher(Encryption(Keys({"bench": os.urandom(32)})), MemoryKeyStore())
+    values = {}
+    for data_key, figure in _FIGURES.items():
+        job = NewJob("noop", {"text": "x" * 1_013}, data_key=data_key)
+        began = time.process_time()
+        encrypted = await encrypted_jobs(cipher, [job] * jobs, 10.0)
+        seconds = time.process_time() - began
+        envelopes = [each.command().payload for each in encrypted]
+        began = time.process_time()
+        payloads = [await cipher.decrypt(each, Place("payload", job.queue, "noop")) for each in envelopes]
+        seconds += time.process_time() - began
+        if set(payloads) != {job.command().payload} or len(set(envelopes)) != jobs:
+            raise MeasureFailed("the payloads were not encrypted, or did not come back")
+        values[figure] = seconds / jobs * 1e6
+    return values
