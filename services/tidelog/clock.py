@@ -71,6 +71,26 @@ async def pause(stop: asyncio.Event, seconds: float) -> None:
         return
 
 
+async def unless_stopped(stop: asyncio.Event, wait: Coroutine[Any, Any, T]) -> T | None:
+    """The result of a wait. If `stop` is set before it ends, it is cancelled, and the result is None."""
+    timeout = asyncio.timeout(None)
+
+    async def interrupt() -> None:
+        await stop.wait()
+        timeout.reschedule(0)
+
+    watching = asyncio.create_task(interrupt())
+    try:
+        async with timeout:
+            return await wait
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+        return None
+    finally:
+        watching.cancel()
+
+
 class Reminder:
     """Lets a failure that repeats be a warning once a minute, and a debug message in between."""
 

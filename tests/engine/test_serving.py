@@ -11,7 +11,7 @@ from tests.core.playing import cancel, claim, enqueue, pause, report, success, t
 from tests.engine.house import CLIENT_ID, REPLY_PARTITIONS, Clock, House, eventually, running_tasks
 
 from tidelog.clock import PartitionClock
-from tidelog.engine import EngineError
+from tidelog.engine import EngineError, ProcessorSettings
 from tidelog.log.port import Cleanup, TopicSpec
 from tidelog_events.identity import partition_of
 from tidelog_events.instants import SECOND, Instant
@@ -148,3 +148,33 @@ async def test_topics_with_different_partition_counts_are_rejected(cluster: Clus
     engine = await house.engine()
     with pytest.raises(EngineError, match=r"\.commands has 2, .*\.state has 3"):
         await engine.run(asyncio.Event())
+
+
+async def test_an_idle_partition_sleeps_until_a_command_or_a_stop(house, monkeypatch):
+    monkeypatch.setattr("tidelog.engine.processor._BUSY_SECONDS", 0.001)
+    log, waits = await house.cluster.connect(), []
+    open_reader = log.reader
+
+    async def impatient_reader(*arguments):
+        """Skips the waits up to a minute."""
+        reader = await open_reader(*arguments)
+        read = reader.read
+
+        async def read_at_once(*, max_records, timeout):
+            waits.append(timeout)
+            return await read(
+                max_records=max_records, timeout=timeout if timeout > 60 else min(timeout, 0.001)
+            )
+
+        reader.read = read_at_once
+        return reader
+
+    log.reader = impatient_reader
+    settings = ProcessorSettings(idle_seconds=3_600)
+    async with asyncio.timeout(SECONDS), house.running(log, processor_settings=settings):
+        await eventually(lambda: waits and waits[-1] > 60)
+        waits.clear()
+        assert (await house.ask(enqueue("q/a", command_id="1")))["result"] == "Ok"
+        await eventually(lambda: waits and waits[-1] > 60)
+        assert waits[0] == 0.001
+    assert "q/a" in await house.state()  # only a graceful stop writes the entry of a new job

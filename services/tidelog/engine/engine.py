@@ -7,10 +7,11 @@ import logging
 import time
 from dataclasses import dataclass, field
 from itertools import chain
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tidelog.clock import Backoff, Clock, Reminder, pause, wall_clock
+from tidelog.clock import Backoff, Clock, Reminder, pause, unless_stopped, wall_clock
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
 from tidelog.engine.counters import EngineCounters
@@ -36,7 +37,7 @@ class EngineSettings:
     """The waits of an engine, in seconds.
 
     Attributes:
-        poll: between two checks of the assignment and of each partition's progress.
+        poll: between two checks of the partitions, while some are taken over or given up.
         stalled: a partition without progress for this long is taken over again. It is longer than all
             timeouts of a partition, so that only a real hang counts.
         first_pause, longest_pause: before a partition is taken over again after a failure. The pause
@@ -88,6 +89,7 @@ class Engine:
     _reply_partitions: int = 0
     _served: dict[int, _Served] = field(default_factory=dict)
     _stop: asyncio.Event = field(default_factory=asyncio.Event)
+    _term_ended: asyncio.Event = field(default_factory=asyncio.Event)
     _logged: frozenset[int] | None = None
     _failures: set[str] = field(default_factory=set)
     _reminder: Reminder = field(default_factory=Reminder)
@@ -157,11 +159,22 @@ class Engine:
         self._reply_partitions = await self.log.partitions(self.topics.replies)
 
     async def _poll(self, member: Member) -> None:
+        """Wait for a stop, a new assignment, the end of an ownership term, or the next check."""
+        self._term_ended.clear()
         try:
-            await member.changed(timeout=self.settings.poll)
+            changed = member.changed(timeout=self._seconds_until_check(member.assignment))
+            await unless_stopped(self._stop, unless_stopped(self._term_ended, changed))
         except LogError as error:
             logger.log(self._reminder.log_level, "Cannot read the partition assignment, retrying: %s", error)
             await pause(self._stop, self.settings.poll)
+
+    def _seconds_until_check(self, assignment: frozenset[int]) -> float:
+        """While it serves just what is assigned, nothing needs a check before a partition may be stalled."""
+        if not self.serving == assignment == self._served.keys():
+            return self.settings.poll
+        progress = [each.processor.last_progress for each in self._served.values() if each.processor]
+        stalled_in = min(progress, default=inf) + self.settings.stalled - time.monotonic()
+        return max(min(stalled_in, self.processor_settings.idle_seconds), self.settings.poll)
 
     def _follow_assignment(self, assignment: frozenset[int]) -> None:
         for partition in sorted(assignment - self._served.keys()):
@@ -244,6 +257,8 @@ class Engine:
                 logger.exception("Partition %d failed. Taking it over again.", partition)
             else:
                 return
+            finally:
+                self._term_ended.set()
             if time.monotonic() - began > self.settings.longest_pause:
                 backoff.reset()
             await backoff.pause(self._stop)
@@ -262,7 +277,7 @@ class Engine:
             served.stop()
         tasks = {served.task for served in self._served.values()}
         if tasks and is_graceful:
-            timeout = self.processor_settings.commit_seconds + self.processor_settings.idle_seconds
+            timeout = self.processor_settings.commit_seconds + self.settings.poll
             _, tasks = await asyncio.wait(tasks, timeout=timeout)
         for task in tasks:
             task.cancel()

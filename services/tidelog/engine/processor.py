@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tidelog.clock import Clock, PartitionClock, wall_clock
+from tidelog.clock import Backoff, Clock, PartitionClock, unless_stopped, wall_clock
 from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
 from tidelog.core.retention import Retention
@@ -39,6 +39,8 @@ _LARGE_BYTES = 4_000
 _SLOW_SECONDS = 0.2
 """After a command that took longer, the processor waits for the transaction in flight. Several such commands
 in a row would use up its timeout."""
+_BUSY_SECONDS = 0.25
+"""The longest wait for input after a transaction. A checkpoint or a save of the store may have to follow."""
 _FREEZE_EVENTS = 50_000
 _CLOCK_TOLERANCE = SECOND
 """Synchronised clocks differ by milliseconds."""
@@ -54,7 +56,7 @@ class ProcessorSettings:
         max_bytes: a batch of this size is committed, even if more commands are waiting. What was read counts
             as well as what will be written, so that a row of large invalid commands is interrupted, too.
         commit_seconds: the longest wait for a commit. After that its outcome is unknown.
-        idle_seconds: the longest wait for input. After that the processor checks whether to stop.
+        idle_seconds: the longest wait for input. Waits double up to this while there is nothing to commit.
         exempt_jobs: whether to exempt jobs from garbage collection. Only for a process that runs no handlers,
             because their reference cycles could become exempt, too, and would never be freed.
     """
@@ -63,7 +65,7 @@ class ProcessorSettings:
     max_timers: int = 1_000
     max_bytes: int = 4 * 1024 * 1024
     commit_seconds: float = 15.0
-    idle_seconds: float = 0.25
+    idle_seconds: float = 5.0
     exempt_jobs: bool = False
 
 
@@ -106,7 +108,8 @@ class Processor:
         self._metrics = metrics
         self._commands = TopicPartition(topics.commands, partition)
         self._links = TopicPartition(topics.links, partition)
-        self._stopping = False
+        self._stop = asyncio.Event()
+        self._waits = Backoff(min(_BUSY_SECONDS, self._settings.idle_seconds), self._settings.idle_seconds)
         self._frozen_at = 0
         self._left: list[Record] = []
         self._backlog_end = 0  # of the commands that were sent before the takeover
@@ -138,7 +141,7 @@ class Processor:
 
     def stop(self) -> None:
         """Stop serving once everything decided is committed."""
-        self._stopping = True
+        self._stop.set()
 
     async def serve(self) -> None:
         """Take the partition over and serve it until `stop`.
@@ -188,7 +191,7 @@ class Processor:
         self.serving = True
         logger.debug("Serving partition %d from event %d", self._partition, term.state.sequence)
         try:
-            while not self._stopping:
+            while not self._stop.is_set():
                 self._step_began = time.monotonic()
                 await self._process_next(term, pipeline, intake, reader)
                 if term.store.is_due(term.state):
@@ -211,9 +214,7 @@ class Processor:
         records, self._left = self._left, []
         if not records:
             room = self._settings.max_commands - pipeline.batch.inputs
-            records = await pipeline.wait_while_committing(
-                reader.read(max_records=room, timeout=self._read_timeout(state))
-            )
+            records = await pipeline.wait_while_committing(self._read(state, room, reader))
         now = self._clock()
         self._check_clock(now)
         self._fire_timers(state, pipeline.batch, now)
@@ -233,11 +234,24 @@ class Processor:
         if state.deferred:
             pipeline.batch.add(commands_decided(state, now, term.positions.commands))
         self._exempt_jobs_from_gc(state)
+        if records or not pipeline.batch.can_wait:
+            self._waits.reset()
         if self._is_full(pipeline.batch):
             await pipeline.flush()
         else:
             pipeline.flush_if_idle()
         await asyncio.sleep(0)  # sends the transaction before the next read is prepared
+
+    async def _read(self, state: PartitionState, room: int, reader: Reader) -> list[Record]:
+        """Wait for input, at most until a timer is due. A stop ends a long wait."""
+        seconds = self._waits.take()
+        due = state.next_timer()
+        if due is not None:
+            seconds = min(self._clock.seconds_until(due), seconds)
+        read = reader.read(max_records=room, timeout=seconds)
+        if seconds <= _BUSY_SECONDS:
+            return await read
+        return await unless_stopped(self._stop, read) or []
 
     async def _decide(
         self, term: Term, pipeline: Pipeline, intake: Intake, record: Record, now: Instant, commands_end: int
@@ -309,13 +323,6 @@ class Processor:
             gc.freeze()
             release_free_memory()
 
-    def _read_timeout(self, state: PartitionState) -> float:
-        """Seconds until a timer is due, or until the processor checks whether to stop."""
-        due = state.next_timer()
-        if due is None:
-            return self._settings.idle_seconds
-        return min(self._clock.seconds_until(due), self._settings.idle_seconds)
-
     def _check_clock(self, now: Instant) -> None:
         """Warn once if the partition's time is ahead: after a takeover, or when the clock was set back."""
         ahead = self._clock.ahead
@@ -340,7 +347,7 @@ class Processor:
 
         They may end soon. So a busy engine waits until a takeover would take too long without them.
         """
-        is_urgent = self._stopping or state.dirty.is_urgent(now, state.sequence)
+        is_urgent = self._stop.is_set() or state.dirty.is_urgent(now, state.sequence)
         if not is_urgent and pipeline.commit_began is not None:
             return False
         batch = pipeline.batch
