@@ -28,7 +28,7 @@ CLOSED_ERRORS: Final = (asyncpg.InterfaceError, AttributeError)
 """What it raises on a closed connection. The latter if that was closed between two steps of a statement."""
 
 _SOCKET_OPTIONS: Final = {
-    "keepalives_idle": "TCP_KEEPIDLE",
+    "keepalives_idle": "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE",  # macOS
     "keepalives_interval": "TCP_KEEPINTVL",
     "keepalives_count": "TCP_KEEPCNT",
     "tcp_user_timeout": "TCP_USER_TIMEOUT",
@@ -146,7 +146,8 @@ def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
 def _set_keepalives(connection: Connection, options: Mapping[str, str]) -> None:
     """Set what libpq sets. An option that the operating system lacks has no effect there either."""
     endpoint = connection._transport.get_extra_info("socket")  # type: ignore[attr-defined]  # noqa: SLF001
-    if endpoint is None or endpoint.family == socket.AF_UNIX or options.get("keepalives") == "0":
+    is_tcp = endpoint is not None and endpoint.family in {socket.AF_INET, socket.AF_INET6}
+    if not is_tcp or options.get("keepalives") == "0":
         return
     with suppress(OSError):
         endpoint.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import fcntl
 import os
 import threading
 from pathlib import Path
@@ -118,6 +117,8 @@ class _Server:
         self.users = 0
         self._pid = os.getpid()
         self._folder = ServerFolder(folder)
+        import fcntl  # Windows lacks it, and its clients import this module
+
         try:
             self._lock_file = os.open(folder / USERS_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
@@ -146,6 +147,8 @@ class _Server:
 
     def release(self) -> None:
         """Stop the server unless another process uses it."""
+        import fcntl
+
         atexit.unregister(self.release)
         if self.is_inherited:
             return

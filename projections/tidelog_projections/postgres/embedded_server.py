@@ -6,7 +6,6 @@ account can enter: the data folder, or, if that path is too long for a socket, o
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import logging
 import os
@@ -58,6 +57,10 @@ class ServerFolder:
     """
 
     def __init__(self, folder: Path) -> None:
+        if not hasattr(os, "geteuid"):
+            raise EmbeddedPostgresError(
+                "the embedded Postgres needs Linux or macOS. Set TIDELOG_POSTGRES to a postgresql:// address"
+            )
         self._folder = folder
         self.data = folder / "data"
         try:
@@ -209,6 +212,8 @@ def _find_server(data: Path) -> PostgresServer:
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     """Let one process at a time start the server."""
+    import fcntl  # Windows lacks it, and its clients import this module
+
     descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -236,19 +241,22 @@ def _delete_stale_pid_file(data: Path) -> None:
     file = data / "postmaster.pid"
     try:
         pid = file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("-")
-        if pid.isdigit():
-            program, _, state = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(") ")
-            is_postgres = program.endswith("(postgres") and not state.startswith("Z")
-            if is_postgres and not _serves_other_data(pid, data):
-                return
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError:
         return
-    file.unlink(missing_ok=True)
+    if not (pid.isdigit() and _may_serve(int(pid), data)):
+        file.unlink(missing_ok=True)
 
 
-def _serves_other_data(pid: str, data: Path) -> bool:
-    """The working directory of a server is its data."""
+def _may_serve(pid: int, data: Path) -> bool:
+    """False if the process is certainly not the server, whose working directory is its data."""
+    import psutil
+
     try:
-        return not Path(f"/proc/{pid}/cwd").samefile(data)
-    except PermissionError:
+        process = psutil.Process(pid)
+        if process.name() != "postgres" or process.status() == psutil.STATUS_ZOMBIE:
+            return False
+        return Path(process.cwd()).samefile(data)
+    except psutil.ZombieProcess:
         return False
+    except (psutil.Error, OSError):  # it is hidden from us or has ended; Postgres finds out which
+        return True

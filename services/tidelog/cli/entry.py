@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from inspect import cleandoc
@@ -11,13 +12,15 @@ from typing import Final, NoReturn, ParamSpec
 import typer
 
 from tidelog.cli.console import print_json, print_line, print_message
-from tidelog.cli.exits import ExitCode, exit_code, result_of
+from tidelog.cli.exits import ExitCode, UsageError, exit_code, result_of
 from tidelog.formatting import first_few
 from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.cli")
 
 _CANCEL_SECONDS: Final = 2.0
+_OPEN_FILES: Final = 4_096
+"""macOS allows a process 256 by default, and the store of an engine alone keeps up to 512 open."""
 
 P = ParamSpec("P")
 
@@ -31,6 +34,7 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         try:
+            _prepare_system()
             work = function(*args, **kwargs)
             if work is not None:
                 _run(work)
@@ -50,6 +54,20 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
     paragraphs = cleandoc(function.__doc__ or "").split("\n\n")
     run.__doc__ = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
     return run
+
+
+def _prepare_system() -> None:
+    """Raise the limit of open files if it is low. Raises `UsageError` on Windows."""
+    try:
+        import resource
+    except ModuleNotFoundError:
+        raise UsageError(
+            "The commands need Linux or macOS. On Windows, run them in WSL or a container."
+        ) from None
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
+    if 0 <= soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def print_error(error: TidelogError, *, as_json: bool) -> int:
@@ -99,8 +117,6 @@ def _run(coroutine: Coroutine[None, None, None]) -> None:
 
 def end_process(code: int) -> NoReturn:
     """Exit now, without waiting for threads and tasks that hang."""
-    import os
-
     logging.shutdown()
     os._exit(code)
 

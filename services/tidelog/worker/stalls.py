@@ -74,8 +74,9 @@ class StallWatch:
         if culprit is None:
             _logger.warning(
                 "This worker could not run for %.1f s and sent no heartbeats; its jobs may run again. "
-                "Check whether the process was stopped or its host is overloaded.",
+                "Check whether the process was stopped%s or its host is overloaded.",
                 seconds,
+                "" if self._cpu else ", a handler held the interpreter lock,",
             )
         else:
             _logger.warning(
