@@ -58,6 +58,7 @@ nav:
       - kafka.md
       - concepts.md
       - coming-from.md
+      - systems.md
       - changelog.md
   - How to:
       - how-to/index.md
@@ -89,6 +90,7 @@ nav:
       - how-to/moving-to-kafka.md
       - how-to/testing.md
       - how-to/other-languages.md
+      - how-to/recipes.md
   - Production: [production.md, scale.md, performance.md]
   - Reference:
       - reference/index.md

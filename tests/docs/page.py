@@ -31,6 +31,7 @@ from tests.cli.running import SECONDS, Process
 from tests.docs.blocks import ROOT, Block
 from tests.docs.command_line import CHECKS, command_lines, environment_of, words_of
 from tests.integration.console import PRODUCER, java_command
+from tests.providers.packages import find_program
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
@@ -44,6 +45,7 @@ OUTPUT: Final = "Output"
 _PROCESS_SECONDS: Final = 100.0
 
 _PROMPT: Final = re.compile(r"^\$ ", re.MULTILINE)
+_CAPTURE: Final = re.compile(r"([A-Z_]+)=\$\(tidelog (.+)\)")
 _READY: Final = {
     "up": "Tidelog is up",
     "engine": "Engine started",
@@ -194,6 +196,11 @@ class Page:
         if line == "echo $?":
             self._printed, self._exit_code = f"{self._exit_code}\n", 0
             return
+        if captured := _CAPTURE.fullmatch(line):
+            result = CliRunner().invoke(app, words_of(captured[2]))
+            self._monkeypatch.setenv(captured[1], result.stdout.strip())
+            self._printed, self._exit_code = result.stderr, result.exit_code
+            return
         variables, (*words,) = environment_of(words_of(line))
         for name, value in variables.items():
             self._monkeypatch.setenv(name, value)
@@ -210,6 +217,9 @@ class Page:
             case ["kafka-console-producer.sh", *options, "<", file]:
                 records = (self._folder / file).read_text(encoding="utf-8")
                 self._process(java_command(PRODUCER, *options), records)
+            case ["curl", *arguments]:
+                curl = find_program("curl") or pytest.skip("curl is not installed")
+                self._process([curl, "--noproxy", "*", *map(os.path.expandvars, arguments)])
             case ["python", *arguments]:
                 self._process([sys.executable, *arguments])
             case ["pytest", *arguments]:

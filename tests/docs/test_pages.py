@@ -28,6 +28,8 @@ def test_page(
 ) -> None:
     words = own_database(postgres_dsn) | {"postgresql://shop:secret@db.example/shop": postgres_dsn}
     words |= {"127.0.0.1:9464": f"127.0.0.1:{unused_tcp_port}"}
+    if page.name == "recipes.md":  # it sends requests to the dashboard
+        words = {"8377": str(unused_tcp_port)}
     with Page(tmp_path, postgres_dsn, monkeypatch, words=words) as running:
         run_all(page, running)
 
