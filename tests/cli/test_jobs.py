@@ -97,6 +97,22 @@ def test_all_jobs_that_match_are_requeued_and_purged(running: Installation) -> N
     assert running.json("jobs", *filters)["jobs"] == []
 
 
+def test_jobs_are_rerun_by_their_id_and_by_filters(running: Installation) -> None:
+    for key in "ab":
+        running.enqueue("greet", f"greetings/twice-{key}", {"name": key}, "--tag", "rerun")
+        running.ended(f"greetings/twice-{key}")
+    planned = running.run("rerun", "greetings/twice-a", "--dry-run").stdout
+    copy = running.json("rerun", "greetings/twice-a")
+    assert (copy["result"], planned) == ("Ok", f"{copy['job_id']} would be enqueued\n")
+    assert running.ended(copy["job_id"])["output"] == "hello a"
+    assert running.run("rerun", "--tag", "rerun", "--dry-run").stdout == "1 job would be rerun, 2 refused\n"
+    assert running.run("rerun", "--tag", "rerun").stdout == "1 rerun, 0 had changed, 2 refused\n"
+    assert running.json("rerun", "--tag", "rerun", "--generation", "2")["done"] == 2
+    missing = running.run("rerun", "greetings/twice-c")
+    assert (missing.exit_code, "does not exist" in missing.stderr) == (1, True)
+    assert running.run("requeue", "--tag", "rerun", "--generation", "2").exit_code == 2
+
+
 def test_an_action_needs_an_id_or_filters(running: Installation) -> None:
     for arguments in ([], ["a/b", "--queue", "a"], ["a/b", "--dry-run"], ["--limit", "5"]):
         result = running.run("requeue", *arguments)

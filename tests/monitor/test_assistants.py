@@ -60,6 +60,7 @@ async def test_a_misspelt_filter_is_refused(tmp_path: Path) -> None:
     assert {name for name, hints in tools.items() if hints.destructive_hint} == {
         *("cancel", "cancel_jobs", "cancel_workflow", "purge", "purge_jobs", "remove_schedule"),
         *("change_queue", "enqueue", "put_schedule", "reschedule"),  # they may replace something
+        *("rerun", "rerun_jobs"),  # they repeat work that was done
     }
     assert refused.startswith("error: There is no parameter 'states'. `purge_jobs` takes after, bulk_id, ")
 

@@ -224,3 +224,35 @@ def test_the_monitor_does_not_start_where_everybody_could_see_all_jobs(site: Sit
     taken = site.installation.run("monitor", "--port", site.address.rpartition(":")[2])
     assert taken.exit_code == 2
     assert "Address already in use" in taken.stderr
+
+
+def test_jobs_are_rerun_once_from_the_api_their_page_and_a_list(site: Site, browser: httpx.Client) -> None:
+    for key in "abcd":
+        site.installation.enqueue("greet", f"greetings/again-{key}", {"name": key}, "--tag", "again")
+    for key in "abcd":
+        site.installation.ended(f"greetings/again-{key}")
+    with site.api("rerunner", "rerun:greetings") as api, site.api("others", "requeue enqueue") as others:
+        address = "/api/v1/jobs/greetings/again-a/rerun"
+        first, second, missing = (api.post(each) for each in (address, address, address.replace("-a", "")))
+        statuses = [each.status_code for each in (others.post(address), first, second, missing)]
+        assert statuses == [403, 201, 409, 404]
+        assert site.installation.ended(first.json()["job_id"])["output"] == "hello a"
+
+        page = browser.get("/jobs/greetings/again-b")
+        [address] = re.findall(r'action="([^"]+/rerun)"', page.text)
+        form = {"data": {"csrf": csrf_of(page)}, "headers": {"Referer": str(page.url)}}
+        copy = browser.post(address, **form)
+        assert "This is the copy of greetings/again-b." in copy.text
+        assert "has a copy already" in browser.post(address, **form).text
+        site.installation.ended(copy.url.path.removeprefix("/jobs/"))
+
+        form["data"]["job"] = ["0 greetings/again-b", "0 greetings/again-c"]
+        assert "1 job rerun. 1 had a copy already." in browser.post("/ticked/rerun", **form).text
+        done = api.post("/api/v1/bulk/rerun?queue=greetings&tag=again").json()
+        assert done["done"] == 1
+        assert api.post("/api/v1/bulk/rerun?queue=greetings&tag=again&generation=2").json()["done"] == 4
+
+    [address] = re.findall(r'href="(/bulk/rerun[^"]+)"', browser.get("/jobs?tag=again").text)
+    question = browser.get(unescape(address))
+    fields = dict(re.findall(r'name="(\w+)" value="([^"]*)"', question.text))
+    assert re.search(r"\b4 jobs rerun\.", browser.post(question.url, data=fields | {"generation": "3"}).text)

@@ -14,6 +14,7 @@ import typer
 
 from tidelog.cli import (
     admin,
+    bulk_commands,
     compat,
     job,
     job_commands,
@@ -116,11 +117,12 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "job": job.job,
         "history": job.history,
         "why": job.why,
-        "cancel": job_commands.cancel,
-        "requeue": job_commands.requeue,
+        "cancel": bulk_commands.cancel,
+        "requeue": bulk_commands.requeue,
+        "rerun": bulk_commands.rerun,
         "revive": job_commands.revive,
         "reschedule": job_commands.reschedule,
-        "purge": job_commands.purge,
+        "purge": bulk_commands.purge,
         "signal": job_commands.signal,
         "batch": job.batch,
         "workflow": workflow.workflow,

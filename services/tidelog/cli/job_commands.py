@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
-from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
 from tidelog.cli.console import (
-    console,
     format_tags,
     format_time,
     print_json,
@@ -49,20 +46,15 @@ from tidelog.cli.options import (
 from tidelog.cli.queues import check_queue
 from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_projection
-from tidelog.shell import suggest
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.states import DependencyMode
 
 if TYPE_CHECKING:
-    from tidelog.client.job_query import BulkResult, JobFilters
-    from tidelog.settings import Settings
     from tidelog_events.record import JobRecord
     from tidelog_projections.read.jobs import JobSummary
 
 _COLUMNS: Final = ("job", "wire name", "state", "attempt", "due", "cause", "tags")
-_SHOWN: Final = 10
-"""How many jobs are named that could not be changed."""
 
 
 DelayOption: TypeAlias = Annotated[
@@ -248,153 +240,6 @@ def _row(job: JobRecord | JobSummary, cause: str | None) -> list[str]:
         truncate(cause or ""),
         format_tags(job.tags),
     ]
-
-
-def _for_many(
-    name: Literal["cancel", "requeue", "purge"], done: str, description: str
-) -> Callable[..., Coroutine[None, None, None]]:
-    """A command that applies to one job, or to all jobs that match some filters."""
-
-    async def command(
-        actor: ActorOption,
-        job_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="Job id: QUEUE/KEY.")] = None,
-        state: StatesOption = None,
-        queue: QueueFilter = None,
-        wire_name: WireNameOption = None,
-        tag: TagFilter = None,
-        workflow: WorkflowOption = None,
-        batch: BatchOption = None,
-        schedule: ScheduleOption = None,
-        worker: WorkerOption = None,
-        failure: FailureOption = None,
-        since: SinceOption = None,
-        until: UntilOption = None,
-        limit: Annotated[
-            int | None, typer.Option(min=1, help="Maximum number of jobs. The latest come first.")
-        ] = None,
-        dry_run: Annotated[
-            bool, typer.Option("--dry-run", help="Only count the jobs that match the filters.")
-        ] = False,
-        snapshot: Annotated[
-            str | None,
-            typer.Option(help="What --dry-run has printed. Then only the jobs that it counted are touched."),
-        ] = None,
-        timeout: TimeoutOption = 10.0,
-        as_json: JsonOption = False,
-    ) -> None:
-        filters = given_filters(
-            state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until
-        )
-        if (job_id is None) is not bool(filters) or (
-            job_id is not None and (dry_run or limit or snapshot is not None)
-        ):
-            raise UsageError(
-                f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit, "
-                "--dry-run and --snapshot need filters."
-            )
-        settings = read_settings()
-        if job_id is None:
-            if snapshot is not None and limit and not dry_run:
-                raise UsageError("The snapshot ends where the dry run has ended. Leave out --limit.")
-            result = await _change_all(
-                name, settings, filters, actor, limit, timeout, dry_run=dry_run, snapshot=snapshot
-            )
-            _print_changes(result, done, as_json=as_json, dry_run=dry_run)
-            return
-        async with open_client(settings) as client:
-            reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout)
-        print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
-
-    command.__doc__ = description
-    return command
-
-
-cancel = _for_many(
-    "cancel",
-    "cancelled",
-    """Cancel a job, or all jobs that match the filters.
-
-    If a job is running, its worker is asked to stop it. Jobs that change meanwhile are not touched.
-    """,
-)
-requeue = _for_many(
-    "requeue",
-    "requeued",
-    """Run a dead-lettered or quarantined job again, or all such jobs that match the filters.
-
-    Jobs that change meanwhile are not touched.
-    """,
-)
-purge = _for_many(
-    "purge",
-    "purged",
-    """Delete a job that has ended before its retention time is over, or all such jobs that match the filters.
-
-    Jobs that change meanwhile are not touched. The log keeps the events of a deleted job, with its payload,
-    output and errors, until its own retention ends: see `tidelog retention`. With TIDELOG_ARCHIVE=on, so does
-    the archive.
-    """,
-)
-
-
-async def _change_all(
-    name: Literal["cancel", "requeue", "purge"],
-    settings: Settings,
-    filters: JobFilters,
-    actor: str,
-    limit: int | None,
-    timeout: float,
-    *,
-    dry_run: bool,
-    snapshot: str | None,
-) -> BulkResult:
-    """Cancel, requeue or purge all jobs that match, and show the progress on a terminal."""
-    from rich.progress import Progress
-
-    from tidelog.client.job_query import ACTIONS, narrow, read_filters
-    from tidelog_projections.read.jobs import count
-
-    wanted = narrow(read_filters(**filters), ACTIONS[name])
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, wanted.queue)
-        expected = await projection.read(count, wanted)
-    total = min(expected.number, limit or expected.number) if expected.is_exact else limit
-    terminal = console(stderr=True)
-    async with open_client(settings, reads=True) as client:
-        with Progress(console=terminal, transient=True, disable=not terminal.is_terminal) as progress:
-            task = progress.add_task(name, total=total)
-            result: BulkResult = await getattr(client.jobs(**filters), name)(
-                actor=actor,
-                limit=limit,
-                dry_run=dry_run,
-                snapshot=snapshot,
-                timeout=timeout,
-                on_progress=lambda result: progress.update(task, completed=result.matched),
-            )
-    return result
-
-
-def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: bool) -> None:
-    if as_json:
-        skipped = [{"job_id": job_id, "result": reason} for job_id, reason in result.skipped]
-        print_json({**asdict(result), "skipped": skipped})
-        return
-    if dry_run:
-        from tidelog.formatting import plural
-
-        print_line(f"{plural(result.matched, 'job')} would be {done}")
-        if result.matched:
-            print_message(f"To touch no others, replace --dry-run with: --snapshot {result.snapshot}")
-        return
-    print_line(f"{result.done:,} {done}, {result.changed:,} had changed, {result.refused:,} refused")
-    if result.newer:
-        print_message(
-            f"Not touched, because they are new or have changed since the dry run: {result.newer:,}"
-        )
-    for job_id, reason in result.skipped[:_SHOWN]:
-        print_message(f"{job_id}: {reason}")
-    if len(result.skipped) > _SHOWN:
-        print_message(f"… and {result.changed + result.refused - _SHOWN:,} more")
 
 
 async def revive(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
@@ -10,9 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidelog.cli.admin import check_topics, create_outbox
-from tidelog.cli.console import console, print_line, print_message
+from tidelog.cli.console import print_line, print_message
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import duration_option
+from tidelog.cli.progress import ProgressBar
 from tidelog.cli.session import read_settings, without_password
 from tidelog.runtime.signals import stop_on_signals
 
@@ -60,8 +60,8 @@ async def move_log(
         await open_log(address, kafka=new.kafka) as target,
     ):
         await _create_topics(source, target, new)
-        with _Bar() as bar:
-            await move(source, target, settings.topics, progress=bar.show)
+        with ProgressBar("events") as bar:
+            await move(source, target, settings.topics, progress=_Reporter(bar))
         print_line(f"The log has moved from {without_password(old)} to {target.address}.")
         print_message(
             f"Now set TIDELOG_LOG={target.address} for every process, and restart them: engines, projectors"
@@ -101,38 +101,17 @@ async def _create_topics(source: MovingLog, target: Log, settings: Settings) -> 
     await target.create_topics([spec for spec in specs if spec.name != topics.replies])
 
 
-class _Bar:
-    """The progress on a terminal; elsewhere a line for each step, and every ten seconds."""
+class _Reporter:
+    """Shows the progress in a bar. Without a terminal, prints a line for each step, and every ten seconds."""
 
-    def __init__(self) -> None:
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-        self._is_terminal = sys.stderr.isatty()
-        self._bar = Progress(
-            TextColumn("{task.description}"),
-            BarColumn(),
-            MofNCompleteColumn(),
-            TextColumn("events"),
-            TimeElapsedColumn(),
-            console=console(stderr=True),
-            disable=not self._is_terminal,
-        )
-        self._task = self._bar.add_task("", total=None)
+    def __init__(self, bar: ProgressBar) -> None:
+        self._bar = bar
         self._step = ""
         self._printed_at = 0.0
 
-    def show(self, now: MoveProgress) -> None:
-        """Show the progress."""
-        if not self._is_terminal:
-            if now.step != self._step or time.monotonic() - self._printed_at > _PRINT_SECONDS:
-                self._step, self._printed_at = now.step, time.monotonic()
-                print_message(f"{now.step} … {now.copied} of {now.total} events copied")
-            return
-        self._bar.update(self._task, description=now.step, completed=now.copied, total=now.total)
-
-    def __enter__(self) -> _Bar:
-        self._bar.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._bar.stop()
+    def __call__(self, now: MoveProgress) -> None:
+        if self._bar.is_visible:
+            self._bar.show(now.step, now.copied, now.total)
+        elif now.step != self._step or time.monotonic() - self._printed_at > _PRINT_SECONDS:
+            self._step, self._printed_at = now.step, time.monotonic()
+            print_message(f"{now.step} … {now.copied} of {now.total} events copied")

@@ -22,6 +22,7 @@ from tidelog.client.encrypting import encrypted_jobs, encrypted_schedule, encryp
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
     WITHOUT_EFFECT,
+    Duplicate,
     InvalidCommand,
     NoProjection,
     ScheduleNotFound,
@@ -41,6 +42,7 @@ from tidelog.client.many import (
 )
 from tidelog.client.newjob import JobOptions, NewJob, due_instant, new_job, request_of
 from tidelog.client.reading import LazyProjection, ProjectionOpener, Reads
+from tidelog.client.rerun import copy_of, enqueue_copy
 from tidelog.client.schedule import Schedule
 from tidelog.client.waiting import wait_in_thread
 from tidelog.client.workflow import Repair, Workflow
@@ -470,6 +472,45 @@ class Client:
             if_version=if_version,
         )
 
+    async def rerun(
+        self,
+        job_id: str,
+        *,
+        generation: int | None = None,
+        dry_run: bool = False,
+        on_duplicate: OnDuplicate = "return",
+        actor: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> str:
+        """Enqueue a copy of a job that has ended, for example because a bug made it succeed. Returns its id.
+
+        The copy has the job's payload and options, and no parents. It is safe to repeat the call.
+
+        Args:
+            job_id: the job.
+            generation: each original job gets one copy with this number. By default 1, or, if the job is a
+                copy itself, the next number.
+            dry_run: only check the job, and return the id that its copy would have.
+            on_duplicate: if that copy exists, `"return"` its id or `"raise"` `Duplicate`.
+            actor: who does it.
+            timeout: seconds to wait for Postgres, and then for the reply.
+
+        Raises:
+            InvalidCommand: the job does not exist, has not ended, is a batch, has waited for a signal, or was
+                cancelled because a parent failed.
+            Conflict: another job has its `unique_key`.
+            ProjectionBehind: as for `get`.
+        """
+        timeout = in_seconds(timeout)
+        check_on_duplicate(on_duplicate)
+        known = check_job_id(job_id)
+        model = await self._reads.current(self._partition_of(known), timeout)
+        copy = copy_of(known, await model.job(known), actor=actor, generation=generation)
+        is_new = await enqueue_copy(self._dispatcher, model, copy, dry_run=dry_run, timeout=timeout)
+        if not is_new and on_duplicate == "raise":
+            raise Duplicate(str(copy.job_id))
+        return str(copy.job_id)
+
     async def revive(
         self,
         job_id: str,
@@ -872,7 +913,7 @@ class Client:
         return await self._explain(known)
 
     def jobs(self, wanted: JobFilter | None = None, /, **filters: Unpack[JobFilters]) -> JobList:
-        """The jobs that match all of these filters: to list them, or to cancel, requeue or purge all of them.
+        """The jobs that match all of these filters: to list them, or to apply an action to all of them.
 
         Args:
             wanted: all filters as one object, for programs that build it themselves.

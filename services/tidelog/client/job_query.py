@@ -1,9 +1,9 @@
-"""`JobList`: the jobs that match some filters. It lists them, and cancels, requeues or purges all of them."""
+"""`JobList`: the jobs that match some filters. It lists them, and applies an action to all of them."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final, Literal, TypedDict, Unpack
@@ -16,6 +16,7 @@ from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_re
 from tidelog.client.ids import new_id
 from tidelog.client.newjob import TagLike, encoded_tags
 from tidelog.client.reading import Reads
+from tidelog.client.rerun import check_generation, rerun_all
 from tidelog.client.snapshot import BulkSnapshot
 from tidelog.formatting import plural
 from tidelog_events import identity
@@ -56,7 +57,7 @@ class JobFilters(TypedDict, total=False):
 
 
 class BulkOptions(TypedDict, total=False):
-    """The keyword arguments of `JobList.cancel`, `requeue` and `purge`."""
+    """The keyword arguments of `JobList.cancel`, `requeue`, `purge` and `rerun`."""
 
     actor: str | None
     limit: int | None
@@ -74,9 +75,10 @@ class BulkResult:
 
     Attributes:
         matched: how many jobs were found, without the `newer` ones.
-        done: how many of them were cancelled (or asked to stop), requeued or purged.
+        done: how many of them were cancelled (or asked to stop), requeued, purged or copied.
         changed: how many had changed since they were read, or since the `snapshot`. Nothing happened to them.
         refused: how many an engine refused, for example to requeue, because their unique key is taken.
+            For a rerun, also those that have their copy (`Duplicate`) or cannot be copied (`Invalid`).
         skipped: the first 100 jobs that had changed or were refused, with the result.
         after: continue here to find the next jobs. None if there are no more.
         bulk_id: the ids of the commands begin with it, also in the table `audit`.
@@ -98,29 +100,45 @@ class BulkResult:
 
 @dataclass(frozen=True, slots=True)
 class BulkAction:
-    """A command that can be sent to all jobs of a list.
+    """What can be done to all jobs of a list.
 
     Attributes:
+        name: also the method of `JobList`.
+        command: what is sent about each job. None for a rerun, which enqueues copies.
         states: the states of the jobs to which it applies.
         done: the results if it had an effect.
-        refused: the result if it did not apply.
+        refused: the results if it did not apply.
+        default_states: those for a list that names none, if not all of `states`.
     """
 
-    command: type[Cancel | Requeue | Purge]
+    name: str
+    command: type[Cancel | Requeue | Purge] | None
     states: frozenset[JobState]
-    done: frozenset[Result]
-    refused: Result
+    done: Set[Result]
+    refused: Set[Result]
+    default_states: tuple[JobState, ...] = ()
 
 
 CANCEL: Final = BulkAction(
+    "cancel",
     Cancel,
     frozenset(JobState) - TERMINAL_STATES,
-    frozenset({Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED}),
-    Result.NOT_CANCELLABLE,
+    {Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED},
+    {Result.NOT_CANCELLABLE},
 )
-REQUEUE: Final = BulkAction(Requeue, REQUEUEABLE_STATES, frozenset({Result.REQUEUED}), Result.NOT_REQUEUEABLE)
-PURGE: Final = BulkAction(Purge, TERMINAL_STATES, frozenset({Result.PURGED}), Result.NOT_PURGEABLE)
-ACTIONS: Final = {action.command.TYPE: action for action in (CANCEL, REQUEUE, PURGE)}
+REQUEUE: Final = BulkAction(
+    "requeue", Requeue, REQUEUEABLE_STATES, {Result.REQUEUED}, {Result.NOT_REQUEUEABLE}
+)
+PURGE: Final = BulkAction("purge", Purge, TERMINAL_STATES, {Result.PURGED}, {Result.NOT_PURGEABLE})
+RERUN: Final = BulkAction(
+    "rerun",
+    None,
+    TERMINAL_STATES,
+    {Result.OK},
+    {Result.DUPLICATE, Result.CONFLICT, Result.INVALID},
+    default_states=(JobState.SUCCEEDED,),
+)
+ACTIONS: Final = {action.name: action for action in (CANCEL, REQUEUE, RERUN, PURGE)}
 
 
 class JobList:
@@ -211,6 +229,18 @@ class JobList:
         """Delete all jobs of the list that have ended. Options and errors as for `cancel`."""
         return await self._apply(PURGE, **options)
 
+    async def rerun(self, *, generation: int = 1, **options: Unpack[BulkOptions]) -> BulkResult:
+        """Enqueue a copy of each job of the list, as `Client.rerun`. Options and errors as for `cancel`.
+
+        Unless the list names `states`, only jobs that have succeeded are copied. A dry run also counts the
+        jobs that would be `refused`.
+
+        Args:
+            generation: each original job gets one copy with this number, so it is safe to repeat the call. To
+                run the same jobs once more, pass the next number.
+        """
+        return await self._apply(RERUN, generation=check_generation(generation), **options)
+
     async def _read(self, filters: JobFilter, *, limit: int, after: str | None, timeout: float) -> JobPage:
         """Only the first page waits for the effects of the client's commands."""
         if after is None:
@@ -229,6 +259,7 @@ class JobList:
         self,
         action: BulkAction,
         *,
+        generation: int = 1,
         actor: str | None = None,
         limit: int | None = None,
         after: str | None = None,
@@ -241,12 +272,12 @@ class JobList:
         timeout = in_seconds(timeout)
         filters = narrow(self._filters, action)
         total = BulkResult(after=after, bulk_id=new_id() if bulk_id is None else bulk_id)
-        known = None if snapshot is None else BulkSnapshot.read(snapshot, action.command.TYPE, filters)
+        known = None if snapshot is None else BulkSnapshot.read(snapshot, action.name, filters)
         selection: _Selection
         if dry_run:
             if known is None:
                 positions = await self._positions(timeout)
-                known = BulkSnapshot.take(action.command.TYPE, filters, positions, start=after)
+                known = BulkSnapshot.take(action.name, filters, positions, start=after)
             selection = _Counting(known, after)
         else:
             selection = _Selection(after) if known is None else _Confirmed(known, after)
@@ -255,17 +286,29 @@ class JobList:
             size = MAX_PAGE if limit is None else min(limit - total.matched - total.newer, MAX_PAGE)
             page = await self._read(filters, limit=size, after=selection.cursor, timeout=timeout)
             jobs = selection.select(page)
-            replies: Sequence[Reply] = ()
-            if not dry_run:
-                try:
-                    replies = await self._dispatcher.control_all(
-                        action.command, jobs, actor, timeout, bulk_id=f"{total.bulk_id}-"
+            results: list[Result] = []
+            prefix = f"{total.bulk_id}-"
+            try:
+                if action.command is None:
+                    results = await rerun_all(
+                        self._dispatcher,
+                        await self._reads.model(),
+                        [job.job_id for job in jobs],
+                        actor=actor,
+                        generation=generation,
+                        bulk_id=prefix,
+                        dry_run=dry_run,
+                        timeout=timeout,
                     )
-                except TidelogError as error:
-                    other = plural(total.done, "other job")
-                    error.add_note(f"The {action.command.TYPE} of {other} is done.")
-                    raise
-            total = selection.complete(_add(total, action, jobs, replies))
+                elif not dry_run:
+                    replies = await self._dispatcher.control_all(
+                        action.command, jobs, actor, timeout, bulk_id=prefix
+                    )
+                    results = _results(action, jobs, replies)
+            except TidelogError as error:
+                error.add_note(f"The {action.name} of {plural(total.done, 'other job')} is done.")
+                raise
+            total = selection.complete(_add(total, action, jobs, results, dry_run=dry_run))
             if on_progress is not None:
                 on_progress(total)
             if total.after is None:
@@ -346,32 +389,41 @@ def narrow(filters: JobFilter, action: BulkAction) -> JobFilter:
 
     The latest come first: a job that changes moves to the start of the list, so that it is not found again.
     """
-    states = tuple(sorted(action.states.intersection(filters.states or action.states)))
+    states = tuple(
+        sorted(action.states.intersection(filters.states or action.default_states or action.states))
+    )
     if not states:
         raise InvalidCommand(
             "states",
-            f"jobs that are {' or '.join(filters.states)} cannot be affected by {action.command.TYPE}. It "
+            f"jobs that are {' or '.join(filters.states)} cannot be affected by {action.name}. It "
             f"applies to {', '.join(sorted(action.states))}",
         )
     return replace(filters, states=states, order=JobOrder.LATEST)
 
 
+def _results(action: BulkAction, jobs: Sequence[JobSummary], replies: Sequence[Reply]) -> list[Result]:
+    for job, reply in zip(jobs, replies, strict=True):
+        if reply.result not in {*action.done, *action.refused, Result.CHANGED}:
+            raise unexpected_reply(reply, f"{action.name} of {job.job_id}")
+    return [reply.result for reply in replies]
+
+
 def _add(
-    total: BulkResult, action: BulkAction, jobs: Sequence[JobSummary], replies: Sequence[Reply]
+    total: BulkResult,
+    action: BulkAction,
+    jobs: Sequence[JobSummary],
+    results: Sequence[Result],
+    *,
+    dry_run: bool,
 ) -> BulkResult:
     """The result after another page."""
-    skipped: list[tuple[JobId, Result]] = []
-    changed = 0
-    for job, reply in zip(jobs, replies, strict=False):
-        if reply.result in action.done:
-            continue
-        if reply.result not in {Result.CHANGED, action.refused}:
-            raise unexpected_reply(reply, f"{action.command.TYPE} of {job.job_id}")
-        changed += reply.result is Result.CHANGED
-        skipped.append((job.job_id, reply.result))
+    skipped = [
+        (job.job_id, result) for job, result in zip(jobs, results, strict=False) if result not in action.done
+    ]
+    changed = results.count(Result.CHANGED)
     return BulkResult(
         matched=total.matched + len(jobs),
-        done=total.done + len(replies) - len(skipped),
+        done=0 if dry_run else total.done + len(results) - len(skipped),
         changed=total.changed + changed,
         refused=total.refused + len(skipped) - changed,
         skipped=(*total.skipped, *skipped)[:MAX_SKIPPED],

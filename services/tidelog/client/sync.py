@@ -267,6 +267,44 @@ class SyncClient(BlockingClient):
             timeout=timeout,
         )
 
+    def rerun(
+        self,
+        job_id: str,
+        *,
+        generation: int | None = None,
+        dry_run: bool = False,
+        on_duplicate: OnDuplicate = "return",
+        actor: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> str:
+        """Enqueue a copy of a job that has ended, for example because a bug made it succeed. Returns its id.
+
+        The copy has the job's payload and options, and no parents. It is safe to repeat the call.
+
+        Args:
+            job_id: the job.
+            generation: each original job gets one copy with this number. By default 1, or, if the job is a
+                copy itself, the next number.
+            dry_run: only check the job, and return the id that its copy would have.
+            on_duplicate: if that copy exists, `"return"` its id or `"raise"` `Duplicate`.
+            actor: who does it.
+            timeout: seconds to wait for Postgres, and then for the reply.
+
+        Raises:
+            InvalidCommand: the job does not exist, has not ended, is a batch, has waited for a signal, or was
+                cancelled because a parent failed.
+            Conflict: another job has its `unique_key`.
+            ProjectionBehind: as for `get`."""
+        return self._call(
+            Client.rerun,
+            job_id=job_id,
+            generation=generation,
+            dry_run=dry_run,
+            on_duplicate=on_duplicate,
+            actor=actor,
+            timeout=timeout,
+        )
+
     def revive(
         self,
         job_id: str,
@@ -631,7 +669,7 @@ class SyncClient(BlockingClient):
         return self._call(Client.why, job_id=job_id)
 
     def jobs(self, wanted: JobFilter | None = None, /, **filters: Unpack[JobFilters]) -> SyncJobList:
-        """The jobs that match all of these filters: to list them, or to cancel, requeue or purge all of them.
+        """The jobs that match all of these filters: to list them, or to apply an action to all of them.
 
         Args:
             wanted: all filters as one object, for programs that build it themselves.
@@ -790,3 +828,13 @@ class SyncJobList(Protocol):
 
     def purge(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Delete all jobs of the list that have ended. Options and errors as for `cancel`."""
+
+    def rerun(self, *, generation: int = 1, **options: Unpack[BulkOptions]) -> BulkResult:
+        """Enqueue a copy of each job of the list, as `Client.rerun`. Options and errors as for `cancel`.
+
+        Unless the list names `states`, only jobs that have succeeded are copied. A dry run also counts the
+        jobs that would be `refused`.
+
+        Args:
+            generation: each original job gets one copy with this number, so it is safe to repeat the call. To
+                run the same jobs once more, pass the next number."""

@@ -53,6 +53,8 @@ class Scope(StrEnum):
     ENQUEUE = "enqueue"
     CANCEL = "cancel"
     REQUEUE = "requeue"
+    RERUN = "rerun"
+    """Enqueue copies of jobs that have ended, also of those that have succeeded."""
     QUEUES = "queues"
     SCHEDULES = "schedules"
     OBSERVERS = "observers"

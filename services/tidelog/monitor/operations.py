@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from tidelog.client.checking import check_command
+from tidelog.client.checking import check_command, check_job_id
 from tidelog.client.errors import WITHOUT_EFFECT, Duplicate, InvalidCommand, ScheduleNotFound
+from tidelog.client.rerun import copy_of
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.gate import refuse
 from tidelog.monitor.problems import STATUS_OF_RESULT, Problem
@@ -20,6 +21,7 @@ from tidelog_events.replies import EnqueueReply, InvalidReply, Reply, Result, Si
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from tidelog.client.job_query import BulkAction
     from tidelog.monitor.connections import Connections
     from tidelog_events.jsontext import Json
 
@@ -58,6 +60,24 @@ OPERATIONS: Final[dict[type[Command], Operation]] = {
     commands.RemoveSchedule: Operation(Scope.SCHEDULES, f"DELETE {_SCHEDULE}"),
     commands.TriggerSchedule: Operation(Scope.SCHEDULES, f"POST {_SCHEDULE}/trigger"),
 }
+
+
+def scope_of(action: BulkAction) -> Scope:
+    """The scope for an action on a list of jobs."""
+    return Scope.RERUN if action.command is None else OPERATIONS[action.command].scope
+
+
+async def prepare_rerun(
+    connections: Connections, access: Access, job_id: str, generation: int | None = None
+) -> commands.Enqueue:
+    """The enqueue of a job's copy. Raises as `prepare`, and `Problem` if the job does not exist."""
+    known = check_job_id(job_id)
+    if not access.allows(Scope.RERUN, queue_of(known)):
+        refuse(access, Scope.RERUN, [queue_of(known)])
+    job = await (await connections.projection()).job(known)
+    if job is None:
+        raise Problem(404, f"There is no job {job_id}. It may have been deleted after its retention time.")
+    return copy_of(job_id, job, actor=access.actor, generation=generation)
 
 
 def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> CommandT:

@@ -8,14 +8,15 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from inspect import getdoc
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
-from fastapi import Request
+from fastapi import Query, Request
 from starlette.responses import Response
 
 from tidelog.client.checking import check_command
 from tidelog.client.errors import MAX_ATOMIC_JOBS, BatchTooLarge, CommandRefused, Duplicate, InvalidCommand
 from tidelog.client.ids import new_id
+from tidelog.client.rerun import MAX_GENERATION
 from tidelog.log.port import RecordTooLarge
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.api.bodies import json_body, json_text, parse, split_array
@@ -23,6 +24,7 @@ from tidelog.monitor.api.common import (
     PATH_PATTERNS,
     POSITION,
     V1,
+    Key,
     Queue,
     connections_of,
     field_schema,
@@ -33,7 +35,7 @@ from tidelog.monitor.api.common import (
 )
 from tidelog.monitor.api.idempotency import REUSED, IdempotencyKeys
 from tidelog.monitor.limits import MAX_BODY_BYTES
-from tidelog.monitor.operations import OPERATIONS, execute, prepare, submit
+from tidelog.monitor.operations import OPERATIONS, execute, prepare, prepare_rerun, submit
 from tidelog.monitor.problems import Problem
 from tidelog_events import commands
 from tidelog_events.codec import REPLIES
@@ -246,6 +248,28 @@ def _enqueue_fields(access: Access, job: Json, key: str | None, index: int, dige
         fields["job_id"] = f"{queue}/{new_id() if key is None else _digest(access.name, key, str(index))}"
     fields["command_id"] = new_id() if key is None else _digest(access.name, key, str(index), digest)
     return fields
+
+
+@V1.post(
+    "/jobs/{queue}/{key}/rerun", status_code=201, operation_id="rerun", responses=returns(EnqueueReply, 201)
+)
+async def rerun(
+    queue: Queue,
+    key: Key,
+    request: Request,
+    access: Access = permitted(Scope.RERUN),
+    generation: Annotated[
+        int | None,
+        Query(ge=1, le=MAX_GENERATION, description="That of the copy. By default the one after the job's."),
+    ] = None,
+) -> Response:
+    """Enqueue a copy of a job that has ended.
+
+    The reply has the id of the copy. The same request again is a `Duplicate`, and enqueues nothing.
+    """
+    connections = connections_of(request)
+    copy = await prepare_rerun(connections, access, f"{queue}/{key}", generation)
+    return reply_response(await submit(connections, copy), 201)
 
 
 _LIMITS: Final = {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from math import ceil
@@ -15,7 +15,8 @@ from starlette.responses import Response
 
 from tidelog.client.checking import check_queue
 from tidelog.client.errors import InvalidCommand
-from tidelog.client.job_query import ACTIONS, BulkResult, matching_tags, read_filters
+from tidelog.client.job_query import ACTIONS, RERUN, BulkAction, BulkResult, matching_tags, read_filters
+from tidelog.client.rerun import MAX_GENERATION
 from tidelog.clock import wall_clock
 from tidelog.core.demand import demand, estimate_tokens
 from tidelog.monitor.access import Access, Scope
@@ -31,11 +32,10 @@ from tidelog.monitor.api.common import (
 )
 from tidelog.monitor.error_texts import visible_errors
 from tidelog.monitor.gate import require, visit_of
-from tidelog.monitor.operations import OPERATIONS
+from tidelog.monitor.operations import scope_of
 from tidelog.monitor.problems import Problem
 from tidelog.views import ActivityView, QueueView
 from tidelog_events.bounds import MAX_TAG_CHARS
-from tidelog_events.commands import Command
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant, to_datetime
 from tidelog_events.states import JobState
@@ -184,13 +184,29 @@ async def list_jobs(
     return _page_response(request, page, {"jobs": listed, "after": page.after})
 
 
-def _declare_bulk(command: type[Command], scope: Scope) -> None:
-    """Add the operation that sends a command to all jobs of a list."""
+def _no_options() -> Mapping[str, int]:
+    return {}
+
+
+def _rerun_options(
+    generation: Annotated[
+        int, Query(ge=1, le=MAX_GENERATION, description="Each original job gets one copy with this number.")
+    ] = 1,
+) -> Mapping[str, int]:
+    return {"generation": generation}
+
+
+def _declare_bulk(action: BulkAction) -> None:
+    """Add the operation that applies an action to all jobs of a list."""
+
+    scope = scope_of(action)
+    read_options = _rerun_options if action is RERUN else _no_options
 
     async def send(
         request: Request,
         filters: Annotated[JobFilter, Depends(job_filter)],
         access: Access = permitted(scope),
+        options: Mapping[str, int] = Depends(read_options),
         limit: Annotated[int, Query(ge=1, le=1_000, description="The most jobs to look at.")] = 1_000,
         after: After = None,
         dry_run: Annotated[bool, Query(description="Only count the jobs.")] = False,
@@ -203,18 +219,24 @@ def _declare_bulk(command: type[Command], scope: Scope) -> None:
         if replace(filters, order=JobOrder.LATEST) == JobFilter():
             raise Problem(422, "Name at least one filter. This would affect all jobs.")
         client = await connections_of(request).client()
-        act = getattr(client.jobs(filters), command.TYPE)
+        act = getattr(client.jobs(filters), action.name)
         done = await act(
-            actor=access.actor, limit=limit, after=after, dry_run=dry_run, snapshot=snapshot, bulk_id=bulk_id
+            actor=access.actor,
+            limit=limit,
+            after=after,
+            dry_run=dry_run,
+            snapshot=snapshot,
+            bulk_id=bulk_id,
+            **options,
         )
         return json_response(done)
 
     V1.add_api_route(
-        f"/bulk/{command.TYPE}",
+        f"/bulk/{action.name}",
         send,
         methods=["POST"],
-        operation_id=f"{command.TYPE}_jobs",
-        summary=f"{command.TYPE.capitalize()} all jobs that match the filters",
+        operation_id=f"{action.name}_jobs",
+        summary=f"{action.name.capitalize()} all jobs that match the filters",
         description="Nothing happens to jobs that change in the meantime. To confirm the jobs first, send "
         "`dry_run`, and then the same filters with the `snapshot` of its result. While `after` is not null, "
         "repeat the request with it, and with the same filters, `snapshot` and `bulk_id`.",
@@ -223,7 +245,7 @@ def _declare_bulk(command: type[Command], scope: Scope) -> None:
 
 
 for _action in ACTIONS.values():
-    _declare_bulk(_action.command, OPERATIONS[_action.command].scope)
+    _declare_bulk(_action)
 
 
 @dataclass(frozen=True, slots=True)

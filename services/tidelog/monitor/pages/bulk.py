@@ -1,4 +1,4 @@
-"""Cancelling, requeueing and purging many jobs: all that match filters, or those that are ticked in a list.
+"""Actions on many jobs: all that match filters, or those that are ticked in a list.
 
 The browser sends a request for each 500 jobs, with the progress so far. So the monitor keeps no state, and
 the action stops when the user closes the page. The form has a snapshot of the jobs that the question has
@@ -17,12 +17,12 @@ from starlette.responses import Response
 
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.ids import new_id
-from tidelog.client.job_query import ACTIONS, BulkAction, narrow
+from tidelog.client.job_query import ACTIONS, RERUN, BulkAction, narrow
 from tidelog.client.snapshot import BulkSnapshot
 from tidelog.formatting import plural
 from tidelog.monitor.access import Scope
 from tidelog.monitor.gate import require
-from tidelog.monitor.operations import OPERATIONS, prepare
+from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
 from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.pages.job_list import filters_in_words, read_tab, selected
 from tidelog.monitor.problems import Problem
@@ -35,6 +35,7 @@ from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from tidelog_events.commands import Command
     from tidelog_events.jsontext import Json
 
 _MAX_JOBS: Final = 500
@@ -42,8 +43,8 @@ _MAX_JOBS: Final = 500
 _MAX_EXAMPLES: Final = 5
 _NUMBER: Final = re.compile(r"[0-9]{1,17}")
 _VERSION: Final = re.compile(r"-1|\d{1,18}")
-_VERBS: Final = {"cancel": "Cancel", "requeue": "Requeue", "purge": "Delete"}
-_PAST: Final = {"cancel": "cancelled", "requeue": "requeued", "purge": "deleted"}
+_VERBS: Final = {"cancel": "Cancel", "requeue": "Requeue", "rerun": "Rerun", "purge": "Delete"}
+_PAST: Final = {"cancel": "cancelled", "requeue": "requeued", "rerun": "rerun", "purge": "deleted"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,7 @@ class BulkProgress:
         done, changed, refused, newer: how many there were so far, as in a `BulkResult`.
         after: where to continue. Empty at the beginning.
         bulk_id: the ids of all commands begin with it.
+        generation: that of the copies, for a rerun.
     """
 
     total: int
@@ -66,11 +68,13 @@ class BulkProgress:
     newer: int = 0
     after: str = ""
     bulk_id: str = ""
+    generation: int = 1
 
     @classmethod
     def read(cls, form: Mapping[str, str]) -> BulkProgress:
         """The progress in a form. Raises `Problem`."""
         texts = {name: form.get(name, "") for name in ("total", "done", "changed", "refused", "newer")}
+        texts["generation"] = form.get("generation") or "1"
         if not form.get("snapshot") or not all(_NUMBER.fullmatch(text or "0") for text in texts.values()):
             raise Problem(422, "This form is damaged. Open the page again.")
         return cls(
@@ -101,7 +105,7 @@ async def _in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
 
 def _declare(kind: str, bulk: BulkAction) -> None:
     """Add the pages of an action: to confirm it, and to run it."""
-    scope = OPERATIONS[bulk.command].scope
+    scope = scope_of(bulk)
 
     @page(f"/bulk/{kind}", "bulk.html", scope=scope, has_queue_filter=True, interval=None)
     async def confirm(page: Page) -> Variables:
@@ -138,6 +142,7 @@ def _declare(kind: str, bulk: BulkAction) -> None:
                     after=progress.after or None,
                     snapshot=progress.snapshot,
                     bulk_id=progress.bulk_id,
+                    **({"generation": progress.generation} if bulk is RERUN else {}),
                 )
             except InvalidCommand:
                 raise
@@ -175,13 +180,20 @@ async def run_for_ticked(page: Page) -> Response:
     bulk = ACTIONS.get(kind)
     if bulk is None:
         raise Problem(404, "There is no such action.")
-    commands = []
+    commands: list[Command] = []
+    impossible = 0
     for ticked in page.visit.form.getlist("job"):
         version, _, job_id = ticked.partition(" ")
         if not _VERSION.fullmatch(version):
             raise Problem(422, "This form is damaged. Open the page again.")
-        fields: dict[str, Json] = {"job_id": job_id, "if_version": int(version)}
-        commands.append(prepare(page.visit.access, bulk.command, fields))
+        if bulk.command is not None:
+            fields: dict[str, Json] = {"job_id": job_id, "if_version": int(version)}
+            commands.append(prepare(page.visit.access, bulk.command, fields))
+            continue
+        try:
+            commands.append(await prepare_rerun(page.connections, page.visit.access, job_id))
+        except InvalidCommand:
+            impossible += 1
     client = await page.connections.client()
     replies = await asyncio.gather(*map(client.execute, commands))
     results = Counter(reply.result for reply in replies)
@@ -190,7 +202,9 @@ async def run_for_ticked(page: Page) -> Response:
     if results[Result.CHANGED]:
         them = "it" if results[Result.CHANGED] == 1 else "them"
         notice += f" {results[Result.CHANGED]} had changed, so nothing happened to {them}."
-    if refused := len(replies) - done - results[Result.CHANGED]:
+    if results[Result.DUPLICATE]:
+        notice += f" {results[Result.DUPLICATE]} had a copy already."
+    if refused := impossible + len(replies) - done - results[Result.CHANGED] - results[Result.DUPLICATE]:
         notice += f" {refused} could not be {_PAST[kind]} in their state."
     newest = {reply.partition: reply.sequence for reply in sorted(replies, key=lambda reply: reply.sequence)}
     await asyncio.gather(*(page.connections.catch_up(*position) for position in newest.items()))

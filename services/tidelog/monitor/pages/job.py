@@ -6,12 +6,16 @@ import re
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from starlette.responses import RedirectResponse, Response
+
 from tidelog.client.checking import check_job_id
+from tidelog.client.errors import CommandRefused, Duplicate
 from tidelog.clock import wall_clock
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.access import Scope
 from tidelog.monitor.drawing import attempts
-from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.operations import prepare_rerun, submit
+from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.visible import ask_why_as, may_view
 from tidelog_events.states import REQUEUEABLE_STATES
@@ -80,6 +84,22 @@ async def _related(
 ) -> list[RelatedJob]:
     """The parents or children of a job, except for those that the user may not see."""
     return [job for job in await projection.read(query, job_id) if may_view(page.visit.access, job.job_id)]
+
+
+@action("/jobs/{queue}/{key}/rerun", scope=Scope.RERUN)
+async def rerun(page: Page) -> Response:
+    """Enqueue a copy of the job, and show that."""
+    job_id = "/".join(page.request.path_params.values())
+    try:
+        copy = await prepare_rerun(page.connections, page.visit.access, job_id)
+        reply = await submit(page.connections, copy)
+    except Duplicate as error:
+        return page.back(f"This job has a copy already. To run it once more, rerun that: {error.job_id}")
+    except CommandRefused as error:
+        return page.back(str(error))
+    response = RedirectResponse(page.url(f"/jobs/{copy.job_id}"), 303)
+    page.set_notice(response, f"This is the copy of {job_id}.", (reply.partition, reply.sequence))
+    return response
 
 
 @page("/jobs/{queue}/{key}/why", "why.html", interval=None)

@@ -11,7 +11,7 @@ from tidelog.client.job_query import ACTIONS
 from tidelog.clock import wall_clock
 from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.error_texts import visible_error
-from tidelog.monitor.operations import OPERATIONS
+from tidelog.monitor.operations import scope_of
 from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.instants import Instant
@@ -89,8 +89,6 @@ async def list_jobs(page: Page) -> Variables:
         "actions": [
             kind
             for kind, action in ACTIONS.items()
-            if states & action.states
-            and not is_all
-            and page.allows(OPERATIONS[action.command].scope, shown.queue)
+            if states & action.states and not is_all and page.allows(scope_of(action), shown.queue)
         ],
     }

@@ -1,0 +1,240 @@
+"""The commands that apply to one job, or to all jobs that match some filters."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
+
+import typer
+
+from tidelog.cli.console import (
+    print_json,
+    print_line,
+    print_message,
+    print_result,
+)
+from tidelog.cli.exits import UsageError
+from tidelog.cli.options import (
+    ActorOption,
+    BatchOption,
+    FailureOption,
+    JsonOption,
+    QueueFilter,
+    ScheduleOption,
+    SinceOption,
+    StatesOption,
+    TagFilter,
+    TimeoutOption,
+    UntilOption,
+    WireNameOption,
+    WorkerOption,
+    WorkflowOption,
+    given_filters,
+)
+from tidelog.cli.progress import ProgressBar
+from tidelog.cli.session import catch_up, read_settings
+from tidelog.runtime.connections import open_client, open_projection
+from tidelog.shell import suggest
+
+if TYPE_CHECKING:
+    from tidelog.client.job_query import BulkResult, JobFilters
+    from tidelog.settings import Settings
+
+_SHOWN: Final = 10
+"""How many jobs are named that could not be changed."""
+_Action: TypeAlias = Literal["cancel", "requeue", "purge", "rerun"]
+
+
+def _for_many(name: _Action, done: str, description: str) -> Callable[..., Coroutine[None, None, None]]:
+    """A command that applies to one job, or to all jobs that match some filters."""
+
+    async def command(
+        actor: ActorOption,
+        job_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="Job id: QUEUE/KEY.")] = None,
+        state: StatesOption = None,
+        queue: QueueFilter = None,
+        wire_name: WireNameOption = None,
+        tag: TagFilter = None,
+        workflow: WorkflowOption = None,
+        batch: BatchOption = None,
+        schedule: ScheduleOption = None,
+        worker: WorkerOption = None,
+        failure: FailureOption = None,
+        since: SinceOption = None,
+        until: UntilOption = None,
+        limit: Annotated[
+            int | None, typer.Option(min=1, help="Maximum number of jobs. The latest come first.")
+        ] = None,
+        dry_run: Annotated[
+            bool, typer.Option("--dry-run", help="Only count the jobs that match the filters.")
+        ] = False,
+        snapshot: Annotated[
+            str | None,
+            typer.Option(help="What --dry-run has printed. Then only the jobs that it counted are touched."),
+        ] = None,
+        generation: Annotated[
+            int | None,
+            typer.Option(
+                min=1,
+                help="Each original job gets one copy with this number. Default: 1, or for the id of a copy, "
+                "the next number.",
+            ),
+        ] = None,
+        timeout: TimeoutOption = 10.0,
+        as_json: JsonOption = False,
+    ) -> None:
+        filters = given_filters(
+            state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until
+        )
+        if (job_id is None) is not bool(filters) or (
+            job_id is not None and ((dry_run and name != "rerun") or limit or snapshot is not None)
+        ):
+            raise UsageError(
+                f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit"
+                f"{'' if name == 'rerun' else ', --dry-run'} and --snapshot need filters."
+            )
+        settings = read_settings()
+        if job_id is None:
+            if snapshot is not None and limit and not dry_run:
+                raise UsageError("The snapshot ends where the dry run has ended. Leave out --limit.")
+            options = {"actor": actor, "dry_run": dry_run, "snapshot": snapshot, "timeout": timeout}
+            options |= {"generation": generation} if generation else {}
+            result = await _change_all(name, settings, filters, limit, options)
+            _print_changes(result, done, as_json=as_json, dry_run=dry_run)
+            return
+        if name == "rerun":
+            await _rerun_one(settings, job_id, actor, generation, timeout, dry_run=dry_run, as_json=as_json)
+            return
+        async with open_client(settings) as client:
+            reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout)
+        print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
+
+    command.__doc__ = description
+    if name != "rerun":  # Typer reads the options from the signature
+        signature = inspect.signature(command, eval_str=True)
+        others = [each for each in signature.parameters.values() if each.name != "generation"]
+        command.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
+    return command
+
+
+cancel = _for_many(
+    "cancel",
+    "cancelled",
+    """Cancel a job, or all jobs that match the filters.
+
+    If a job is running, its worker is asked to stop it. Jobs that change meanwhile are not touched.
+    """,
+)
+requeue = _for_many(
+    "requeue",
+    "requeued",
+    """Run a dead-lettered or quarantined job again, or all such jobs that match the filters.
+
+    Jobs that change meanwhile are not touched.
+    """,
+)
+purge = _for_many(
+    "purge",
+    "purged",
+    """Delete a job that has ended before its retention time is over, or all such jobs that match the filters.
+
+    Jobs that change meanwhile are not touched. The log keeps the events of a deleted job, with its payload,
+    output and errors, until its own retention ends: see `tidelog retention`. With TIDELOG_ARCHIVE=on, so does
+    the archive.
+    """,
+)
+rerun = _for_many(
+    "rerun",
+    "rerun",
+    """Enqueue a copy of a job that has ended, or of all jobs that match the filters. Safe to repeat.
+
+    This is for jobs that reported success because of a bug. Without --state, filters match only jobs that
+    have succeeded. For one job, the id of the copy is printed.
+    """,
+)
+
+
+async def _rerun_one(
+    settings: Settings,
+    job_id: str,
+    actor: str,
+    generation: int | None,
+    timeout: float,
+    *,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    from tidelog.client.checking import check_job_id
+    from tidelog.client.errors import Duplicate
+    from tidelog_events.identity import queue_of
+
+    async with open_projection(settings) as projection:
+        await catch_up(settings, projection, queue_of(check_job_id(job_id)))
+    result = "Ok"
+    async with open_client(settings, reads=True) as client:
+        try:
+            copy_id = await client.rerun(
+                job_id,
+                generation=generation,
+                dry_run=dry_run,
+                on_duplicate="raise",
+                actor=actor,
+                timeout=timeout,
+            )
+        except Duplicate as duplicate:
+            copy_id, result = duplicate.job_id, duplicate.result.value
+            print_message(
+                f"tidelog: {result}: {job_id} has this copy already. For another one, raise --generation."
+            )
+    if as_json:
+        print_json({"result": result, "job_id": copy_id})
+    else:
+        print_line(f"{copy_id} would be enqueued" if dry_run and result == "Ok" else copy_id)
+
+
+async def _change_all(
+    name: _Action, settings: Settings, filters: JobFilters, limit: int | None, options: Mapping[str, object]
+) -> BulkResult:
+    """Apply an action to all jobs that match, and show the progress on a terminal."""
+    from tidelog.client.job_query import ACTIONS, narrow, read_filters
+    from tidelog_projections.read.jobs import count
+
+    wanted = narrow(read_filters(**filters), ACTIONS[name])
+    async with open_projection(settings) as projection:
+        await catch_up(settings, projection, wanted.queue)
+        expected = await projection.read(count, wanted)
+    total = min(expected.number, limit or expected.number) if expected.is_exact else limit
+    step = "Counting" if options["dry_run"] else name.capitalize()
+    async with open_client(settings, reads=True) as client:
+        with ProgressBar("jobs") as bar:
+            bar.show(step, 0, total)
+            result: BulkResult = await getattr(client.jobs(**filters), name)(
+                limit=limit, on_progress=lambda result: bar.show(step, result.matched, total), **options
+            )
+    return result
+
+
+def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: bool) -> None:
+    if as_json:
+        skipped = [{"job_id": job_id, "result": reason} for job_id, reason in result.skipped]
+        print_json({**asdict(result), "skipped": skipped})
+        return
+    if dry_run:
+        from tidelog.formatting import plural
+
+        refused = f", {result.refused:,} refused" if result.refused else ""
+        print_line(f"{plural(result.matched - result.refused, 'job')} would be {done}{refused}")
+        if result.matched > result.refused:
+            print_message(f"To touch no others, replace --dry-run with: --snapshot {result.snapshot}")
+        return
+    print_line(f"{result.done:,} {done}, {result.changed:,} had changed, {result.refused:,} refused")
+    if result.newer:
+        print_message(
+            f"Not touched, because they are new or have changed since the dry run: {result.newer:,}"
+        )
+    for job_id, reason in result.skipped[:_SHOWN]:
+        print_message(f"{job_id}: {reason}")
+    if len(result.skipped) > _SHOWN:
+        print_message(f"… and {result.changed + result.refused - _SHOWN:,} more")

@@ -1,0 +1,54 @@
+"""The progress bar of commands that take long."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Self
+
+from tidelog.cli.console import console
+from tidelog.cli.logs import logs_json
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+
+class ProgressBar:
+    """A bar on standard error, from the first `show` to the end of the block.
+
+    Attributes:
+        is_visible: whether standard error is a terminal, and is not reserved for JSON.
+    """
+
+    def __init__(self, unit: str) -> None:
+        self._unit = unit
+        self._bar: Progress | None = None
+        self.is_visible = sys.stderr.isatty() and not logs_json()
+
+    def show(self, step: str, done: int, total: int | None) -> None:
+        """Update the bar. `total` is None if it is not known."""
+        if self.is_visible:
+            bar = self._bar = self._bar or self._start()
+            bar.update(bar.task_ids[0], description=step, completed=done, total=total)
+
+    def _start(self) -> Progress:
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+        bar = Progress(
+            TextColumn("{task.description}", markup=False),
+            BarColumn(),
+            MofNCompleteColumn(),
+            TextColumn(self._unit),
+            TimeElapsedColumn(),
+            console=console(stderr=True),
+            transient=True,
+        )
+        bar.add_task("", total=None)
+        bar.start()
+        return bar
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._bar is not None:
+            self._bar.stop()

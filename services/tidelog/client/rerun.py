@@ -1,0 +1,134 @@
+"""Copies of jobs that have ended (contract section 8, "Reruns").
+
+The id of a copy follows from the original job and a generation, also if the copy is made from another copy.
+So a rerun may be repeated, even after its copies have ended and match its filters.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final
+
+from tidelog.client.dispatcher import Dispatcher
+from tidelog.client.errors import Conflict, InvalidCommand, unexpected_reply
+from tidelog.client.ids import new_id
+from tidelog.client.reading import ReadModel
+from tidelog.shell import suggest
+from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
+from tidelog_events.commands import Enqueue
+from tidelog_events.identity import CommandId, JobId
+from tidelog_events.jsontext import JsonBytes
+from tidelog_events.record import JobRecord
+from tidelog_events.replies import EnqueueReply, Result
+from tidelog_events.specs import JobSpec
+from tidelog_events.wire import Tags
+
+MAX_GENERATION: Final = 999_999
+_COPY: Final = re.compile(r"rerun-([0-9a-f]{32})-([0-9]{1,6})")
+_TAG: Final = "rerun_of"
+
+
+def copy_of(
+    job_id: str, job: JobRecord | None, *, actor: str | None, generation: int | None = None, bulk_id: str = ""
+) -> Enqueue:
+    """The command that creates the copy of a job. By default its generation is the one after the job's.
+
+    Raises:
+        InvalidCommand: the job cannot be rerun.
+    """
+    if job is None:
+        raise InvalidCommand("job_id", f"{job_id} does not exist, or was purged")
+    if (obstacle := _obstacle(job)) is not None:
+        raise InvalidCommand("job_id", f"{job_id} cannot be rerun: {obstacle}")
+    key = job_id.partition("/")[2]
+    options = {name: getattr(job, name) for name in JobSpec.__struct_fields__}
+    if earlier := _COPY.fullmatch(key):
+        origin, tags = earlier[1], tuple(job.tags)
+    else:
+        # An id is free again after a purge.
+        origin = blake2b(f"{job_id} {job.enqueued_at}".encode(), digest_size=16).hexdigest()
+        tags = (*job.tags, (_TAG, key[:MAX_TAG_CHARS]))
+    if generation is None:
+        generation = 1 + (int(earlier[2]) if earlier else 0)
+    options |= {"payload": JsonBytes(job.payload), "tags": Tags(tags[:MAX_TAGS])}
+    return Enqueue(
+        command_id=CommandId(f"{bulk_id}{new_id()}"),
+        actor=actor,
+        job_id=JobId(f"{job.queue}/rerun-{origin}-{check_generation(generation)}"),
+        wire_name=job.wire_name,
+        # For the handler of a schedule, `ctx.due_time` says which day or hour it works on.
+        due_time=None if job.schedule_id is None else job.due_time,
+        **options,
+    )
+
+
+def check_generation(generation: int) -> int:
+    """Raises `InvalidCommand` unless it can be a part of an id."""
+    if type(generation) is not int or not 1 <= generation <= MAX_GENERATION:
+        raise InvalidCommand("generation", f"generation is {generation!r}; it must be 1 to {MAX_GENERATION}")
+    return generation
+
+
+def _obstacle(job: JobRecord) -> str | None:
+    if not job.state.is_terminal:
+        return f"it is {job.state}, and has not ended"
+    if job.is_revivable:
+        return f"a job that it waits for has failed. Use {suggest('revive', job.job_id)}"
+    if job.batch is not None:
+        return "it is a batch, and a copy would have no members"
+    if job.signal is not None:
+        return "it has waited for a signal, which a copy would not get"
+    return None
+
+
+async def enqueue_copy(
+    dispatcher: Dispatcher, model: ReadModel, copy: Enqueue, *, dry_run: bool, timeout: float
+) -> bool:
+    """Returns False if the copy exists already. Raises `Conflict` or `ReplyTimeout`."""
+    copy_id = JobId(str(copy.job_id))
+    if dry_run:
+        return await model.job(copy_id) is None
+    [reply] = await dispatcher.execute_all("rerun", [copy], timeout)
+    if isinstance(reply, EnqueueReply) and reply.result is Result.CONFLICT:
+        raise Conflict(copy_id, reply.job_id)
+    if reply.result not in {Result.OK, Result.DUPLICATE}:
+        raise unexpected_reply(reply, f"enqueue of {copy_id}")
+    return reply.result is Result.OK
+
+
+async def rerun_all(
+    dispatcher: Dispatcher,
+    model: ReadModel,
+    job_ids: Sequence[JobId],
+    *,
+    actor: str | None,
+    generation: int,
+    bulk_id: str,
+    dry_run: bool,
+    timeout: float,
+) -> list[Result]:
+    """Copy jobs. The result for each is that of its enqueue, or `Invalid` if it cannot be rerun.
+
+    A dry run knows `Duplicate` only for the copies that `model` has. Raises `ReplyTimeout`.
+    """
+    results = dict.fromkeys(job_ids, Result.INVALID)
+    copies: dict[JobId, Enqueue] = {}
+    for job_id in job_ids:
+        job = await model.job(job_id)
+        if job is not None and _obstacle(job) is None:
+            copies[job_id] = copy_of(job_id, job, actor=actor, generation=generation, bulk_id=bulk_id)
+    if dry_run:
+        seen: set[JobId] = set()
+        for job_id, copy in copies.items():
+            copy_id = JobId(str(copy.job_id))
+            exists = copy_id in seen or await model.job(copy_id) is not None
+            results[job_id] = Result.DUPLICATE if exists else Result.OK
+            seen.add(copy_id)
+    elif copies:
+        # Lists begin with the latest job. Copies are enqueued in the order in which the originals ended.
+        oldest_first = dict(reversed(copies.items()))
+        replies = await dispatcher.execute_all("rerun", list(oldest_first.values()), timeout)
+        results |= {job_id: reply.result for job_id, reply in zip(oldest_first, replies, strict=True)}
+    return list(results.values())
