@@ -220,7 +220,7 @@ class Rebuild:
         await connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_SECONDS}s'")
         await connection.execute("SELECT pg_advisory_xact_lock($1)", SWAP_LOCK)
         await keep_archive(connection, SCHEMA, NEW_SCHEMA)
-        for table in ("used_links", "idempotency_keys"):  # monitors write them, so the log does not have them
+        for table in ("used_links", "idempotency_keys", "data_keys"):  # the log does not have them
             if await connection.fetchval(f"SELECT to_regclass('{SCHEMA}.{table}') IS NOT NULL"):
                 await connection.execute(f"DROP TABLE {NEW_SCHEMA}.{table}")
         await connection.execute(_COPY_GRANTS)
