@@ -2,7 +2,7 @@
 # PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz upgrade release
+.PHONY: help venv lock check lowest django test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz upgrade release
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -33,6 +33,9 @@ check: $(READY) ## Lint, formatting, types and the import contracts
 
 lowest: $(READY) ## Install the lowest versions that pyproject.toml allows, and try them
 	@scripts/check-lowest $(VENV) .cache/lowest
+
+django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PYTHON=… names a Python 3.12+; ARGS="-k wheel"
+	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
 test: $(READY) ## Run every test in two processes; starts the services that it needs
 	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal

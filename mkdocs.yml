@@ -77,6 +77,7 @@ nav:
       - how-to/cpu-bound-jobs.md
       - how-to/tags.md
       - how-to/dashboard.md
+      - how-to/django.md
       - how-to/web-applications.md
       - how-to/transactions.md
       - how-to/several-hosts.md

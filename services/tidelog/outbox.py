@@ -6,7 +6,7 @@ SQLAlchemy and Django.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from inspect import iscoroutinefunction
 from typing import Any, Final, Protocol, Unpack, overload
 
@@ -24,6 +24,9 @@ _TYPES: Final = {
 }
 _TYPES_BY_VALUE: Final = {str: "text", int: "integer", bool: "boolean", dict: "json"}
 """The types of all other parameters of `tidelog.enqueue` in SQL."""
+
+recorders: Final[list[Callable[[Any, NewJob], None]]] = []
+"""Of the open test harnesses that record jobs. The last one gets each job, instead of Postgres."""
 
 
 class AsyncConnection(Protocol):
@@ -96,6 +99,8 @@ def enqueue(
         ValueError: the options contradict each other, or a time has no time zone.
     """
     new = new_job(job, payload, options)
+    if recorders:
+        return _record(connection, new)
     types, arguments = _arguments(new, prefix)
     values = list(arguments.values())
     if hasattr(connection, "fetchval"):  # asyncpg
@@ -115,6 +120,19 @@ def enqueue(
         return _finish(connection.execute(clause, arguments), new.job_id)
     connection.execute(clause, arguments).close()
     return new.job_id
+
+
+def _record(connection: Any, job: NewJob) -> str | Awaitable[str]:
+    recorder = recorders[-1]
+
+    def record() -> str:
+        recorder(connection, job)
+        return job.job_id
+
+    async def when_awaited() -> str:
+        return record()
+
+    return when_awaited() if iscoroutinefunction(getattr(connection, "execute", None)) else record()
 
 
 async def _finish(execution: Awaitable[object], job_id: str) -> str:

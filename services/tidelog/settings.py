@@ -6,7 +6,8 @@ import logging
 import os
 import re
 import tomllib
-from collections.abc import Iterable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
 from difflib import get_close_matches
@@ -78,6 +79,41 @@ _SECRET: Final = frozenset({"postgres", "log", "outbox", "kafka_sasl_password", 
 
 class SettingsError(TidelogError):
     """Settings are invalid. The message names each variable or key, and says what it must be."""
+
+
+class Project(ABC):
+    """The settings of a web framework, as a further source. `tidelog.django` has one.
+
+    Attributes:
+        place: where users write them, for messages.
+    """
+
+    place: str
+
+    @abstractmethod
+    def given(self) -> dict[str, object]:
+        """Values by field. They override the file, and variables override them."""
+
+    @abstractmethod
+    def defaults(self) -> dict[str, object]:
+        """Values by field, unless another source has them."""
+
+    @abstractmethod
+    def outboxes(self, postgres: str, named: tuple[str, ...]) -> list[str]:
+        """The project's databases that need an outbox, besides the `named` ones."""
+
+
+def _no_project() -> Project | None:
+    return None
+
+
+_find_project: Callable[[], Project | None] = _no_project
+
+
+def use_project(find: Callable[[], Project | None]) -> None:
+    """From now on, call this whenever settings are read in this process."""
+    global _find_project
+    _find_project = find
 
 
 def _read_duration(value: object) -> float:
@@ -215,7 +251,8 @@ class Settings(BaseSettings):
     Each is read from the environment variable `TIDELOG_<NAME>`, or from the key `<name>` of `tidelog.toml` in
     the working directory. Arguments override variables, and variables override the file. An empty variable
     is not set. Unknown names are logged as warnings, and so are those in a file `.env` that nothing has
-    loaded. Relative paths become absolute at once, because handlers may change the working directory.
+    loaded. Relative paths become absolute at once, because handlers may change the working directory. A
+    Django project with the app `tidelog.django` adds its `TIDELOG` and `DATABASES`.
 
     Attributes:
         postgres: an address as psql or SQLAlchemy accept it, or `embedded:FOLDER`.
@@ -386,6 +423,8 @@ class Settings(BaseSettings):
         if self.log.startswith(_SQLITE_SCHEME):
             self._sqlite_log = Path(self.log.removeprefix(_SQLITE_SCHEME)).absolute()
             self.__dict__["log"] = self.postgres  # the model is frozen
+        if (project := _find_project()) is not None:
+            self.__dict__["outbox"] += tuple(project.outboxes(self.postgres, self.outbox))
         _warn_of_unknown(os.environ, keys)
         _warn_of_env_file(self.model_fields_set - keys)
         _warn_of_unused_kafka(self)
@@ -400,7 +439,10 @@ class Settings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003 - neither are these
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """The sources. The first one takes precedence."""
-        return init_settings, env_settings, InitSettingsSource(settings_cls, _read_settings_file())
+        values = _read_settings_file()
+        if (project := _find_project()) is not None:
+            values = project.defaults() | values | project.given()
+        return init_settings, env_settings, InitSettingsSource(settings_cls, values)
 
 
 def _read_settings_file() -> dict[str, object]:
@@ -512,7 +554,8 @@ def _warn_of_unused(fields: list[str], reason: str) -> None:
 
 
 def _names_of(field: str) -> str:
-    return f"{PREFIX}{field.upper()} ({field} in {SETTINGS_FILE})"
+    project = _find_project()
+    return f"{PREFIX}{field.upper()} ({field} in {SETTINGS_FILE if project is None else project.place})"
 
 
 def _source_of(field: str) -> str:

@@ -6,7 +6,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from psycopg.conninfo import conninfo_to_dict as parse_conninfo
+from tests.django_app.projects import PAGE as DJANGO_PAGE
 from tests.docs.blocks import GENERATED, PAGES, ROOT, blocks_of
 from tests.docs.page import Page
 from tests.providers.kafka import GivenBroker
@@ -15,7 +15,8 @@ from tests.providers.kafka_broker import Broker
 ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages.md"}]
 """Pages that need a Kafka broker."""
 
-WITH_CODE = [page for page in PAGES if page not in {*ON_KAFKA, *GENERATED} and blocks_of(page)]
+WITH_CODE = [page for page in PAGES if page not in {*ON_KAFKA, *GENERATED, DJANGO_PAGE} and blocks_of(page)]
+"""`tests/django_app` follows the page about Django."""
 
 
 def name(page: Path) -> str:
@@ -36,13 +37,9 @@ def test_page(
 
 def own_database(dsn: str) -> dict[str, str]:
     """The addresses of the reader's database `shop`, for each library, and the page's own instead."""
-    found = parse_conninfo(dsn)
-    names = {"dbname": "NAME", "host": "HOST", "port": "PORT", "user": "USER", "password": "PASSWORD"}
-    django = ", ".join(f'"{names[name]}": "{value}"' for name, value in found.items() if name in names)
     return {
         "postgresql://localhost/shop": dsn,
         "postgresql+asyncpg://localhost/shop": dsn.replace("postgresql://", "postgresql+asyncpg://", 1),
-        '"NAME": "shop"': django,
     }
 
 

@@ -172,6 +172,33 @@ async def mcp():
             assert "ann" in (await client.call_tool("me", {})).content[0].text
 
 
+async def django():
+    from django import setup
+    from django.conf import settings
+
+    settings.configure(
+        INSTALLED_APPS=["tidelog.django"], TASKS={"default": {"BACKEND": "tidelog.django.Backend"}}
+    )
+    setup()
+    from tidelog.django import harness
+    from tidelog.django.task_api import Task
+
+    task = Task(func=double)
+
+    def run_task():
+        with harness(raise_failures=True) as h:
+            result = task.enqueue(2)
+            h.run_due()
+            result.refresh()
+        return result.return_value
+
+    assert await asyncio.to_thread(run_task) == 4
+
+
+def double(number):
+    return 2 * number
+
+
 async def webhook():
     from tidelog.observer.webhook import verify, webhook
 

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import sys
 import traceback
+from functools import cache
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final
 
 from tidelog.cli.exits import UsageError
 from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
     from tidelog.app import App
+    from tidelog.settings import Project
 
+logger = logging.getLogger("tidelog.cli")
+
+_DJANGO_APP: Final = "tidelog.django"
 _TIDELOG: Final = str(Path(__file__).parents[1])
 
 
@@ -25,6 +34,7 @@ def load_app(target: str) -> App:
         UsageError: there is no such module or name, it is not an `App`, or its import failed.
     """
     from tidelog.app import App
+    from tidelog.settings import use_project
 
     module_name, colon, attribute = target.partition(":")
     if not (module_name and colon and attribute):
@@ -33,9 +43,8 @@ def load_app(target: str) -> App:
         raise UsageError(
             f"{module_name!r} is a file. Use the module name instead, for example shop.jobs:app."
         )
-    working_directory = str(Path.cwd())
-    if working_directory not in sys.path:
-        sys.path.insert(0, working_directory)
+    working_directory = _search_working_directory()
+    use_project(django_project)
     try:
         found: object = _import(module_name)
     except ModuleNotFoundError as error:
@@ -57,7 +66,56 @@ def load_app(target: str) -> App:
         raise UsageError(
             f"{target} is of type {type(found).__name__}, not a tidelog.App.{_suggestion(module_name, App)}"
         )
+    if django_project() is not None:
+        _complete_with_django(found)
     return found
+
+
+def django_project() -> Project | None:
+    """The project that `DJANGO_SETTINGS_MODULE` names, if it has Tidelog's app.
+
+    It is only called when the settings are needed: an application may prepare the environment before.
+    """
+    loaded = getattr(sys.modules.get("django.conf"), "settings", None)
+    if loaded is None or not loaded.configured:
+        name = os.environ.get("DJANGO_SETTINGS_MODULE")
+        if not name or find_spec("django") is None or not _load_django_settings(name):
+            return None
+    if not any(app.startswith(_DJANGO_APP) for app in sys.modules["django.conf"].settings.INSTALLED_APPS):
+        return None
+    project: Project = import_module(f"{_DJANGO_APP}.configuration").DjangoProject()
+    return project
+
+
+@cache
+def _load_django_settings(name: str) -> bool:
+    """A failure is only logged: commands that need no project have always ignored the variable."""
+    _search_working_directory()
+    try:
+        _ = import_module("django.conf").settings.INSTALLED_APPS
+    except Exception as error:  # noqa: BLE001  the settings are the application's code
+        logger.warning("DJANGO_SETTINGS_MODULE is ignored. %s", _import_failed(name, error))
+        return False
+    return True
+
+
+def _complete_with_django(app: App) -> None:
+    try:
+        apps = import_module("django.apps").apps
+        if not apps.ready:
+            import_module("django").setup()
+        apps.get_app_config("tidelog").complete(app)
+    except TidelogError:
+        raise
+    except Exception as error:
+        raise UsageError(_import_failed("the Django project", error)) from error
+
+
+def _search_working_directory() -> str:
+    working_directory = str(Path.cwd())
+    if working_directory not in sys.path:
+        sys.path.insert(0, working_directory)
+    return working_directory
 
 
 def _import(module_name: str) -> ModuleType:

@@ -15,9 +15,11 @@ if TYPE_CHECKING:
 
 
 def read_settings() -> Settings:
-    """The settings from the environment and `tidelog.toml`. Raises `SettingsError`."""
-    from tidelog.settings import Settings
+    """The settings from the environment, `tidelog.toml` and a Django project. Raises `SettingsError`."""
+    from tidelog.cli.loading import django_project
+    from tidelog.settings import Settings, use_project
 
+    use_project(django_project)
     return Settings()
 
 

@@ -18,6 +18,7 @@ from tidelog_projections.read.jobs import JobFilter, JobPage
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
+    from tidelog_projections.read.queries import HistoryStep
     from tidelog_projections.tables.position import ProjectionPosition
 
 ProjectionOpener: TypeAlias = Callable[[], Awaitable["Projection"]]
@@ -28,6 +29,10 @@ class ReadModel(Protocol):
 
     async def job(self, job_id: JobId) -> JobRecord | None:
         """A job. None if it does not exist."""
+        ...
+
+    async def history(self, job_id: JobId) -> list[HistoryStep]:
+        """The steps of a job, oldest first."""
         ...
 
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:

@@ -3,6 +3,15 @@
 from tidelog.testing.failures import AttemptFailed, HarnessError, Raised
 from tidelog.testing.harness import Harness
 from tidelog.testing.observers import ObserverFailure
+from tidelog.testing.sync import SyncHarness
 from tidelog.worker.settings import WorkerSettings
 
-__all__ = ["AttemptFailed", "Harness", "HarnessError", "ObserverFailure", "Raised", "WorkerSettings"]
+__all__ = [
+    "AttemptFailed",
+    "Harness",
+    "HarnessError",
+    "ObserverFailure",
+    "Raised",
+    "SyncHarness",
+    "WorkerSettings",
+]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 
 from tidelog.client.checking import check_job_id
@@ -17,10 +18,12 @@ _MAX_LINES = 20
 _MAX_CHARS = 200
 
 
-class Assertions:
+class Assertions(ABC):
     """The assertions of `Harness`."""
 
-    _ledger: Ledger
+    @property
+    @abstractmethod
+    def _ledger(self) -> Ledger: ...
 
     def assert_enqueued(
         self,

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import fields
 from hashlib import blake2b
 from operator import gt, lt
+from typing import Any
 
 from tidelog.client.exchange import Request
 from tidelog.testing.engine import VirtualEngine
@@ -30,6 +32,7 @@ from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
+from tidelog_projections.read.queries import HistoryStep
 from tidelog_projections.tables.failures import FailureChanges
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
@@ -91,6 +94,16 @@ class VirtualReadModel:
 
     async def job(self, job_id: JobId) -> JobRecord | None:
         return self._engine.ledger.job(job_id)
+
+    async def history(self, job_id: JobId) -> list[HistoryStep]:
+        steps: list[HistoryStep] = []
+        for ordinal, step in enumerate(self._engine.ledger.steps(job_id)):
+            row: dict[str, Any] = {
+                field.name: getattr(step, field.name, None) for field in fields(HistoryStep)
+            }
+            row.update(ordinal=ordinal, type=step.TYPE)
+            steps.append(HistoryStep(**row))
+        return steps
 
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:
         """Let virtual time pass until a job has ended. In a handler, wait until the test lets time pass."""

@@ -12,6 +12,7 @@ import orjson
 from tidelog.core.decision import OutgoingReply, Output
 from tidelog.core.installation import Installation
 from tidelog.core.retention import Retention
+from tidelog.transactions import Transaction, TransactionState
 from tidelog_events.codec import decode_reply, encode_reply
 from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId
 from tidelog_events.instants import Instant, Micros, format_instant
@@ -43,6 +44,7 @@ class VirtualEngine:
     Attributes:
         ledger: the events.
         decisions: how many commands were decided.
+        outbox: the encoded enqueues that wait for the commit of their transaction.
     """
 
     def __init__(self, partitions: int, start: Instant, remember: Micros) -> None:
@@ -51,6 +53,7 @@ class VirtualEngine:
         self._script: list[tuple[Instant, bytes]] = []
         self.ledger = Ledger()
         self.decisions = 0
+        self.outbox: list[tuple[Transaction, bytes]] = []
 
     @property
     def now(self) -> Instant:
@@ -67,7 +70,17 @@ class VirtualEngine:
         self._inboxes[client_id] = inbox
 
     def decide(self, raw: bytes) -> None:
-        """Decide an encoded command."""
+        """Decide an encoded command, after the enqueues that were committed before it."""
+        self.forward()
+        self._decide(raw)
+
+    def forward(self) -> None:
+        """Decide the enqueues of the outbox whose transactions have committed."""
+        for entry in [entry for entry in self.outbox if entry[0].state is TransactionState.COMMITTED]:
+            self.outbox.remove(entry)
+            self._decide(entry[1])
+
+    def _decide(self, raw: bytes) -> None:
         self.pass_time(self.now)
         self.decisions += 1
         self._script.append((self.now, raw))

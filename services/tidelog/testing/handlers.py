@@ -17,6 +17,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from tidelog.handler.context import CancelSignal
+from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
 from tidelog.testing.timers import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
 from tidelog.threads import DaemonThreads, Work
@@ -43,13 +44,22 @@ class VirtualExecutor(HandlerExecutor):
         loop: the test's event loop.
         timers: virtual time.
         patience: seconds of real time that a handler may wait for something real.
+        caller: the thread of a synchronous test, which runs plain functions whenever it is free.
 
     Attributes:
         ended: how many attempts of jobs ended.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, timers: VirtualTimers, *, patience: float) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        timers: VirtualTimers,
+        *,
+        patience: float,
+        caller: CallerThread | None,
+    ) -> None:
         super().__init__()
+        self._caller = caller
         self._loop = loop
         self._timers = timers
         self._patience = patience
@@ -204,6 +214,8 @@ class VirtualExecutor(HandlerExecutor):
                 pass
             await self._run_loop()
         for attempt in busy:
+            if self._caller is not None and attempt is self._caller.attempt:
+                continue  # the test cannot be what it waits for
             attempt.park()
             _logger.warning(
                 "The handler of %s has waited for %g s of real time, neither in asyncio.sleep nor for "
@@ -227,7 +239,9 @@ class VirtualExecutor(HandlerExecutor):
             attempt, work = self._to_start.popleft()
             if not attempt.is_over:  # else it was stopped before it started
                 self._in_threads.append(attempt)
-                self._pool.submit(_in_context(attempt, work))
+                work = _in_context(attempt, work)
+                if self._caller is None or not self._caller.take(attempt, work):
+                    self._pool.submit(work)
 
     def _new_attempt(self, what: str) -> VirtualAttempt:
         self._count += 1

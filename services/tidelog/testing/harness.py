@@ -13,13 +13,17 @@ from tidelog.app import App
 from tidelog.client.checking import check_job_id
 from tidelog.client.client import Client
 from tidelog.client.ids import ids_from, push_source, remove_source
+from tidelog.client.newjob import NewJob
 from tidelog.log.topics import DEFAULT_PARTITIONS
+from tidelog.outbox import recorders
 from tidelog.scheduling.sync import actor_of
 from tidelog.testing.assertions import Assertions
+from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised
 from tidelog.testing.observers import ObserverFailure
 from tidelog.testing.settings import remember_of
 from tidelog.testing.simulation import Simulation
+from tidelog.transactions import follow
 from tidelog.worker.settings import WorkerSettings
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import queue_name
@@ -88,6 +92,9 @@ class Harness(Assertions):
             are not an `Exception` (`KeyboardInterrupt`, `pytest.fail`) are always raised.
         patience: seconds of real time that a handler may wait for something real.
         schedules: create the schedules that the application declares.
+        outbox: record the jobs of `tidelog.outbox.enqueue` instead of running its SQL. With Django and
+            SQLAlchemy, on any database, a job exists once its transaction has committed, and never after a
+            rollback. With psycopg and asyncpg it exists at once.
 
     Raises:
         ValueError: a number is out of range, or `start` has no time zone.
@@ -105,6 +112,7 @@ class Harness(Assertions):
         raise_failures: bool = False,
         patience: float | timedelta = 5.0,
         schedules: bool = True,
+        outbox: bool = False,
     ) -> None:
         patience = in_seconds(patience)
         if partitions < 1:
@@ -123,7 +131,7 @@ class Harness(Assertions):
             raise_failures=raise_failures,
             patience=patience,
         )
-        self._ledger = self._simulation.engine.ledger
+        self._has_outbox = outbox
         if schedules:
             self._put_schedules()
         self._replaced_client: Client | None = None
@@ -136,6 +144,8 @@ class Harness(Assertions):
         if not self._is_open:
             self._is_open = True
             push_source(self._simulation.ids)
+            if self._has_outbox:
+                recorders.append(self._record)
             self._replaced_client = self._app.override_client(self._simulation.client)
         return self
 
@@ -155,7 +165,17 @@ class Harness(Assertions):
         if self._is_open:
             self._is_open = False
             remove_source(self._simulation.ids)
+            if self._has_outbox:
+                recorders.remove(self._record)
             self._app.override_client(self._replaced_client)
+
+    def _record(self, connection: object, job: NewJob) -> None:
+        self._simulation.engine.outbox.append((follow(connection), encode_command(job.command())))
+
+    @property
+    def _ledger(self) -> Ledger:
+        self._simulation.engine.forward()
+        return self._simulation.engine.ledger
 
     # Time
 

@@ -11,6 +11,7 @@ import pytest
 
 from tidelog.app import App
 from tidelog.testing.harness import Harness
+from tidelog.testing.sync import SyncHarness
 
 
 @pytest.fixture
@@ -27,3 +28,10 @@ def tidelog_harness(tidelog_app: App) -> Iterator[Harness]:
     harness = Harness(tidelog_app).open()
     yield harness
     harness.close()
+
+
+@pytest.fixture
+def tidelog_sync_harness(tidelog_app: App) -> Iterator[SyncHarness]:
+    """An open `SyncHarness` of `tidelog_app`, new for each test."""
+    with SyncHarness(tidelog_app) as harness:
+        yield harness

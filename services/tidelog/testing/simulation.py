@@ -15,6 +15,7 @@ from tidelog.client.reading import Reads
 from tidelog.client.waiting import wait_in_thread
 from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
+from tidelog.testing.caller import CallerThread
 from tidelog.testing.client import VirtualChannel, VirtualIds, VirtualReadModel
 from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.failures import FailureCollector, HarnessError, Raised
@@ -31,6 +32,8 @@ from tidelog_events.states import JobState
 
 _LISTED = 10
 _CLOSE_SECONDS = 5.0
+_MAX_BLOCKED_SECONDS = 3_600.0
+"""How long, in virtual time, a plain handler may wait in the thread of the test."""
 
 T = TypeVar("T")
 
@@ -43,6 +46,7 @@ class Simulation:
         raised: the attempts that failed.
         observer_failures: the deliveries to observers that failed.
         attempts: how many attempts ended.
+        caller: the thread of the test, while a `SyncHarness` is open.
     """
 
     def __init__(
@@ -74,6 +78,7 @@ class Simulation:
         self.raised: list[Raised] = []
         self.observer_failures: list[ObserverFailure] = []
         self.attempts = 0
+        self.caller: CallerThread | None = None
         self._failures = FailureCollector(self.engine.ledger)
         self._timers = VirtualTimers(lambda: self.engine.now, start)
         self._turn = asyncio.Lock()
@@ -121,12 +126,17 @@ class Simulation:
         Raises:
             HarnessError: in the test, and time would have to pass.
         """
-        is_test = current_attempt.get() is None
-        if self._loop is not None and self._loop.is_running() and not (is_test and is_running(self._loop)):
-            return wait_in_thread(self._loop, awaitable, math.inf)
 
         async def run() -> T:
+            self.engine.forward()
             return await awaitable
+
+        if self.caller is not None and self.caller.is_test:
+            return self.caller.wait(self._then_free(self.caller, run()))
+        is_test = current_attempt.get() is None
+        loop = self._loop if self.caller is None else self.caller.loop
+        if loop is not None and loop.is_running() and not (is_test and is_running(loop)):
+            return wait_in_thread(loop, awaitable, math.inf)
 
         # The engine decides commands before a call returns, so there is nothing to wait for.
         running = run()
@@ -140,6 +150,22 @@ class Simulation:
         finally:
             self._is_blocked = False
             running.close()
+
+    async def _then_free(self, caller: CallerThread, call: Awaitable[T]) -> T:
+        """Await a call of the test, and let time pass until no handler waits in the test's thread."""
+        try:
+            result = await call
+            if caller.attempt is not None:
+                await self.pass_time_until(lambda: caller.attempt is None, _MAX_BLOCKED_SECONDS)
+            if caller.attempt is not None:
+                raise HarnessError(
+                    f"The handler of {caller.attempt.what} has waited in the test's thread for an hour of "
+                    "virtual time, so the test cannot continue. Give the job a timeout, or use Harness."
+                )
+            return result
+        finally:
+            if caller.attempt is not None:
+                await self.aclose()  # cancels it
 
     async def run_until_idle(self, max_seconds: float) -> None:
         """Let time pass until no job is left to run.
@@ -182,7 +208,7 @@ class Simulation:
         if self._is_blocked:
             raise HarnessError(
                 "The job has not ended, and only the test can let time pass. Call `await h.run_due()` or "
-                "`await h.advance(...)` first."
+                "`await h.advance(...)` first. Without `await`, use an open SyncHarness."
             )
         attempt = current_attempt.get()
         if attempt is not None:
@@ -204,7 +230,7 @@ class Simulation:
         self._lifespan = await Lifespan(self._open_lifespan(), self._registry.redact).__aenter__()
         install(loop)
         self._loop = loop
-        self._executor = VirtualExecutor(loop, self._timers, patience=self._patience)
+        self._executor = VirtualExecutor(loop, self._timers, patience=self._patience, caller=self.caller)
         self._observers = VirtualObservers(
             self._definitions, self.engine.ledger, self._timers, self._executor, loop
         )
@@ -240,6 +266,7 @@ class Simulation:
             return
         while True:
             decisions = self.engine.decisions
+            self.engine.forward()
             has_worked = self._worker is not None and self._worker.work()
             has_fired = self._timers.fire_due()
             has_observed = self._observers.work()

@@ -38,6 +38,7 @@ class JobRegistry:
         middleware: runs around each attempt. The first one is the outermost.
         thread_hooks: surround each plain handler, in its thread.
         redact: removes secrets from errors and progress messages.
+        other_queues: served by default too, although no job is declared on them.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class JobRegistry:
         self.middleware = tuple(middleware)
         self.thread_hooks = tuple(thread_hooks)
         self.redact = redact
+        self.other_queues: list[QueueName] = []
         self._definitions: dict[str, AnyJobDefinition] = {}
         for definition in definitions:
             self.add(definition)
@@ -63,8 +65,8 @@ class JobRegistry:
 
     @property
     def queues(self) -> tuple[QueueName, ...]:
-        """The queues of the declared jobs, in the order of declaration."""
-        return tuple(dict.fromkeys(definition.queue for definition in self))
+        """The queues of the declared jobs, in the order of declaration, and the other queues."""
+        return tuple(dict.fromkeys([*(definition.queue for definition in self), *self.other_queues]))
 
     def add(self, definition: AnyJobDefinition) -> None:
         """Register a job.

@@ -1,0 +1,33 @@
+"""The Django app: add `"tidelog.django"` to `INSTALLED_APPS` (docs/how-to/django.md).
+
+| module | content |
+|---|---|
+| `apps`, `checks`, `schemas` | what Django calls at its start, in `check` and in `migrate` |
+| `configuration` | the settings, from `TIDELOG` and `DATABASES` |
+| `project` | finds the project's `App` and its handlers |
+| `backend`, `task_api`, `task_jobs`, `task_results` | the backend for `django.tasks` |
+| `asgi`, `models` | the dashboard and its permissions |
+| `testing` | the harness |
+
+Names are imported when they are first used, because they need different packages.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from tidelog.django.asgi import with_dashboard
+    from tidelog.django.backend import Backend
+    from tidelog.django.project import app
+    from tidelog.django.testing import harness
+
+__all__ = ["Backend", "app", "harness", "with_dashboard"]
+
+_MODULES = {"Backend": "backend", "app": "project", "harness": "testing", "with_dashboard": "asgi"}
+
+if not TYPE_CHECKING:  # with this function, type checkers would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name in _MODULES:
+            return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

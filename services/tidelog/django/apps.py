@@ -1,0 +1,44 @@
+"""Connects Tidelog with Django when that starts."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from django.apps import AppConfig
+from django.conf import settings
+from django.core.checks import register
+from django.db.models.signals import pre_migrate
+
+from tidelog.django.checks import check_settings
+from tidelog.django.configuration import DjangoProject
+from tidelog.django.schemas import create_schemas
+from tidelog.settings import use_project
+
+if TYPE_CHECKING:
+    from tidelog.app import App
+
+
+class TidelogConfig(AppConfig):
+    """The app `tidelog.django`."""
+
+    name = "tidelog.django"
+    label = "tidelog"
+    default_auto_field = "django.db.models.BigAutoField"
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        use_project(DjangoProject)  # not in `ready`: other apps may read the settings before that
+
+    def ready(self) -> None:
+        register(check_settings)
+        pre_migrate.connect(create_schemas, sender=self)  # before, so that data migrations can enqueue
+        backends = getattr(settings, "TASKS", {}).values()
+        if any(str(backend.get("BACKEND")).startswith(f"{self.name}.") for backend in backends):
+            import_module("tidelog.django.task_api")  # registers the checks of the backends
+
+    def complete(self, app: App) -> None:
+        """Import the project's handlers and add its tasks, for the command line."""
+        from tidelog.django.project import complete
+
+        complete(app)

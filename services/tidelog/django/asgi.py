@@ -1,0 +1,109 @@
+"""Mounts the dashboard in a project's ASGI application, with Django's users and permissions."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from importlib import import_module
+from io import BytesIO
+from typing import TYPE_CHECKING
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.contrib import auth
+from django.core.exceptions import DisallowedHost, ImproperlyConfigured
+from django.core.handlers.asgi import ASGIRequest
+from django.db import connections
+from django.http import HttpRequest
+from django.urls import NoReverseMatch, reverse
+
+from tidelog.django.project import project_app
+from tidelog.monitor.access import Access, Scope
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+    from starlette.types import ASGIApp, Receive, Send
+    from starlette.types import Scope as ASGIScope
+
+
+def with_dashboard(application: ASGIApp, path: str = "/jobs/") -> ASGIApp:
+    """An ASGI application that serves the dashboard and the HTTP API at `path`, and all else with Django's.
+
+    Users sign in with Django's session. Each scope is a permission, such as `tidelog.view`. Scripts use the
+    monitor's tokens. Django's middleware does not run for these requests.
+
+    Raises:
+        ImproperlyConfigured: the extra `monitor` is not installed, or the path is `/`.
+    """
+    try:
+        from starlette.responses import PlainTextResponse, RedirectResponse
+
+        from tidelog.monitor.app import monitor_app
+    except ModuleNotFoundError as error:
+        raise ImproperlyConfigured(
+            f"The dashboard needs {error.name}: pip install 'tidelog[monitor]'"
+        ) from None
+    prefix = f"/{path.strip('/')}"
+    if prefix == "/":
+        raise ImproperlyConfigured('The dashboard needs a path of its own, such as "/jobs/".')
+    monitor = monitor_app(project_app().settings, authorize=_authorize)
+
+    async def choose(scope: ASGIScope, root: str) -> ASGIApp:
+        request = ASGIRequest(scope, BytesIO())
+        try:
+            request.get_host()
+        except DisallowedHost:
+            return PlainTextResponse("This host is not in ALLOWED_HOSTS.", 400)
+        if scope["path"] == root:
+            return RedirectResponse(request.get_full_path(force_append_slash=True), 302)
+        is_browser = (
+            "text/html" in request.headers.get("accept", "") and "authorization" not in request.headers
+        )
+        if is_browser and request.method == "GET" and await _access(request.COOKIES) is None:
+            return RedirectResponse(await sync_to_async(_login_url)(request.get_full_path()), 302)
+        return monitor
+
+    async def route(scope: ASGIScope, receive: Receive, send: Send) -> None:
+        root = scope.get("root_path", "") + prefix
+        if scope["type"] == "lifespan":  # Django has none
+            await monitor(scope, receive, send)
+        elif scope["type"] == "http" and f"{scope['path']}/".startswith(f"{root}/"):
+            await (await choose(scope, root))({**scope, "root_path": root}, receive, send)
+        else:
+            await application(scope, receive, send)
+
+    return route
+
+
+async def _authorize(request: Request) -> Access | None:
+    return await _access(request.cookies)
+
+
+async def _access(cookies: dict[str, str]) -> Access | None:
+    key = cookies.get(settings.SESSION_COOKIE_NAME)
+    # Not in the shared thread, where one slow query of the project would delay all of the dashboard.
+    found: Access | None = await sync_to_async(_read_access, thread_sensitive=False)(key) if key else None
+    return found
+
+
+def _read_access(session_key: str) -> Access | None:
+    request = HttpRequest()
+    request.session = import_module(settings.SESSION_ENGINE).SessionStore(session_key)
+    try:
+        user = auth.get_user(request)
+        if not (user.is_authenticated and user.is_active):
+            return None
+        scopes = [scope for scope in Scope if user.has_perm(f"tidelog.{scope}")]
+        return Access.of(user.get_username(), " ".join(scopes))
+    finally:
+        connections.close_all()  # no request of Django ends in this thread
+
+
+def _login_url(then: str) -> str:
+    """The project's page to sign in. Without `LOGIN_URL`, that of the admin site, if there is one."""
+    from django.contrib.auth.views import redirect_to_login  # it needs the models
+
+    login = None
+    if not settings.is_overridden("LOGIN_URL"):
+        with suppress(NoReverseMatch):
+            login = reverse("admin:login")
+    return str(redirect_to_login(then, login).url)

@@ -1,0 +1,226 @@
+"""The backend for `django.tasks`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final
+
+from django.apps import apps
+from django.core import checks
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.utils import timezone
+
+from tidelog import outbox
+from tidelog.client.client import Client
+from tidelog.client.ids import now
+from tidelog.client.invalid import InvalidCommand
+from tidelog.client.newjob import NewJob
+from tidelog.django.configuration import is_in_databases, is_testing, outbox_aliases
+from tidelog.django.project import project_app
+from tidelog.django.task_api import (
+    BaseTaskBackend,
+    InvalidTask,
+    Task,
+    TaskResultDoesNotExist,
+    as_json,
+    signals,
+)
+from tidelog.django.task_jobs import declared, find_tasks
+from tidelog.django.task_results import ResultId, digest, new_result, payload_of, result_of
+from tidelog.handler.definitions import declare
+from tidelog.handler.signature import DefinitionError
+from tidelog.retry import Retry
+from tidelog.transactions import Transaction, TransactionState, atomic_blocks, follow
+from tidelog_events.identity import DEFAULT_QUEUE
+from tidelog_events.instants import from_seconds
+from tidelog_events.record import JobRecord
+from tidelog_events.specs import DEFAULT_PRIORITY
+from tidelog_events.spellings import in_seconds
+from tidelog_projections.read.queries import HistoryStep
+
+_ONCE: Final = Retry(max_attempts=1)
+_OPTIONS: Final = ("retry", "timeout")
+_SECOND_STEP: Final = 10
+"""From this priority of Django on, a job is `critical` instead of `high`; negative ones likewise."""
+_REMEMBERED: Final = 128
+
+_recent: Final[dict[str, tuple[dict[str, Any], Transaction]]] = {}
+"""The payloads and transactions of this process's latest enqueues, by job id."""
+_recent_lock: Final = threading.Lock()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TidelogTask(Task):
+    """A task with the further arguments of `@task`. They override the `OPTIONS` of its backend."""
+
+    retry: Retry | None = field(default=None, hash=False)
+    timeout: float | timedelta | None = None
+
+
+class Backend(BaseTaskBackend):
+    """Runs the tasks of `django.tasks` as jobs: `TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}`.
+
+    Its `OPTIONS` are `RETRY`, a `Retry`, and `TIMEOUT`, in seconds.
+    The default is one attempt without a limit.
+    """
+
+    task_class = TidelogTask
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        super().__init__(alias, params)
+        self._options = {str(name).lower(): value for name, value in self.options.items()}
+
+    def retry_of(self, task: object) -> Retry:
+        """The retry policy of a task."""
+        return getattr(task, "retry", None) or self._options.get("retry") or _ONCE
+
+    def timeout_of(self, task: object) -> float | None:
+        """The seconds that an attempt of a task may take."""
+        timeout = getattr(task, "timeout", None)
+        return in_seconds(self._options.get("timeout") if timeout is None else timeout)
+
+    def validate_task(self, task: Any) -> None:
+        """Raise `InvalidTask` unless a worker could run it. Workers find tasks by this call."""
+        super().validate_task(task)
+        if problem := self._problem(task.module_path, task.queue_name, task):
+            raise InvalidTask(problem)
+        declared.setdefault(task.module_path, task)
+
+    def _problem(self, path: str, queue: str, task: object) -> str | None:
+        try:
+            timeout, retry = self.timeout_of(task), self.retry_of(task)
+            declare(path, queue=queue, retry=retry, timeout=timeout, register=lambda _: None)
+        except DefinitionError as error:
+            return str(error)
+        except (TypeError, ValueError):
+            return f"The timeout of {path} must be seconds or a timedelta."
+        return None
+
+    def check(self, **_: object) -> list[checks.CheckMessage]:
+        """Report wrong options and queues, and a missing app."""
+        what = f"TASKS[{self.alias!r}]"
+        problems = [
+            f"{what} has the unknown option {name.upper()!r}. Use RETRY or TIMEOUT."
+            for name in self._options
+            if name not in _OPTIONS
+        ]
+        problems += filter(
+            None, (self._problem(what, queue, None) for queue in sorted(self.queues) or [DEFAULT_QUEUE])
+        )
+        found = [checks.Error(problem, id="tidelog.E002") for problem in dict.fromkeys(problems)]
+        if not apps.is_installed("tidelog.django"):
+            found.append(checks.Error(f'{what} needs "tidelog.django" in INSTALLED_APPS.', id="tidelog.E003"))
+        return found
+
+    def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+        """Enqueue a task. Inside `atomic`, it only exists if the transaction commits."""
+        self.validate_task(task)
+        payload = payload_of(task, as_json(args), as_json(kwargs))
+        due = task.run_after
+        if due is not None and timezone.is_naive(due):
+            due = timezone.make_aware(due, timezone.get_default_timezone())
+        job = NewJob(
+            task.module_path,
+            payload,
+            queue=task.queue_name,
+            due=due,
+            priority=_priority(task.priority),
+            retry=replace(self.retry_of(task), jitter=0.0, give_up_on=()),  # the worker applies these
+        )
+        transaction = _send(job)
+        with _recent_lock:
+            _recent[job.job_id] = (payload, transaction)
+            if len(_recent) > _REMEMBERED:
+                del _recent[next(iter(_recent))]
+        result = new_result(task, job.job_id, payload)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """The result with this id, or that of the job with this id. Raises `TaskResultDoesNotExist`."""
+        parsed = ResultId.parse(str(result_id))
+        job, history = _read(str(result_id) if parsed is None else parsed.job_id)
+        if job is not None:
+            task = declared.get(job.wire_name) or find_tasks().get(job.wire_name)
+            if task is not None:
+                return result_of(task, job, history)
+        elif parsed is not None and (result := _on_its_way(parsed)) is not None:
+            return result
+        raise TaskResultDoesNotExist(result_id)
+
+
+def _priority(priority: int) -> int:
+    steps = (priority != 0) + (abs(priority) >= _SECOND_STEP)
+    return DEFAULT_PRIORITY + (steps if priority > 0 else -steps)
+
+
+def _send(job: NewJob) -> Transaction:
+    """Write a job in the open transaction, or else when that commits."""
+    aliases = outbox_aliases()
+    candidates = list(dict.fromkeys([*aliases, DEFAULT_DB_ALIAS, *connections]))
+    # With several open transactions, an outbox is preferred.
+    in_transaction = (alias for alias in candidates if atomic_blocks(connections[alias]))
+    connection = connections[next(in_transaction, candidates[0])]
+    transaction = follow(connection)
+    if outbox.recorders:
+        outbox.enqueue(connection, job)
+    elif connection.alias in aliases:
+        outbox.enqueue(connection, job, prefix=project_app().settings.prefix)
+    elif not is_testing():  # it would reach an installation that is not for tests
+        send = partial(project_app().sync_client().send, job)
+        if connection.in_atomic_block:
+            connection.on_commit(send)
+        else:
+            send()
+    return transaction
+
+
+def _read(job_id: str) -> tuple[JobRecord | None, list[HistoryStep]]:
+    async def read(client: Client) -> tuple[JobRecord | None, list[HistoryStep]]:
+        job = await client.get(job_id)
+        if job is None or not job.attempt:
+            return job, []
+        history = await (await client._reads.model()).history(job.job_id)  # noqa: SLF001
+        if client.cipher is not None:
+            history = [await client.cipher.readable(step, job) for step in history]
+        return job, history
+
+    app = project_app()
+    lacks_harness = is_testing() and not outbox.recorders
+    if lacks_harness and not is_in_databases(app.settings):
+        return None, []
+    client = app.sync_client()
+    try:
+        found: tuple[JobRecord | None, list[HistoryStep]] = client._call(read)  # noqa: SLF001
+    except InvalidCommand:  # not an id
+        return None, []
+    finally:
+        if lacks_harness:
+            client.close()  # or the test database could not be dropped
+    return found
+
+
+def _on_its_way(parsed: ResultId) -> Any:
+    """The result of a job that Postgres does not show yet. None if it was rolled back, or may be purged."""
+    payload, transaction = _recent.get(parsed.job_id, ({}, None))
+    if transaction is not None and transaction.state is TransactionState.ROLLED_BACK:
+        return None
+    settings = project_app().settings
+    kept = min(
+        settings.retention_succeeded,
+        settings.retention_cancelled,
+        settings.retention_dead_lettered,
+        settings.retention_quarantined,
+    )
+    if abs(now() - parsed.enqueued_at) >= from_seconds(kept):
+        return None
+    tasks = (task for path, task in list(find_tasks().items()) if digest(path) == parsed.task)
+    return next((new_result(task, parsed.job_id, payload) for task in tasks), None)

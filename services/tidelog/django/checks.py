@@ -1,0 +1,28 @@
+"""The system checks of the settings. They do not connect."""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+
+from django.core import checks
+
+from tidelog.django.configuration import OWN_KEYS, configured
+from tidelog.settings import Settings, SettingsError
+
+
+def check_settings(**_: object) -> list[checks.CheckMessage]:
+    """Report settings that are wrong or unknown."""
+    try:
+        Settings()
+    except SettingsError as error:
+        return [checks.Error(str(error), id="tidelog.E001")]
+    known = [*Settings.model_fields, *OWN_KEYS]
+    return [
+        checks.Warning(
+            f"TIDELOG[{name.upper()!r}] is not a setting of Tidelog and is ignored.",
+            hint=next((f"Did you mean {near.upper()!r}?" for near in get_close_matches(name, known)), None),
+            id="tidelog.W001",
+        )
+        for name in configured()
+        if name not in known
+    ]

@@ -1,0 +1,117 @@
+"""The settings of Tidelog in a Django project: `TIDELOG`, and the addresses in `DATABASES`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from tidelog.settings import Project, Settings, SettingsError
+from tidelog_projections.postgres.address import PostgresAddress, is_postgres
+
+OWN_KEYS: Final = ("app", "databases")
+"""The keys of `TIDELOG` that are no fields of `Settings`."""
+_DRIVER_OPTIONS: Final = frozenset(
+    """assume_role autocommit connection_factory context cursor_factory isolation_level pool row_factory
+    server_side_binding""".split()  # noqa: SIM905
+)
+"""The `OPTIONS` that are for Django or psycopg, and not for libpq."""
+_PARAMETERS: Final = {
+    "NAME": "dbname",
+    "HOST": "host",
+    "PORT": "port",
+    "USER": "user",
+    "PASSWORD": "password",
+}
+
+
+class DjangoProject(Project):
+    """Reads Django's settings at each call, because tests rename the databases."""
+
+    place = "Django's TIDELOG or DATABASES"
+
+    def given(self) -> dict[str, object]:
+        return {name: value for name, value in configured().items() if name not in OWN_KEYS}
+
+    def defaults(self) -> dict[str, object]:
+        # Web servers and workers have different working directories.
+        folder = Path(getattr(settings, "BASE_DIR", ""))
+        paths = {name: folder / Settings.model_fields[name].default for name in ("store", "monitor_access")}
+        embedded = f"embedded:{folder / Settings.model_fields['postgres'].default.partition(':')[2]}"
+        postgres = next(map(address_of, outbox_aliases()), embedded)
+        return {"postgres": postgres} | {name: str(path) for name, path in paths.items()}
+
+    def outboxes(self, postgres: str, named: tuple[str, ...]) -> list[str]:
+        """An address from elsewhere with the name of a database is taken for that database.
+
+        Django often connects through PgBouncer, or spells the host in another way.
+        """
+        addresses = [address_of(alias) for alias in outbox_aliases()]
+        others = {database_name(address) for address in (postgres, *named) if address not in addresses}
+        return [
+            each for each in addresses if each not in (postgres, *named) and database_name(each) not in others
+        ]
+
+
+def configured() -> dict[str, Any]:
+    """`TIDELOG`, with its keys in lower case and its paths as texts. Raises `SettingsError`."""
+    given = getattr(settings, "TIDELOG", {})
+    if not isinstance(given, Mapping):
+        raise SettingsError('TIDELOG must be a dict, such as {"RETENTION_SUCCEEDED": "7d"}.')
+    return {
+        str(name).lower(): os.fspath(value) if isinstance(value, os.PathLike) else value
+        for name, value in given.items()
+        if value is not None and value != ""  # as from `os.environ.get`
+    }
+
+
+def outbox_aliases() -> list[str]:
+    """The databases in whose transactions jobs are written. Raises `SettingsError`."""
+    aliases = configured().get("databases")
+    if aliases is None:
+        return [DEFAULT_DB_ALIAS] if connections[DEFAULT_DB_ALIAS].vendor == "postgresql" else []
+    aliases = [aliases] if isinstance(aliases, str) else aliases
+    if not isinstance(aliases, list | tuple):
+        raise SettingsError('TIDELOG["DATABASES"] must be a list of aliases, such as ["default"].')
+    for alias in aliases:
+        if alias not in connections or connections[alias].vendor != "postgresql":
+            raise SettingsError(
+                f'TIDELOG["DATABASES"] has {alias!r}, which is not the alias of a Postgres in DATABASES.'
+            )
+    return list(aliases)
+
+
+def address_of(alias: str) -> str:
+    """The URL of a Postgres in `DATABASES`."""
+    database = connections[alias].settings_dict
+    options = database["OPTIONS"]
+    parameters = {"role": options.get("assume_role")}
+    parameters |= {name: value for name, value in options.items() if name not in _DRIVER_OPTIONS}
+    parameters |= {name: database[key] for key, name in _PARAMETERS.items() if database[key]}
+    texts = {
+        name: str(int(value) if isinstance(value, bool) else value)
+        for name, value in parameters.items()
+        if value is not None
+    }
+    return f"postgresql://?{urlencode(texts, quote_via=quote)}"
+
+
+def is_testing() -> bool:
+    """Whether Django's test runner, or pytest-django, has set the test environment up."""
+    # Not `mail.outbox`: the e-mail backend `locmem` creates that on a staging server too.
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def is_in_databases(installation: Settings) -> bool:
+    """Whether Django's databases hold all of the installation. In tests, these are the test databases."""
+    return installation.log == installation.postgres in map(address_of, outbox_aliases())
+
+
+def database_name(address: str) -> str | None:
+    return PostgresAddress.parse(address).options.get("dbname") if is_postgres(address) else address

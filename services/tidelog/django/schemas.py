@@ -1,0 +1,66 @@
+"""Creates and upgrades Tidelog's schemas in `manage.py migrate`."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import TextIO
+
+from django.core.management import CommandError
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from tidelog.django.configuration import (
+    address_of,
+    database_name,
+    is_in_databases,
+    is_testing,
+    outbox_aliases,
+)
+from tidelog.settings import Settings
+from tidelog_events.errors import TidelogError
+
+
+def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = None, **_: object) -> None:
+    """Do what `tidelog init` does with the first database, and create the outbox of the one that is migrated.
+
+    Tests change only the database that is migrated: the others may not be test databases.
+    """
+    try:
+        aliases, settings = outbox_aliases(), Settings()
+        is_first = using == (aliases or [DEFAULT_DB_ALIAS])[0]
+        is_installed = is_first and (not is_testing() or is_in_databases(settings))
+        if is_installed:
+            from tidelog.cli.admin import initialise
+
+            result = asyncio.run(initialise(settings))
+            if verbosity:
+                (stdout or sys.stdout).write(f"Tidelog's schemas are up to date in {result.postgres}\n")
+        if using in aliases and not (is_installed and address_of(using) == settings.postgres):
+            _create_outbox(using, settings)
+    except TidelogError as error:
+        raise CommandError(f"Tidelog: {error}") from error
+
+
+def _create_outbox(alias: str, settings: Settings) -> None:
+    from tidelog.log.postgres.outbox import Outbox
+
+    address = address_of(alias)
+
+    async def create(address: str) -> None:
+        async with await Outbox.open(address, settings.topics.commands, create=True):
+            pass
+
+    if is_testing() or address in settings.outbox:
+        asyncio.run(create(address))
+        return
+    # The settings have another address with the name of this database.
+    for other in settings.outbox:
+        if database_name(other) == database_name(address):
+            asyncio.run(create(other))
+    with connections[alias].cursor() as cursor:
+        cursor.execute("SELECT to_regnamespace('tidelog') IS NULL")
+        if cursor.fetchone()[0]:
+            raise CommandError(
+                f"Tidelog: the database {alias!r} has the same name as another one in Tidelog's settings, "
+                "and was taken for it. Add its address to TIDELOG_OUTBOX."
+            )

@@ -1,0 +1,155 @@
+"""The tasks that this process has found, and the handlers that run them.
+
+The wire name of a task is its path. It is only ever looked up here, and never imported.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from functools import partial, wraps
+from inspect import iscoroutinefunction
+from traceback import format_exception
+from typing import TYPE_CHECKING, Any, Final
+
+from tidelog.client.ids import now
+from tidelog.django.project import import_tasks
+from tidelog.django.task_api import (
+    Task,
+    TaskContext,
+    TaskError,
+    TaskResultStatus,
+    as_json,
+    signals,
+    task_backends,
+    update,
+)
+from tidelog.django.task_results import django_time, new_result
+from tidelog.handler.context import JobContext
+from tidelog.handler.failure import next_due
+from tidelog.retry import BY_POLICY, Retry
+from tidelog_events.identity import queue_name
+
+if TYPE_CHECKING:
+    from tidelog.app import App
+    from tidelog.django.backend import Backend
+
+declared: Final[dict[str, Any]] = {}
+"""The tasks by their paths. Backends add each one that they validate, which they do at its declaration."""
+
+
+def find_tasks() -> dict[str, Any]:
+    """All tasks of the project. Those of other backends count too: `using` can send them here."""
+    for module in import_tasks():
+        for value in vars(module).values():
+            if issubclass(type(value), Task):
+                declared.setdefault(value.module_path, value)
+    return declared
+
+
+def add_tasks(app: App, aliases: list[str]) -> None:
+    """Declare a job for each task, and serve the queues of the backends."""
+    backends: dict[str, Backend] = {alias: task_backends[alias] for alias in aliases}
+    known = {definition.wire_name for definition in app.registry}
+    for path, task in list(find_tasks().items()):
+        if path not in known:
+            backend = backends.get(task.backend, backends[aliases[0]])
+            retry = backend.retry_of(task)
+            declare = app.job(path, queue=task.queue_name, retry=retry, timeout=backend.timeout_of(task))
+            declare(_handler(task, type(backend), retry))
+    app.registry.other_queues = sorted(
+        {queue_name(name) for each in backends.values() for name in each.queues}
+    )
+
+
+def _handler(task: Any, sender: type, retry: Retry) -> Callable[..., object]:
+    """The parameters are the keys of `payload_of`. Schedules and other programs may leave all of them out."""
+
+    def run(
+        ctx: JobContext[Any],
+        args: list[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+        backend: str | None = None,
+        priority: int | None = None,
+        run_after: str | None = None,
+    ) -> Any:
+        payload = {"args": args, "kwargs": kwargs, "backend": backend, "priority": priority}
+        attempt = _Attempt(task, sender, retry, ctx, payload | {"run_after": run_after})
+        return attempt.run_async() if iscoroutinefunction(task.func) else attempt.run()
+
+    if not iscoroutinefunction(task.func):
+        return run
+
+    @wraps(run)
+    async def run_async(**arguments: Any) -> Any:
+        return await run(**arguments)
+
+    return run_async
+
+
+class _Attempt:
+    """Calls a task between Django's signals. A receiver that raises is logged, and does not fail the task."""
+
+    def __init__(
+        self, task: Any, sender: type, retry: Retry, ctx: JobContext[Any], payload: dict[str, Any]
+    ) -> None:
+        self._retry = retry
+        self._ctx = ctx
+        self._result = result = new_result(task, ctx.job_id, payload)
+        self._signal = {"sender": sender, "task_result": result}
+        context = [TaskContext(task_result=result)] if task.takes_context else []
+        self._call = partial(task.func, *context, *result.args, **result.kwargs)
+        started_at = django_time(now())
+        update(
+            result,
+            status=TaskResultStatus.RUNNING,
+            started_at=started_at,
+            last_attempted_at=started_at,
+            worker_ids=[""] * (ctx.attempt - 1) + [f"{socket.gethostname()}-{os.getpid()}"],
+        )
+
+    def run(self) -> Any:
+        signals.task_started.send_robust(**self._signal)
+        try:
+            return self._succeeded(self._call())
+        except BaseException as error:
+            self._failed(error)
+            raise
+        finally:  # receivers find the error in `sys.exc_info`
+            signals.task_finished.send_robust(**self._signal)
+
+    async def run_async(self) -> Any:
+        await signals.task_started.asend_robust(**self._signal)
+        try:
+            return self._succeeded(await self._call())
+        except BaseException as error:
+            self._failed(error)
+            raise
+        finally:
+            await signals.task_finished.asend_robust(**self._signal)
+
+    def _succeeded(self, value: object) -> Any:
+        output = as_json(value)
+        update(
+            self._result,
+            status=TaskResultStatus.SUCCESSFUL,
+            finished_at=django_time(now()),
+            _return_value=output,
+        )
+        return output
+
+    def _failed(self, error: BaseException) -> None:
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        traceback = "".join(format_exception(error))
+        self._result.errors.append(TaskError(exception_class_path=path, traceback=traceback))
+        due = next_due(error, now())
+        if due is BY_POLICY:
+            grant = self._ctx._grant  # noqa: SLF001  attempts that were returned do not count
+            is_last = isinstance(error, self._retry.give_up_on) or grant.retry.is_exhausted(grant.charged)
+        else:
+            is_last = due is None
+        if is_last:
+            update(self._result, status=TaskResultStatus.FAILED, finished_at=django_time(now()))
+        else:
+            update(self._result, status=TaskResultStatus.READY)

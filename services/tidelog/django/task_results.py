@@ -1,0 +1,146 @@
+"""Converts between a `TaskResult` and the job behind it."""
+
+from __future__ import annotations
+
+import builtins
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from datetime import datetime
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from django.conf import settings
+from django.utils import timezone
+
+from tidelog.django.task_api import TaskError, TaskResult, TaskResultStatus, update
+from tidelog_events.identity import is_generated
+from tidelog_events.instants import Instant, to_datetime
+from tidelog_events.record import JobRecord
+from tidelog_events.states import JobState
+
+if TYPE_CHECKING:
+    from tidelog_projections.read.queries import HistoryStep
+
+_ID: Final = re.compile(r"(?P<queue>[\w.-]+)-(?P<key>[0-9a-f]{32})-(?P<task>[0-9a-f]{8})", re.ASCII)
+_CLASS: Final = re.compile(r"[\w.<>]+(?=: |$)")
+_NO_EXCEPTION: Final = "tidelog.TidelogError"
+"""The class of an error that no task raised, such as a timeout or a cancellation."""
+_STATUSES: Final = {
+    JobState.LEASED: TaskResultStatus.RUNNING,
+    JobState.SUCCEEDED: TaskResultStatus.SUCCESSFUL,
+}
+
+
+class ResultId(NamedTuple):
+    """`QUEUE-KEY-TASK`. It tells the task and the time of an enqueue that has not reached Postgres yet.
+
+    Unlike the job's id it has no slash, because projects put it into their URLs.
+    """
+
+    queue: str
+    key: str
+    task: str
+
+    @classmethod
+    def parse(cls, text: str) -> ResultId | None:
+        """None if it is no such id."""
+        found = _ID.fullmatch(text)
+        return cls(*found.groups()) if found and is_generated(found["key"]) else None
+
+    @property
+    def job_id(self) -> str:
+        """The id of the job."""
+        return f"{self.queue}/{self.key}"
+
+    @property
+    def enqueued_at(self) -> Instant:
+        """The time in the key, a UUIDv7."""
+        return Instant(int(self.key[:12], 16) * 1_000)
+
+
+def digest(path: str) -> str:
+    """The last part of a `ResultId`."""
+    return blake2b(path.encode(), digest_size=4).hexdigest()
+
+
+def payload_of(task: Any, args: object, kwargs: object) -> dict[str, Any]:
+    """The payload of a task's job. The job has the queue."""
+    payload = {"args": args, "kwargs": kwargs, "backend": task.backend, "priority": int(task.priority)}
+    return payload | ({} if task.run_after is None else {"run_after": task.run_after.isoformat()})
+
+
+def new_result(task: Any, job_id: str, payload: Mapping[str, Any]) -> Any:
+    """The result of a job that has not started. `task` is the declared one; the payload has its changes."""
+    queue, _, key = job_id.partition("/")
+    parts = ResultId(queue, key, digest(task.module_path))
+    run_after = payload.get("run_after")
+    task = _using(
+        task,
+        queue_name=queue,
+        backend=payload.get("backend") or task.backend,
+        priority=task.priority if payload.get("priority") is None else payload["priority"],
+        run_after=datetime.fromisoformat(run_after) if run_after else None,
+    )
+    return TaskResult(
+        task=task,
+        id="-".join(parts) if is_generated(key) else job_id,
+        status=TaskResultStatus.READY,
+        enqueued_at=django_time(parts.enqueued_at) if is_generated(key) else None,
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=payload.get("args") or [],
+        kwargs=payload.get("kwargs") or {},
+        backend=task.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def _using(task: Any, **changes: object) -> Any:
+    """`task.using`, without its validation: a job that waits must outlive a change of `TASKS`."""
+    changed = object.__new__(type(task))
+    update(changed, **{field.name: getattr(task, field.name) for field in fields(task)} | changes)
+    return changed
+
+
+def result_of(task: Any, job: JobRecord, history: Sequence[HistoryStep]) -> Any:
+    """The result of a job. Postgres may keep only a part of the history, or none."""
+    payload = job.payload_value
+    result = new_result(task, job.job_id, payload if isinstance(payload, dict) else {})
+    steps = [step for step in history if job.enqueue_sequence <= step.sequence <= job.sequence]
+    leases = [step for step in steps if step.state is JobState.LEASED]
+    errors = [_error(step.error, step.failure_detail) for step in steps if step.error]
+    status = _STATUSES.get(
+        job.state, TaskResultStatus.FAILED if job.state.is_terminal else TaskResultStatus.READY
+    )
+    if status == TaskResultStatus.FAILED and not (steps and steps[-1].error):
+        errors.append(_error(job.terminal_cause or job.state, None))
+    update(
+        result,
+        status=status,
+        enqueued_at=result.enqueued_at or django_time(job.enqueued_at),
+        started_at=django_time(leases[0].at) if leases else None,
+        last_attempted_at=django_time(leases[-1].at) if leases else None,
+        finished_at=None if job.terminal_at is None else django_time(job.terminal_at),
+        errors=errors,
+        worker_ids=[""] * (job.attempt - len(leases)) + [step.worker_id for step in leases],
+        _return_value=job.output_value,
+    )
+    return result
+
+
+def _error(error: str, detail: str | None) -> Any:
+    """A `TaskError` from a stored error, which begins with the class of its exception if there was one."""
+    found = _CLASS.match(error)
+    path = found[0] if found else ""
+    if "." not in path:
+        path = f"builtins.{path}" if hasattr(builtins, path) else _NO_EXCEPTION
+    return TaskError(exception_class_path=path, traceback=detail or error)
+
+
+def django_time(instant: Instant) -> datetime:
+    """A time as `timezone.now` gives it."""
+    moment = to_datetime(instant)
+    return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())

@@ -1,0 +1,102 @@
+"""The thread of a synchronous test. While it waits for the harness, it runs the plain handlers.
+
+So they use the test's database connection, and see the rows of its open transaction. The event loop of the
+harness has another thread, because Django refuses queries in a thread with a running loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor, Future, wait
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from tidelog.testing.timers import VirtualAttempt, current_attempt
+from tidelog.threads import LoopThread, Work
+
+T = TypeVar("T")
+
+
+class CallerThread(Executor):
+    """Belongs to the thread that creates it. As an executor, it runs calls when that thread next waits."""
+
+    def __init__(self) -> None:
+        self._ident = threading.get_ident()
+        self._work: SimpleQueue[Work] = SimpleQueue()
+        self._is_waiting = False
+        self._attempt: VirtualAttempt | None = None
+        self._loop_thread: LoopThread[None] = LoopThread("tidelog-harness-loop")
+        started: Future[asyncio.AbstractEventLoop] = Future()
+
+        async def run_forever() -> None:
+            started.set_result(asyncio.get_running_loop())
+            await asyncio.Event().wait()
+
+        self._loop_thread.start(run_forever)
+        self.loop = started.result()
+
+    @property
+    def is_test(self) -> bool:
+        """Whether the test itself is calling, and not a handler or another thread."""
+        return threading.get_ident() == self._ident and current_attempt.get() is None
+
+    @property
+    def attempt(self) -> VirtualAttempt | None:
+        """The attempt whose handler occupies the thread."""
+        attempt = self._attempt
+        return None if attempt is None or attempt.is_over else attempt
+
+    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the event loop, and do the work that comes meanwhile."""
+        outcome: Future[T] = Future()
+
+        async def run() -> None:
+            try:
+                outcome.set_result(await coroutine)
+            except BaseException as error:  # noqa: BLE001  a handler's `SystemExit` would end the loop
+                outcome.set_exception(error)
+            self._work.put(lambda: None)
+
+        self._is_waiting = True
+        running = asyncio.run_coroutine_threadsafe(run(), self.loop)
+        try:
+            while not outcome.done():
+                self._work.get()()
+        finally:
+            self._is_waiting = False
+            running.cancel()  # after Ctrl-C
+        return outcome.result()
+
+    def take(self, attempt: VirtualAttempt, work: Work) -> bool:
+        """Run a plain handler. False if the thread does not wait for the harness, or has another one."""
+        if not self._is_waiting or self.attempt is not None:
+            return False
+
+        def run() -> None:
+            work()
+            if self._attempt is attempt:
+                self._attempt = None
+
+        self._attempt = attempt
+        self._work.put(run)
+        return True
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(fn(*args, **kwargs))
+                except BaseException as error:  # noqa: BLE001  the caller gets it
+                    future.set_exception(error)
+
+        self._work.put(run)
+        return future
+
+    def close(self, seconds: float) -> None:
+        """End the event loop, and wait at most this long for its thread."""
+        self._loop_thread.cancel()
+        wait([self._loop_thread.ended], seconds)

@@ -1,0 +1,73 @@
+"""`SyncHarness`: the harness for tests without `await`."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final, Literal, Self
+
+from tidelog.app import App
+from tidelog.client.blocking import Blocking
+from tidelog.testing.caller import CallerThread
+from tidelog.testing.harness import Harness
+
+_CLOSE_SECONDS: Final = 5.0
+
+
+class SyncHarness(Blocking):
+    """`Harness` without `await`, for Django, Flask and scripts. It has the same arguments and members.
+
+    ```python
+    with SyncHarness(app) as h:
+        place_order("42")
+        h.run_due()
+    ```
+
+    It differs in these points:
+        * Plain handlers and observers run in the thread that opened it, and so does what async ones pass to
+          Django's `sync_to_async`. They use the test's database connection.
+        * A call does not return while a plain handler waits in that thread, for `ctx.cancelled` or another
+          job. Virtual time passes until the handler ends, for up to an hour. Meanwhile, other plain handlers
+          run in other threads.
+        * `outbox` is True by default.
+    """
+
+    def __init__(self, app: App, *, outbox: bool = True, **options: Any) -> None:
+        self._harness = Harness(app, outbox=outbox, **options)
+        self._simulation = self._harness._simulation  # noqa: SLF001  the two classes are one harness
+        super().__init__(self._harness, self._simulation.wait_in_thread)
+
+    def open(self) -> Self:
+        """Open the harness without `with`."""
+        if self._simulation.caller is None:
+            caller = self._simulation.caller = CallerThread()
+            _asgiref_executors()[caller.loop] = caller
+        self._harness.open()
+        return self
+
+    def close(self) -> None:
+        """Cancel running handlers, leave the lifespan, and end the harness's thread."""
+        caller = self._simulation.caller
+        if caller is None:
+            return
+        try:
+            caller.wait(self._harness.__aexit__())
+        finally:
+            self._simulation.caller = None
+            _asgiref_executors().pop(caller.loop, None)
+            caller.close(_CLOSE_SECONDS)
+
+    def __enter__(self) -> Self:
+        return self.open()
+
+    def __exit__(self, *_: object) -> Literal[False]:
+        self.close()
+        return False
+
+    def __dir__(self) -> list[str]:
+        return dir(self._harness)
+
+
+def _asgiref_executors() -> dict[object, object]:
+    """Where `sync_to_async` runs its functions, for each event loop. Empty if nobody has imported it."""
+    module = sys.modules.get("asgiref.sync")
+    return {} if module is None else module.AsyncToSync.loop_thread_executors

@@ -1,0 +1,182 @@
+"""Checks of the running project, outside of Django's test environment: `python -m unittest live`."""
+
+# ruff: noqa: E402, PT027, S105, SLF001
+
+import asyncio
+import json
+import os
+import re
+import time
+from contextlib import suppress
+from io import StringIO
+from pathlib import Path
+from unittest import TestCase, mock
+
+import django
+
+django.setup()
+
+import httpx
+from django.contrib.auth.models import Permission, User
+from django.core.asgi import get_asgi_application
+from django.core.management import call_command
+from django.db import connection, connections, transaction
+from django.test import Client, override_settings
+from orders import tasks
+from orders.api import exceptions
+from orders.jobs import app, ship
+from orders.models import Order
+from shop.urls import beside_a_view
+
+from tidelog import Settings, outbox
+from tidelog.django import backend, with_dashboard
+from tidelog_projections.postgres.address import PostgresAddress
+
+
+def finished(result):
+    deadline = time.monotonic() + 60
+    while not result.is_finished:
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+        result.refresh()  # would raise if the result were unknown for a moment
+    return result
+
+
+class Running(TestCase):
+    def test_tasks_and_jobs_run_after_the_commit(self):
+        for alias in ("default", "archive"):  # through the outbox, and at the commit of SQLite
+            with transaction.atomic(using=alias):
+                with suppress(KeyError), transaction.atomic(using=alias):
+                    gone = tasks.echo.enqueue("gone")
+                    raise KeyError
+                result = tasks.echo.enqueue("kept")
+                assert tasks.echo.get_result(result.id) == result
+            assert finished(result).return_value == [["kept"], {}]
+            self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
+        assert len(list(app.sync_client().jobs(wire_name="orders.tasks.echo"))) == 2
+
+        with transaction.atomic():
+            order = Order.objects.create(item="tea")
+            result, job_id = tasks.item_of.enqueue(order.id), outbox.enqueue(connection, ship.job(order.id))
+            backend._recent.clear()  # as in another process
+            assert tasks.item_of.get_result(result.id).status == "READY"
+            connection.run_on_commit.clear()  # as if the process died at the commit
+        assert finished(result).return_value == "tea"
+        assert app.sync_client().wait(job_id).output_value == "shipped tea"
+        printed = StringIO()
+        call_command("tidelog", "job", job_id, "--json", stdout=printed)
+        assert json.loads(printed.getvalue())["output"] == "shipped tea"
+
+    def test_results(self):
+        flaky, failed, found = tasks.flaky.enqueue(), tasks.fail.enqueue(), beside_a_view.enqueue()
+        counted = asyncio.run(tasks.count_orders.aenqueue())
+        assert finished(flaky).return_value == [2, flaky.id, "RUNNING"]
+        assert [error.exception_class for error in flaky.errors] == [ValueError]
+        assert [*map(bool, flaky.worker_ids)] == [True, True]
+        assert flaky.started_at < flaky.last_attempted_at <= flaky.finished_at
+        assert (finished(failed).status, failed.attempts) == ("FAILED", 1)
+        assert "in fail" in failed.errors[0].traceback
+        assert finished(found).return_value == "found"
+        assert finished(counted).return_value == Order.objects.count()
+
+    def test_dashboard(self):
+        job_id = app.sync_client().enqueue("later", {"card": "Visa gold"}, queue="idle")
+        app.sync_client().get(job_id)
+        cookies = {}
+        for name, scopes in {
+            "ann": ["view"],
+            "bob": ["view", "sensitive", "cancel"],
+            "eve": [],
+            "left": ["view"],
+        }.items():
+            user, client = User.objects.create(username=name), Client()
+            user.user_permissions.set(Permission.objects.filter(codename__in=scopes))
+            client.force_login(user)
+            cookies[name] = f"sessionid={client.cookies['sessionid'].value}"
+        User.objects.filter(username="left").update(is_active=False)
+        asyncio.run(self.browse(job_id, cookies))
+        assert app.sync_client().wait(job_id).state == "Cancelled"
+
+    async def browse(self, job_id, cookies):
+        application = with_dashboard(get_asgi_application(), "ops/jobs")
+        events, answers = asyncio.Queue(), asyncio.Queue()
+        lifespan = asyncio.create_task(application({"type": "lifespan"}, events.get, answers.put))
+        await events.put({"type": "lifespan.startup"})
+        assert await answers.get() == {"type": "lifespan.startup.complete"}
+        page, api = f"/ops/jobs/jobs/{job_id}", f"/ops/jobs/api/v1/jobs/{job_id}"
+        async with httpx.AsyncClient(
+            transport=httpx.ASGITransport(application), base_url="http://shop"
+        ) as web:
+
+            def get(path, user="", **headers):
+                return web.get(
+                    path, headers={"accept": "text/html", "cookie": cookies.get(user, "")} | headers
+                )
+
+            def cancel(user, page):
+                token = re.search(r'name="csrf(?:-token)?" (?:value|content)="([^"]+)"', page.text)
+                headers = {"cookie": cookies[user], "sec-fetch-site": "same-origin"}
+                return web.post(
+                    f"{api}/cancel", json={}, headers=headers | {"x-csrf-token": token[1] if token else ""}
+                )
+
+            for user in ("", "left"):
+                assert (await get(page, user)).headers["location"] == f"/accounts/login/?next={page}"
+            assert (await get(api, accept="*/*")).status_code == 401
+            assert (await get(page, "eve")).status_code == 403
+            assert (await get(page, "bob", host="elsewhere")).status_code == 400
+            assert (await get("/ops/jobs", "ann")).headers["location"] == "/ops/jobs/"
+            assert "Not Found" in (await get("/ops/jobsite")).text  # Django's
+            anns, bobs = await get(page, "ann"), await get(page, "bob")
+            assert (anns.status_code, "Visa gold" in anns.text, "Visa gold" in bobs.text) == (
+                200,
+                False,
+                True,
+            )
+            assert (
+                await get(re.search(r'href="([^"]+\.css)"', anns.text)[1], accept="text/css")
+            ).status_code == 200
+            assert (await cancel("ann", anns)).status_code == 403
+            assert (await cancel("bob", bobs)).status_code == 200
+        await events.put({"type": "lifespan.shutdown"})
+        await lifespan
+
+
+class Addresses(TestCase):
+    def settings_with(self, tidelog, **database):
+        self.enterContext(override_settings(TIDELOG=tidelog))
+        self.enterContext(mock.patch.dict(connections["default"].settings_dict, database))
+        return Settings()
+
+    def test_the_address_comes_from_databases(self):
+        password = "a/b?c#d@e&f=g %2F+'ü"
+        options = {"sslmode": "require", "pool": {"min_size": 2}, "assume_role": "owner", "keepalives": True}
+        options |= {"isolation_level": 3, "options": "-c search_path=shop,public"}
+        for host, port in [("/var/run/postgresql", ""), ("::1", 6432), ("db.example", "5432"), ("", 5433)]:
+            found = self.settings_with(
+                {}, NAME="a b", USER="me@shop", PASSWORD=password, HOST=host, PORT=port, OPTIONS=options
+            )
+            address = PostgresAddress.parse(found.postgres)
+            assert (found.log, found.outbox) == (found.postgres, ())
+            assert address.hosts == ((host or None, int(port) if port else None),)
+            assert address.options == {
+                "dbname": "a b",
+                "user": "me@shop",
+                "password": password,
+                "sslmode": "require",
+                "keepalives": "1",
+            }
+            assert address.settings == {"role": "owner", "options": "-c search_path=shop,public"}
+
+    def test_other_sources_win(self):
+        found = self.settings_with(
+            {"POSTGRES": "postgresql://direct/shop", "prefix": "a", "LOG": None}, NAME="shop"
+        )
+        assert (found.postgres, found.prefix, found.outbox) == ("postgresql://direct/shop", "a", ())
+        with mock.patch.dict(os.environ, TIDELOG_POSTGRES="postgresql://direct/jobs"):
+            (outbox,) = Settings().outbox
+        assert PostgresAddress.parse(outbox).options["dbname"] == "shop"
+        assert (
+            self.settings_with({"DATABASES": []}).postgres
+            == f"embedded:{Path(__file__).parent}/.tidelog/postgres"
+        )

@@ -1,0 +1,9 @@
+from django.db import models
+
+
+class Order(models.Model):
+    item = models.TextField()
+
+
+class Receipt(models.Model):
+    pass

@@ -1,0 +1,42 @@
+import asyncio
+
+from orders.api import task
+from orders.models import Order
+from tidelog import Retry
+
+
+@task
+def item_of(order_id):
+    return Order.objects.get(id=order_id).item
+
+
+@task(queue_name="mail")
+async def count_orders():
+    return await Order.objects.acount()
+
+
+@task
+def echo(*args, **kwargs):
+    return args, kwargs
+
+
+@task
+def fail():
+    raise Order.DoesNotExist("no such order")
+
+
+@task(takes_context=True, retry=Retry(2, [0]))
+def flaky(context):
+    if context.attempt == 1:
+        raise ValueError("not yet")
+    return [context.attempt, context.task_result.id, context.task_result.status]
+
+
+@task(backend="patient")
+async def slow():
+    await asyncio.sleep(10)
+
+
+@task
+def not_json():
+    return object()

@@ -1,0 +1,239 @@
+"""What `manage.py test` and pytest-django run, on each database."""
+
+# ruff: noqa: PT009, PT027
+
+import logging
+import pickle
+import threading
+from contextlib import suppress
+from datetime import datetime, timedelta
+from functools import partial
+from io import StringIO
+
+from django.contrib.auth.models import Permission
+from django.core import checks
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
+from django.utils import timezone
+
+from orders import tasks
+from orders.api import InvalidTask, exceptions, signals, task
+from orders.api import tasks as api
+from orders.jobs import ship
+from orders.models import Order, Receipt
+from tidelog import TidelogError, outbox
+from tidelog.django import harness
+from tidelog.monitor.access import Scope
+
+
+def plain_function(): ...
+
+
+class Transactions:
+    databases = "__all__"
+
+    def test_handlers_see_the_rows_of_the_test(self):
+        h = self.enterContext(harness(raise_failures=True))
+        with transaction.atomic():
+            order = Order.objects.create(item="tea")
+            results = [tasks.item_of.enqueue(order.id), tasks.count_orders.enqueue()]
+            job_id = outbox.enqueue(connection, ship.job(order.id))
+            assert h.run_due() == 0
+            assert tasks.item_of.get_result(results[0].id) == results[0]
+        assert h.run_due() == 3
+        h.assert_output(job_id, "shipped tea")
+        assert [api.default_task_backend.get_result(each.id).return_value for each in results] == ["tea", 1]
+
+    def test_a_rollback_takes_jobs_back(self):
+        h = self.enterContext(harness())
+        with transaction.atomic():
+            tasks.echo.enqueue("kept")
+            with suppress(KeyError), transaction.atomic():
+                gone = tasks.echo.enqueue("savepoint")
+                outbox.enqueue(connection, ship.job(1))
+                raise KeyError
+        with suppress(KeyError), transaction.atomic(using="archive"):
+            Receipt.objects.create()
+            tasks.echo.enqueue("other database")
+            raise KeyError
+        assert [job.payload_value["args"] for job in h.jobs()] == [["kept"]]
+        self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
+
+    def test_requests_are_atomic(self):
+        h = self.enterContext(harness())
+        with self.assertLogs("django.request"), self.assertRaises(ValueError):
+            self.client.get("/place/nothing")
+        status = f"/status/{self.client.get('/place/tea').text}"
+        assert self.client.get(status).text == "READY"
+        assert h.run_due() == 1
+        assert self.client.get(status).text == "SUCCESSFUL"
+
+    def test_without_a_harness_a_task_stays_ready(self):
+        result = tasks.echo.enqueue()
+        result.refresh()
+        assert result.status == "READY"
+
+
+class InTestCase(Transactions, TestCase):
+    def test_an_enqueue_in_a_callback_of_the_commit(self):
+        with harness() as h, self.captureOnCommitCallbacks(execute=True) as callbacks:
+            transaction.on_commit(partial(h.enqueue, "mail"))
+            tasks.echo.enqueue()
+        assert len(callbacks) == 1
+        assert [job.wire_name for job in h.jobs()] == ["orders.tasks.echo", "mail"]
+
+    def test_the_app_has_permissions_and_no_table(self):
+        names = Permission.objects.filter(content_type__app_label="tidelog").values_list(
+            "codename", flat=True
+        )
+        assert set(names) == set(Scope)
+        call_command("dumpdata", "tidelog", "--all", stdout=StringIO())
+        call_command("makemigrations", "tidelog", "--check", "--dry-run", verbosity=0)
+
+
+class InTransactionTestCase(Transactions, TransactionTestCase):
+    def test_the_test_database_has_the_schema_after_a_flush(self):
+        if connection.vendor != "postgresql":
+            self.skipTest("only Postgres has it")
+        call_command("flush", interactive=False)
+        with transaction.atomic():
+            assert outbox.enqueue(connection, ship.job(1), key="1") == "shipping/1"
+
+
+class Tasks(SimpleTestCase):
+    def setUp(self):
+        self.h = self.enterContext(harness())
+        self.signals = []
+        for name in ("enqueued", "started", "finished"):
+            signal, receiver = getattr(signals, f"task_{name}"), partial(self.receive, name)
+            signal.connect(receiver, weak=False)
+            self.addCleanup(signal.disconnect, receiver)
+
+    def receive(self, name, sender, task_result, **_):
+        assert sender is type(api.task_backends["default"])
+        assert threading.current_thread() is threading.main_thread()
+        self.signals.append((name, task_result.status))
+
+    def run_task(self, task, *args, **kwargs):
+        result = task.enqueue(*args, **kwargs)
+        self.h.run_until_idle()
+        result.refresh()
+        return result
+
+    def test_a_result(self):
+        result = self.run_task(tasks.echo, (1, b"a"), {2: None}, big=2**70)
+        assert result.return_value == [[[1, "a"], {"2": None}], {"big": 2**70}]
+        assert (result.attempts, result.errors, len(result.id) < 64) == (1, [], True)
+        assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
+        assert self.signals == [("enqueued", "READY"), ("started", "RUNNING"), ("finished", "SUCCESSFUL")]
+        assert tasks.echo.get_result(self.h.jobs()[0].job_id) == result
+        self.assertRaises(exceptions.TaskResultMismatch, tasks.fail.get_result, result.id)
+
+    def test_one_attempt_by_default(self):
+        with self.assertLogs(signals.logger, "ERROR") as logs:
+            result = self.run_task(tasks.fail)
+        assert logs.records[0].exc_info[0] is Order.DoesNotExist
+        assert (result.status, result.attempts, self.signals[-1]) == ("FAILED", 1, ("finished", "FAILED"))
+        (error,) = result.errors
+        assert error.exception_class_path == "orders.models.Order.DoesNotExist"
+        assert "in fail" in error.traceback
+        assert self.run_task(tasks.not_json).errors[0].exception_class is TypeError
+
+    def test_retries_and_context(self):
+        result = self.run_task(tasks.flaky)
+        assert result.return_value == [2, result.id, "RUNNING"]
+        assert [error.exception_class for error in result.errors] == [ValueError]
+        assert [status for name, status in self.signals if name == "finished"] == ["READY", "SUCCESSFUL"]
+
+    def test_the_options_of_a_backend(self):
+        result = self.run_task(tasks.slow)
+        assert [error.exception_class for error in result.errors] == [TidelogError] * 3
+        assert result.finished_at - result.started_at == timedelta(seconds=3 * 5 + 2 * 60)
+        assert [status for name, status in self.signals if name == "finished"] == ["READY", "READY", "FAILED"]
+
+    def test_deferring_priorities_and_queues(self):
+        later = tasks.echo.using(
+            run_after=timezone.now() + timedelta(hours=1), queue_name="mail", priority=-3
+        )
+        result = later.enqueue()
+        for priority in (-100, -1, 0, 9, 10):
+            tasks.echo.using(priority=priority).enqueue(priority)
+        assert [job.priority for job in self.h.jobs(queue="default")] == [0, 1, 2, 3, 4]
+        assert self.h.advance(3_500) == 5
+        leased = [self.h.job(step.job_id) for step in self.h.transitions() if step.TYPE == "leased"]
+        assert [job.payload_value["args"][0] for job in leased] == [10, 9, 0, -1, -100]
+        assert self.h.advance(200) == 1
+        assert tasks.echo.get_result(result.id).task == later
+
+    @override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo")
+    def test_local_times(self):
+        due = datetime.now() + timedelta(hours=1)  # noqa: DTZ005
+        assert self.run_task(tasks.echo.using(run_after=due)).started_at == due
+
+    def test_only_tasks_that_were_found_run(self):
+        strangers = [
+            self.h.enqueue(name, {"args": []}) for name in ("os.getpid", "orders.tests.plain_function")
+        ]
+        known = self.h.enqueue("shop.urls.beside_a_view")
+        self.h.run_until_idle()
+        self.h.assert_output(known, "found")
+        for job_id in strangers:
+            self.h.assert_state(job_id, "Quarantined")
+        for result_id in (*strangers, "", "123", "a/b/c", f"default-{'0' * 32}-{'0' * 8}"):
+            self.assertRaises(exceptions.TaskResultDoesNotExist, tasks.echo.get_result, result_id)
+
+    def test_cancelled_and_purged_tasks(self):
+        result = tasks.echo.enqueue()
+        self.h.cancel(self.h.jobs()[0].job_id)
+        result.refresh()
+        assert (result.status, result.errors[0].exception_class) == ("FAILED", TidelogError)
+        self.h.advance(timedelta(days=2))
+        self.assertRaises(exceptions.TaskResultDoesNotExist, result.refresh)
+
+    def test_mistakes(self):
+        self.assertRaises(TypeError, tasks.echo.enqueue, object())
+        self.assertRaises(ValueError, tasks.echo.enqueue, float("nan"))
+        for options in ({"retry": 3}, {"timeout": 0}, {"timeout": "soon"}, {"queue_name": "unknown"}):
+            self.assertRaises(InvalidTask, task(**options), plain_function)
+        self.h.assert_not_enqueued()
+
+    def test_a_task_of_django_6_can_be_pickled(self):
+        if api.__name__ == "django_tasks":
+            self.skipTest("the package cannot")
+        assert pickle.loads(pickle.dumps(tasks.flaky)) == tasks.flaky  # noqa: S301
+
+
+class Configuration(SimpleTestCase):
+    def found(self, **settings):
+        with override_settings(**settings):
+            return "\n".join(f"{each.id} {each.msg} {each.hint}" for each in checks.run_checks())
+
+    def test_system_checks(self):
+        backend = {"BACKEND": "tidelog.django.Backend"}
+        assert self.found() == ""
+        for settings, expected in [
+            ({"TIDELOG": {"PARTITIONS": 0}}, "E001 .*partitions in Django's TIDELOG"),
+            ({"TIDELOG": "postgresql://"}, "E001 TIDELOG must be a dict"),
+            (
+                {"TIDELOG": {"DATABASES": ["archive"]}},
+                "E001 .*'archive', which is not the alias of a Postgres",
+            ),
+            ({"TIDELOG": {"PARTITION": 1}}, "W001 .*Did you mean 'PARTITIONS'"),
+            ({"TASKS": {"default": backend | {"OPTIONS": {"RETRIES": 3}}}}, "E002 .*'RETRIES'"),
+            ({"TASKS": {"default": backend | {"OPTIONS": {"RETRY": 3}}}}, "E002 .*write Retry"),
+            ({"TASKS": {"default": backend | {"QUEUES": ["a b"]}}}, "E002 .*not a queue name"),
+            (
+                {"INSTALLED_APPS": ["django.contrib.auth", "django.contrib.contenttypes"]},
+                "E003 .*INSTALLED_APPS",
+            ),
+        ]:
+            self.assertRegex(self.found(**settings), expected)
+
+    def test_call_command(self):
+        printed, handlers = StringIO(), list(logging.root.handlers)
+        call_command("tidelog", "worker", "--help", stdout=printed)
+        assert logging.root.handlers == handlers
+        assert "--concurrency" in printed.getvalue()
+        with self.assertRaisesMessage(CommandError, "exit code 2"):
+            call_command("tidelog", "fly", stderr=printed)

@@ -1,0 +1,113 @@
+"""Runs the commands of a Django project, and the how-to page, with any Python."""
+
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from threading import Thread
+
+from psycopg.conninfo import conninfo_to_dict
+from tests.cli.running import Process, wait_until
+from tests.docs.blocks import ROOT, blocks_of
+from tests.docs.page import assert_shown
+
+PAGE = ROOT / "docs" / "how-to" / "django.md"
+PYTHON = os.environ.get("TIDELOG_TEST_DJANGO_PYTHON", sys.executable)
+"""`make django` names one with Django 6."""
+_CHECK = 'import shop.asgi, orders.jobs, django.core.management as m; m.call_command("check")'
+"""Loads what the page adds after its last command."""
+
+
+def database(dsn):
+    """An entry of `DATABASES`."""
+    found = conninfo_to_dict(dsn)
+    names = {"dbname": "NAME", "host": "HOST", "port": "PORT", "user": "USER", "password": "PASSWORD"}
+    entry = {key: found.pop(name) for name, key in names.items() if name in found}
+    return {"ENGINE": "django.db.backends.postgresql", "OPTIONS": found, **entry}
+
+
+@dataclass
+class Project:
+    folder: Path
+    python: str = PYTHON
+    variables: dict = field(default_factory=dict)
+
+    @classmethod
+    def shop(cls, folder, **settings):
+        """A copy of the project in `project/`, with further settings."""
+        shutil.copytree(Path(__file__).with_name("project"), folder / "site")
+        variables = {"DJANGO_SETTINGS_MODULE": "shop.settings", "SHOP_SETTINGS": json.dumps(settings)}
+        return cls(folder / "site", variables=variables)
+
+    def run(self, line):
+        """The output of a command, which must succeed."""
+        done = subprocess.run(**self._options(line), stderr=subprocess.STDOUT, timeout=250, check=False)
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+    def start(self, line, folder=None):
+        process = Process(subprocess.Popen(**self._options(line, folder), stderr=subprocess.PIPE))
+        Thread(target=process._read, daemon=True).start()  # noqa: SLF001
+        return process
+
+    def _options(self, line, folder=None):
+        program, *arguments = shlex.split(line)
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("TIDELOG_")}
+        return {
+            "args": [Path(self.python).with_name(program), *arguments],
+            "cwd": folder or self.folder,
+            "env": inherited | self.variables,
+            "stdin": subprocess.DEVNULL,
+            "stdout": subprocess.PIPE,
+            "text": True,
+        }
+
+
+def follow_page(project, *, install=None, settings=""):
+    """Do what the page says, in an empty folder.
+
+    Args:
+        install: what pip installs, instead of the checkout. None: it is installed.
+        settings: further lines for `settings.py`.
+    """
+    with ExitStack() as running:
+        for block in blocks_of(PAGE):
+            if block.language == "python":
+                _save(project, block, settings)
+            elif block.language == "bash":
+                program, verb, _ = shlex.split(block.source)
+                if install is not None:
+                    project.run(f"{program} {verb} {shlex.quote(install)}")
+            else:
+                for command in f"\n{block.source}".split("\n$ ")[1:]:
+                    line, _, shown = command.partition("\n")
+                    _type(project, line, shown, running)
+        project.run(f"python -c '{_CHECK}'")
+
+
+def _save(project, block, settings):
+    source = block.source
+    if not list(Path(project.python).parents[1].glob("lib/*/site-packages/django/tasks")):
+        source = source.replace("django.tasks", "django_tasks")
+    is_settings = block.title.endswith("settings.py")
+    with (project.folder / block.title).open("a", encoding="utf-8") as file:
+        file.write(source + (settings if is_settings else ""))
+
+
+def _type(project, line, shown, running):
+    if line.endswith("tidelog up"):
+        process = running.enter_context(project.start(f"{line} --port 0"))
+        process.expect("Tidelog is up", 100)
+        running.callback(process.stop)
+        return
+    printed = project.run(line)
+    if line.endswith("tidelog jobs") and "Succeeded" not in printed:  # a reader types more slowly
+        wait_until(lambda: "Succeeded" in project.run(line))
+        printed = project.run(line)
+    if shown.strip():
+        assert_shown(shown, printed, line)
