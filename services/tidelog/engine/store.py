@@ -536,6 +536,9 @@ def _options() -> Any:
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(8 * 1024 * 1024)
     options.set_max_write_buffer_number(2)
+    # Each enqueue looks for its id. With a Bloom filter, it need not search the write buffers.
+    options.set_memtable_prefix_bloom_ratio(0.02)
+    options.set_memtable_whole_key_filtering(True)
     # A file has 64 MB. Looking for an id in a closed one takes four times as long.
     options.set_max_open_files(512)
     options.set_stats_dump_period_sec(0)
