@@ -99,7 +99,7 @@ def is_generated(key: str) -> bool:
 
 def _generated_key(now: Instant, digits: str) -> str:
     milliseconds = (now // 1_000) & _TIME_MASK
-    return _with_check(f"{milliseconds:012x}", _VARIANT_10[digits[0]] + digits[1:14])
+    return _with_check(milliseconds.to_bytes(6).hex(), _VARIANT_10[digits[0]] + digits[1:14])
 
 
 def _with_check(time: str, digits: str) -> str:

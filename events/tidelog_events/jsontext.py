@@ -103,6 +103,15 @@ def from_python(value: object) -> JsonBytes:
     return _checked_depth(text, None)
 
 
+def from_json_types(value: Json) -> JsonBytes:
+    """As `from_python`, but faster, for a value that has no other types than JSON has."""
+    try:
+        text = dumps(value)
+    except (TypeError, ValueError):
+        return from_python(value)  # for its error, and for subclasses of these types
+    return from_python(value) if b"null" in text else text  # msgspec writes NaN and infinity as null
+
+
 def _checked_depth(text: bytes, value: Json) -> JsonBytes:
     may_be_too_deep = len(text) > MAX_JSON_DEPTH and text.count(b"[") + text.count(b"{") > MAX_JSON_DEPTH
     if may_be_too_deep and _is_too_deep(value or loads(text)):

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidelog_events.jsontext import Json, NotJson, NotStorable, dumps, from_python, loads
+from tidelog_events.jsontext import Json, NotJson, NotStorable, dumps, from_json_types, from_python, loads
 
 HUGE = 10**30
 """msgspec cannot parse this integer, so the fallback parses all of the text."""
@@ -31,6 +31,7 @@ def test_any_value_is_parsed_and_written(value: Json) -> None:
     assert loads(json.dumps(value, ensure_ascii=False, indent=3).encode()) == value
     assert loads(json.dumps([HUGE, value]).encode()) == [HUGE, value]
     assert json.loads(dumps(value)) == json.loads(from_python(value)) == value
+    assert json.loads(from_json_types(value)) == value
     assert dumps([HUGE, value]) == b"[%d,%s]" % (HUGE, dumps(value))
 
 
@@ -126,6 +127,17 @@ def test_characters_are_kept() -> None:
     assert loads(dumps(control)) == control
     assert loads(dumps([control, HUGE])) == [control, HUGE]
     assert loads(b'"\\ud83d\\ude00"') == "😀"
+
+
+@pytest.mark.parametrize(
+    "value", [{"a": [nan]}, [None, -inf], "\ud800", [10**5_000], loads(nested(513))], ids=range(5)
+)
+def test_values_of_json_types_that_cannot_be_stored(value):
+    with pytest.raises(NotStorable) as expected:
+        from_python(value)
+    with pytest.raises(NotStorable) as raised:
+        from_json_types(value)
+    assert str(raised.value) == str(expected.value)
 
 
 def test_python_values_without_a_json_type() -> None:

@@ -29,7 +29,7 @@ from tidelog.handler.context import JobContext
 from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
 from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
 from tidelog_events.errors import TidelogError
-from tidelog_events.jsontext import NULL, JsonBytes, from_python
+from tidelog_events.jsontext import NULL, JsonBytes, from_json_types, from_python
 
 _logger = logging.getLogger(__name__)
 
@@ -149,7 +149,7 @@ class HandlerSignature:
         """The given arguments as JSON values by name, and as text. Raises `InvalidArguments`."""
         try:
             dumped = self._by_name(model, "json", options)
-            payload = from_python(dumped)
+            payload = from_json_types(dumped)
             if self._is_encrypted and payload.count(MASK.encode()):
                 whole = revealed(self._by_name(model, "python", options), dumped)
                 if whole != dumped:
@@ -256,7 +256,7 @@ class HandlerSignature:
             dumped = self._result.model_construct(value=value).model_dump(mode="json", warnings=False)[
                 "value"
             ]
-            output = from_python(dumped)
+            output = from_json_types(dumped)
             loss = None if is_json(value, dumped) else omission(value, dumped)
         except Exception as error:  # noqa: BLE001  serializers may be the application's
             raise OutputNotJson(f"the output of {self._what} is not valid JSON: {error}") from None
