@@ -109,7 +109,7 @@ def from_json_types(value: Json) -> JsonBytes:
         text = dumps(value)
     except (TypeError, ValueError):
         return from_python(value)  # for its error, and for subclasses of these types
-    return from_python(value) if b"null" in text else text  # msgspec writes NaN and infinity as null
+    return from_python(value) if text.count(NULL) else text  # msgspec writes NaN and infinity as null
 
 
 def _checked_depth(text: bytes, value: Json) -> JsonBytes:
