@@ -72,6 +72,7 @@ nav:
       - how-to/cancel-and-requeue.md
       - how-to/queues.md
       - how-to/progress.md
+      - how-to/steps.md
       - how-to/resources.md
       - how-to/middleware.md
       - how-to/cpu-bound-jobs.md

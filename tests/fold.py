@@ -20,6 +20,7 @@ from tidelog_events.jsontext import NULL
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.specs import BatchCounts, JobSignal, Progress
 from tidelog_events.states import TERMINAL_STATES, DependencyMode, JobState
+from tidelog_events.steps import JobWait
 from tidelog_events.transitions import (
     BatchClosed,
     CancelRequested,
@@ -27,6 +28,7 @@ from tidelog_events.transitions import (
     JobEvent,
     JobPaused,
     JobResumed,
+    JobSignalled,
     JobTransition,
     Leased,
     LeaseExpired,
@@ -68,6 +70,7 @@ class Folded:
     batch: BatchCounts | None
     member_of: JobId | None
     progress: Progress | None
+    wait: JobWait | None
     terminal_at: Instant | None
     terminal_cause: str | None
     payload: bytes
@@ -122,6 +125,7 @@ class Folded:
             batch=BatchCounts() if birth.batch else None,
             member_of=birth.member_of,
             progress=None,
+            wait=None,
             terminal_at=None,
             terminal_cause=None,
             payload=birth.payload,
@@ -156,6 +160,9 @@ class Folded:
                 self.output = fact.output
             case Returned():
                 self.returned += 1
+                self.wait = fact.wait
+            case JobSignalled() if fact.due_time is not None:
+                self.wait = None
             case Requeued() | Revived():
                 self.returned = self.expired = 0
                 self.cancel_requested = False
@@ -191,6 +198,8 @@ class Folded:
             self.terminal_cause = getattr(fact, "terminal_cause", None)
         if fact.state is not JobState.LEASED:
             self.lease_owner = self.lease_expiry = self.progress = None
+        if fact.state is not JobState.SCHEDULED:
+            self.wait = None
         if fact.state is not JobState.AWAITING_PARENT:
             self.parents_remaining = 0
         due: Instant | None = getattr(fact, "due_time", None)

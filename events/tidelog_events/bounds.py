@@ -14,6 +14,14 @@ MAX_FOLLOW_UPS = 100
 """For one attempt."""
 MAX_FOLLOW_UPS_BYTES = 524_288
 """For the follow-ups of one attempt together, as compact UTF-8 JSON."""
+MAX_STEP_BYTES = 65_536
+"""For the value of a step, and the payload of a signal to one job."""
+MAX_ALL_STEPS_BYTES = 262_144
+"""For the names and values of all steps of a job."""
+MAX_STEPS = 1_000
+"""For one job. Sleeps and signals count."""
+MAX_STEP_NAME_CHARS = 200
+MAX_CURSOR_BYTES = 8_192
 MAX_TEXT_BYTES = 8_192
 """Longer errors, failure details, reasons and causes are truncated, so that a job fits into a record."""
 MAX_PROGRESS_BYTES = 500

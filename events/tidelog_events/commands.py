@@ -1,7 +1,7 @@
 """The commands that clients send to engines (contract section 3).
 
-Fields are validated in the order of their definition. In optional fields null means absent, except in `limit`
-and `next_due`.
+Fields are validated in the order of their definition. In optional fields null means absent, except in
+`limit`, `next_due` and `cursor`.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from tidelog_events.instants import SECOND, Micros
 from tidelog_events.jsontext import NULL, Json, JsonBytes, NotStorable, dumps
 from tidelog_events.specs import JobSpec, Progress, ScheduleSpec, SignalSpec
 from tidelog_events.states import DependencyMode, OnConflict
+from tidelog_events.steps import CursorField, StepNameField, StepValueField, WaitField
 from tidelog_events.wire import NO_TAGS, Message, typed_classes
 
 DEFAULT_LEASE = Micros(60_000_000)
@@ -188,6 +189,7 @@ class HeartbeatRow(LeaseRow, omit_defaults=True):
     """A lease, and how far the attempt is if that has changed."""
 
     progress: Progress | None = None
+    cursor: CursorField | UnsetType | None = UNSET
 
 
 class Heartbeat(Command):
@@ -248,7 +250,13 @@ class Success(OutcomeRow):
     ] = ()
 
 
-class Failure(OutcomeRow):
+class UnfinishedOutcome(OutcomeRow):
+    """An outcome after which the job may run again, and then needs its newest cursor."""
+
+    cursor: CursorField | UnsetType | None = UNSET
+
+
+class Failure(UnfinishedOutcome):
     """The handler failed.
 
     `next_due` is the time of the next attempt, or null for no retry. Without it, the job's `retry` applies.
@@ -270,7 +278,7 @@ class CancelledOutcome(OutcomeRow):
     cause: TruncatedText | None = None
 
 
-class Unroutable(OutcomeRow):
+class Unroutable(UnfinishedOutcome):
     """The worker has no handler for the job, or the payload does not fit the handler."""
 
     TYPE = "Unroutable"
@@ -278,13 +286,17 @@ class Unroutable(OutcomeRow):
     reason: TruncatedText
 
 
-class ReturnedOutcome(OutcomeRow):
-    """The worker shuts down, or cannot run the job now, and returns it. The attempt does not count."""
+class ReturnedOutcome(UnfinishedOutcome):
+    """The worker returns the job, and the attempt does not count.
+
+    It shuts down or cannot run the job now, or the handler has begun a `wait` that ends at `next_due`.
+    """
 
     TYPE = "Returned"
 
     next_due: TimeField | None = None
     reason: TruncatedText | None = None
+    wait: WaitField | None = None
 
 
 Outcome: TypeAlias = Success | Failure | CancelledOutcome | Unroutable | ReturnedOutcome
@@ -321,6 +333,18 @@ class Report(Command):
         return {queue_of(row.job_id) for row in self.outcomes}
 
 
+class RecordStep(JobCommand):
+    """Record the value of a step of a running job. The first value of a name stays."""
+
+    TYPE = "record_step"
+
+    worker_id: WorkerIdField
+    attempt: Annotated[int, whole_number()]
+    lease: Annotated[int, whole_number()] | None = None
+    name: StepNameField
+    value: StepValueField = NULL
+
+
 class VersionGuard(Message):
     """The field of commands that have no effect if the job has changed."""
 
@@ -337,9 +361,20 @@ class Cancel(JobCommand, VersionGuard):
 
 
 class Requeue(JobCommand, VersionGuard):
-    """Run a dead-lettered or quarantined job again."""
+    """Run a dead-lettered or quarantined job again.
+
+    It keeps its steps and its cursor. `from_step` drops the cursor, that step and the later ones. `fresh`
+    drops all.
+    """
 
     TYPE = "requeue"
+
+    from_step: StepNameField | None = None
+    fresh: bool = False
+
+    def validate(self) -> None:
+        if self.fresh and self.from_step is not None:
+            raise InvalidValue("cannot be combined with from_step", ".fresh")
 
 
 class Revive(JobCommand, VersionGuard):
@@ -397,6 +432,15 @@ class SendSignal(Command):
 
     def routing_keys(self) -> Iterable[QueueName]:
         return (self.queue,)
+
+
+class SignalJob(JobCommand):
+    """Give a signal to the handler of one job. It is stored until the handler waits for it."""
+
+    TYPE = "signal_job"
+
+    name: StepNameField
+    payload: StepValueField = NULL
 
 
 class PauseQueue(QueueCommand):

@@ -236,6 +236,13 @@ def _without_control_characters(value: str) -> str:
 
 
 _NO_CONTROL_CHARACTERS: Final = r"^[^\u0000-\u001f\u007f-\u009f]*$"
+
+
+def printable_text(max_chars: int) -> Field:
+    """A string of printable characters that is not empty."""
+    return text(1, max_chars).then(_printable, pattern=_NO_CONTROL_CHARACTERS)
+
+
 _TAG: Final = Field(
     _read_tag,
     {
@@ -259,12 +266,8 @@ QueueField = Annotated[QueueName, QUEUE]
 KnownJobId = Annotated[JobId, JOB_ID]
 ChosenJobId = Annotated[JobId, matching(JOB_ID_PATTERN, "a job id: <queue>/<key>")]
 ScheduleIdField = Annotated[ScheduleId, matching(JOB_ID_PATTERN, "a schedule id: <queue>/<name>")]
-WorkerIdField = Annotated[
-    WorkerId, text(1, bounds.MAX_WORKER_ID_CHARS).then(_printable, pattern=_NO_CONTROL_CHARACTERS)
-]
-ClientIdField = Annotated[
-    ClientId, text(1, bounds.MAX_CLIENT_ID_CHARS).then(_printable, pattern=_NO_CONTROL_CHARACTERS)
-]
+WorkerIdField = Annotated[WorkerId, printable_text(bounds.MAX_WORKER_ID_CHARS)]
+ClientIdField = Annotated[ClientId, printable_text(bounds.MAX_CLIENT_ID_CHARS)]
 CommandIdField = Annotated[
     CommandId,
     text(0, bounds.MAX_COMMAND_ID_CHARS).then(_without_control_characters, pattern=_NO_CONTROL_CHARACTERS),

@@ -18,15 +18,18 @@ from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, loads
 from tidelog_events.specs import BatchCounts, JobHeader, JobSignal, JobSpec, Progress, copy_job_spec
 from tidelog_events.states import DependencyMode, JobState
+from tidelog_events.steps import JobWait
 from tidelog_events.transitions import (
     BatchClosed,
     Cancelled,
     CancelRequested,
+    CursorSaved,
     DeadLettered,
     Enqueued,
     JobEvent,
     JobPaused,
     JobResumed,
+    JobSignalled,
     JobTransition,
     Leased,
     LeaseExpired,
@@ -42,6 +45,7 @@ from tidelog_events.transitions import (
     Returned,
     Revived,
     Signalled,
+    StepRecorded,
     Succeeded,
 )
 from tidelog_events.wire import NO_TAGS, Tags, derive
@@ -55,6 +59,7 @@ class JobRecord(JobHeader, JobSpec):
         returned: the number of attempts that workers returned. They do not count.
         expired: the number of expired leases, if the `retry` has `max_expiries`. They do not count.
         batch: for a batch, the counts after the last event about its members.
+        wait: the snooze, sleep or signal for which the last attempt ended. None once the job runs again.
         sequence: that of the last event that changed the record.
         version: the sequence of the last state change.
     """
@@ -75,6 +80,7 @@ class JobRecord(JobHeader, JobSpec):
     batch: BatchCounts | None = None
     member_of: JobId | None = None
     progress: Progress | None = None
+    wait: JobWait | None = None
     terminal_at: Instant | None = None
     terminal_cause: str | None = None
     output: JsonBytes = NULL
@@ -164,13 +170,15 @@ def _released(record: JobRecord, event: Released) -> None:  # no longer waits fo
     record.parents_remaining = 0
 
 
-def _leased(record: JobRecord, event: Leased | LeaseRenewed) -> None:
+def _leased(record: JobRecord, event: Leased) -> None:
     record.lease_owner = event.worker_id
     record.lease_expiry = event.lease_expiry
+    record.wait = None
 
 
 def _lease_renewed(record: JobRecord, event: LeaseRenewed) -> None:
-    _leased(record, event)
+    record.lease_owner = event.worker_id
+    record.lease_expiry = event.lease_expiry
     if event.progress is not None:
         record.progress = event.progress
 
@@ -179,6 +187,7 @@ def _ended(record: JobRecord, event: Succeeded | DeadLettered | Quarantined | Ca
     _end_lease(record)
     record.cancel_requested = False
     record.paused = False
+    record.wait = None
     record.parents_remaining = 0
     record.terminal_at = event.terminal_at
     if record.batch is not None and record.batch.open:
@@ -212,6 +221,7 @@ def _returned(record: JobRecord, event: Returned) -> None:
     _end_lease(record)
     record.due_time = event.due_time
     record.returned += 1
+    record.wait = event.wait
 
 
 def _dead_lettered(record: JobRecord, event: DeadLettered) -> None:
@@ -257,8 +267,14 @@ def _rescheduled(record: JobRecord, event: Rescheduled) -> None:
     record.due_time = event.due_time
 
 
-def _purge_requested(record: JobRecord, event: PurgeRequested) -> None:
-    """Only the engine needs to know."""
+def _unchanged(record: JobRecord, event: PurgeRequested | StepRecorded | CursorSaved) -> None:
+    """The record has no field for what the event says."""
+
+
+def _job_signalled(record: JobRecord, event: JobSignalled) -> None:
+    if event.due_time is not None:
+        record.due_time = event.due_time
+        record.wait = None
 
 
 def _signalled(record: JobRecord, event: Signalled) -> None:
@@ -296,7 +312,10 @@ _FOLDS: dict[type[JobEvent], Callable[[JobRecord, Any], None]] = {
     JobPaused: _job_paused,
     JobResumed: _job_resumed,
     Rescheduled: _rescheduled,
-    PurgeRequested: _purge_requested,
+    PurgeRequested: _unchanged,
+    StepRecorded: _unchanged,
+    CursorSaved: _unchanged,
+    JobSignalled: _job_signalled,
     Signalled: _signalled,
     BatchClosed: _batch_changed,
     MemberEnded: _batch_changed,

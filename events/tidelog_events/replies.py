@@ -9,8 +9,10 @@ from msgspec import UNSET, UnsetType
 
 from tidelog_events.identity import CommandId, JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
+from tidelog_events.jsontext import JsonBytes
 from tidelog_events.specs import BatchCounts, JobHeader, JobSignal, JobSpec
 from tidelog_events.states import JobState
+from tidelog_events.steps import StepValue
 from tidelog_events.wire import Message
 
 
@@ -46,6 +48,8 @@ class Result(StrEnum):
     NOT_PURGEABLE = "NotPurgeable"
     TRIGGERED = "Triggered"
     SCHEDULE_NOT_FOUND = "ScheduleNotFound"
+    NOT_WAITING = "NotWaiting"
+    STALE_LEASE = "StaleLease"
 
 
 class RowResult(StrEnum):
@@ -55,6 +59,7 @@ class RowResult(StrEnum):
     STALE_LEASE = "StaleLease"
     OUTPUT_TOO_LARGE = "OutputTooLarge"
     FOLLOW_UP_REFUSED = "FollowUpRefused"
+    WAIT_REFUSED = "WaitRefused"
 
 
 class Reply(Message, omit_defaults=True):
@@ -100,6 +105,13 @@ class SignalReply(Reply):
     message: str | None = None
 
 
+class StepReply(Reply):
+    """Has a `message` with `PayloadTooLarge`. A `Duplicate` of `record_step` has the stored `step`."""
+
+    step: StepValue | None = None
+    message: str | None = None
+
+
 class TriggerReply(Reply):
     """Has `job_id` if the result is `Triggered`."""
 
@@ -110,7 +122,8 @@ class Grant(JobHeader, JobSpec):
     """A job that is leased to a worker. Its reports and heartbeats must repeat `attempt` and `lease`.
 
     `returned` and `expired` are the numbers of earlier attempts that did not count, because a worker returned
-    the job or its lease expired. They are absent if there are none.
+    the job or its lease expired. They are absent if there are none. So are `waits`, the number of returned
+    attempts that ended in a wait, the `steps` that the job has recorded, and its `cursor`.
     """
 
     attempt: int
@@ -123,6 +136,9 @@ class Grant(JobHeader, JobSpec):
     signal: JobSignal | None = None
     batch: BatchCounts | None = None
     member_of: JobId | None = None
+    waits: int | UnsetType = UNSET
+    steps: tuple[StepValue, ...] | UnsetType = UNSET
+    cursor: JsonBytes | UnsetType = UNSET
 
     @property
     def charged(self) -> int:

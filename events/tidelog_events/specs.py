@@ -68,7 +68,7 @@ _REQUIRED_FIELDS: Final = ("payload", "tags", "retry", "trace_context", "workflo
 """The fields that every `Enqueued` has. The list is complete for good, since new fields need a default."""
 _OPTIONAL_FIELDS: Final = tuple(name for name in JobSpec.__struct_fields__ if name not in _REQUIRED_FIELDS)
 LATER_FIELDS: Final = frozenset(
-    {*_OPTIONAL_FIELDS, "signal", "batch", "member_of", "progress", "paused", "expired", "version"}
+    {*_OPTIONAL_FIELDS, "signal", "batch", "member_of", "progress", "wait", "paused", "expired", "version"}
 )
 """Fields that the records and grants of the first release do not have. Readers must do without them."""
 _read_optional_fields: Final = attrgetter(*_OPTIONAL_FIELDS)

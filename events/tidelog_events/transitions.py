@@ -27,6 +27,7 @@ from tidelog_events.replies import Result
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.specs import BatchCounts, JobSpec, Progress, ScheduleSpec, SignalSpec
 from tidelog_events.states import CatchUp, DependencyMode, JobState
+from tidelog_events.steps import JobWait, StepKind
 from tidelog_events.wire import NO_TAGS, Message, Tags, typed_classes
 
 
@@ -88,7 +89,7 @@ class JobEvent(Transition):
 ALWAYS_CHANGED: Final = ("state", "attempt", "updated_at", "sequence", "version")
 """The fields of `JobRecord` that any event of the job may change."""
 _LEASE: Final = ("lease_owner", "lease_expiry", "progress")
-_END: Final = (*_LEASE, "cancel_requested", "paused", "parents_remaining", "terminal_at", "batch")
+_END: Final = (*_LEASE, "cancel_requested", "paused", "parents_remaining", "terminal_at", "batch", "wait")
 _RESTART: Final = ("due_time", "returned", "expired", "cancel_requested", "terminal_at", "terminal_cause")
 
 
@@ -142,7 +143,7 @@ class Leased(JobTransition):
     """
 
     TYPE = "leased"
-    CHANGES = ("lease_owner", "lease_expiry")
+    CHANGES = ("lease_owner", "lease_expiry", "wait")
 
     worker_id: WorkerId
     lease_expiry: Instant
@@ -193,14 +194,15 @@ class LeaseExpired(JobTransition):
 
 
 class Returned(JobTransition):
-    """A worker returned the job. The attempt does not count."""
+    """A worker returned the job, or its handler has begun a `wait`. The attempt does not count."""
 
     TYPE = "returned"
-    CHANGES = (*_LEASE, "due_time", "returned")
+    CHANGES = (*_LEASE, "due_time", "returned", "wait")
 
     worker_id: WorkerId | None = None
     due_time: Instant
     reason: str | None = None
+    wait: JobWait | None = None
 
 
 class DeadLettered(JobTransition):
@@ -241,13 +243,17 @@ class Cancelled(JobTransition):
 
 
 class Requeued(JobTransition):
-    """A dead-lettered or quarantined job runs again. `attempt` is 0. It may wait for its signal first."""
+    """A dead-lettered or quarantined job runs again. `attempt` is 0. It may wait for its signal first.
+
+    With `kept_steps`, it keeps only so many of its first steps, and loses its cursor.
+    """
 
     TYPE = "requeued"
     CHANGES = _RESTART
     AUDIT = AuditSpec("requeue", Result.REQUEUED)
 
     due_time: Instant
+    kept_steps: int | None = None
 
 
 class Revived(JobTransition):
@@ -271,6 +277,39 @@ class LeaseRenewed(JobEvent):
     worker_id: WorkerId
     lease_expiry: Instant
     progress: Progress | None = None
+
+
+class StepRecorded(JobEvent):
+    """The job has a value under a name. `position` counts its steps from 0."""
+
+    TYPE = "step_recorded"
+    CHANGES: ClassVar[tuple[str, ...]] = ()
+
+    worker_id: WorkerId | None = None
+    position: int
+    name: str
+    kind: StepKind
+    value: JsonBytes
+
+
+class JobSignalled(StepRecorded):
+    """The job has recorded a signal for its handler. If it waited for it, it is due at `due_time`."""
+
+    TYPE = "job_signalled"
+    CHANGES = ("due_time", "wait")
+    AUDIT = AuditSpec("signal_job", detail=("name",))
+
+    due_time: Instant | None = None
+
+
+class CursorSaved(JobEvent):
+    """The job has a new cursor. null means none."""
+
+    TYPE = "cursor_saved"
+    CHANGES = ()
+
+    worker_id: WorkerId
+    cursor: JsonBytes
 
 
 class CancelRequested(JobEvent):
@@ -497,4 +536,4 @@ TRANSITION_CLASSES = typed_classes(globals(), Transition)
 JOB_EVENT_CLASSES: Final = typed_classes(globals(), JobEvent)
 CHANGING_FIELDS: Final = frozenset(ALWAYS_CHANGED).union(*(cls.CHANGES for cls in JOB_EVENT_CLASSES))
 """The fields of `JobRecord` that may change after the enqueue."""
-act_as_dataclasses(Transition, SignalSpec, BatchCounts, Progress)
+act_as_dataclasses(Transition, SignalSpec, BatchCounts, Progress, JobWait)

@@ -8,7 +8,7 @@ already includes them.
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.resources import files
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tidelog_events.instants import Instant
     from tidelog_events.record import JobRecord
     from tidelog_events.schedule_record import ScheduleRecord
+    from tidelog_events.steps import StepRecord
     from tidelog_projections.postgres.connection import Connection, Postgres
     from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 
@@ -56,10 +57,11 @@ _COPY_GRANTS: Final = (files("tidelog_projections") / "sql" / "copy_grants.sql")
 
 @dataclass(frozen=True, slots=True)
 class RestoredJob:
-    """A job from the state of the engines, and the parents that it was enqueued with."""
+    """A job from the state of the engines, the parents that it was enqueued with, and its recorded steps."""
 
     record: JobRecord
     parents: tuple[JobId, ...]
+    steps: list[StepRecord] = field(default_factory=list)
 
 
 class Rebuild:
@@ -148,7 +150,7 @@ class Rebuild:
         while chunk := list(islice(rest, _ROWS_AT_ONCE)):
             changes = Changes({}, names=self._names)
             for job in chunk:
-                changes.put(job.record, job.parents)
+                changes.put(job.record, job.parents, job.steps)
             await self._write(changes)
         async with self._connection.transaction():
             await begin(self._connection, NEW_SCHEMA)

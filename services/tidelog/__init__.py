@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from tidelog.handler.context import JobContext
     from tidelog.handler.failure import GiveUp, TryAgain
     from tidelog.handler.signature import DefinitionError, InvalidArguments
+    from tidelog.handler.steps import InvalidStep
+    from tidelog.handler.waits import SignalTimeout, Snooze
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
     from tidelog.redaction import Redactor
@@ -65,6 +67,7 @@ if TYPE_CHECKING:
     from tidelog_events.replies import Result
     from tidelog_events.schedule_record import ScheduleView
     from tidelog_events.states import CatchUp, DependencyMode, JobState
+    from tidelog_events.steps import JobStep, StepKind
     from tidelog_events.transitions import JobTransition, Transition
     from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
     from tidelog_projections.read.jobs import JobPage, JobSummary
@@ -91,6 +94,7 @@ __all__ = [
     "GiveUp",
     "InvalidArguments",
     "InvalidCommand",
+    "InvalidStep",
     "JobChanged",
     "JobContext",
     "JobList",
@@ -98,6 +102,7 @@ __all__ = [
     "JobRecord",
     "JobRequest",
     "JobState",
+    "JobStep",
     "JobSummary",
     "JobTransition",
     "NewJob",
@@ -128,6 +133,9 @@ __all__ = [
     "Settings",
     "SettingsError",
     "Signal",
+    "SignalTimeout",
+    "Snooze",
+    "StepKind",
     "SyncClient",
     "TidelogError",
     "TooManyParents",
@@ -168,12 +176,15 @@ _PUBLIC_MODULES = (
     "tidelog.handler.context",
     "tidelog.handler.signature",
     "tidelog.handler.failure",
+    "tidelog.handler.steps",
+    "tidelog.handler.waits",
     "tidelog.worker.registry",
     "tidelog_events.errors",
     "tidelog_events.record",
     "tidelog_events.replies",
     "tidelog_events.schedule_record",
     "tidelog_events.states",
+    "tidelog_events.steps",
     "tidelog_events.transitions",
     "tidelog_events.workflow_record",
 )

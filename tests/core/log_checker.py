@@ -9,6 +9,7 @@ from fractions import Fraction
 from operator import attrgetter
 
 from tests.core.schedule_checker import ScheduleChecker
+from tests.core.step_checker import LoggedSteps
 from tests.fold import Folded
 
 from tidelog.core.retention import Retention
@@ -88,6 +89,7 @@ class LoggedJob:
     ended: list[JobState] = field(default_factory=list)
     ended_before: bool = False
     is_counted: bool = False
+    steps: LoggedSteps = field(default_factory=LoggedSteps)
 
     @property
     def key(self) -> JobKey:
@@ -307,6 +309,7 @@ class LogChecker:
             self._see_member(job, event)
         if record.batch is not None:
             self._check_batch(job, event)
+        job.steps.see(event, record)
         record.follow(event)
 
     def _see_revived(self, job: LoggedJob, event: Revived) -> None:
@@ -408,6 +411,7 @@ class LogChecker:
         for job in self.jobs.values():
             record = job.record
             assert record.lease_expiry is None or record.lease_expiry > now, "an expired lease"
+            assert all(at > now for at in job.steps.timeouts.values()), "a signal did not time out"
             is_kept = self._is_needed(job) or record.job_id in self.maybe_needed
             if record.terminal_at is not None and not is_kept:
                 assert self._kept_until(job) > now, "a job was not purged"

@@ -29,7 +29,7 @@ from tidelog.core.entities import Job
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
 from tidelog_events.identity import CommandId, JobId, QueueName, WorkerId
-from tidelog_events.instants import SECOND, Instant, Micros
+from tidelog_events.instants import SECOND, Instant, Micros, format_instant
 from tidelog_events.parsing import Invalid, parse_command
 from tidelog_events.replies import CancelRequestedPush, ClaimReply, Reply, ReportReply, Result, RowResult
 from tidelog_events.states import JobState
@@ -135,6 +135,10 @@ class TwinMachine(RuleBasedStateMachine):
         assert step(self.archived.state).outputs == decision.outputs
         for event in events_of(decision):
             self.log.see(event)
+        for output in decision.outputs:
+            if isinstance(output, OutgoingReply) and isinstance(output.answer, ClaimReply):
+                for grant in output.answer.jobs:
+                    self.log.jobs[grant.job_id].steps.check_grant(grant)
         self.stored.events += events_of(decision)
         self.log.check_between_decisions()
         self.stored.commit(now=self.now)
@@ -160,7 +164,7 @@ def durable_parts(state: PartitionState) -> object:
         return (
             fields_of(job),
             (job.ordinal, job.enqueue_command_id, job.lease, job.lease_command_id, job.lease_reply_to),
-            (job.parents, job.open_parents),
+            (job.parents, job.open_parents, job.journal),
         )
 
     return (
@@ -206,6 +210,7 @@ OUTCOMES: st.SearchStrategy[WireObject] = st.sampled_from(
         {"outcome": "Unroutable", "reason": "r"},
         {"outcome": "Returned"},
         {"outcome": "Returned", "next_due": "1970-01-01T00:00:30Z", "reason": "not now"},
+        {"outcome": "Returned", "wait": {"kind": "Snooze"}, "cursor": None},
     ]
 )
 
@@ -526,6 +531,55 @@ class JobMachine(TwinMachine):
         return worker, rows + [playing.lease("q/none")] * (count - len(rows))
 
 
+STEP_NAMES = st.sampled_from("abc")
+
+
+class StepMachine(TwinMachine):
+    """Two jobs record steps, wait, fail and get signals."""
+
+    @rule(data=st.data(), number=st.integers(0, 1), lease_seconds=st.sampled_from([1, 10]))
+    def work(self, data: st.DataObject, number: int, lease_seconds: int) -> None:
+        self.command(playing.enqueue(f"q/{number}", signal=data.draw(SIGNALS)))
+        self.command(playing.claim("q", "w", max_jobs=2, lease_seconds=lease_seconds))
+        for job in self.log.in_state(JobState.LEASED):
+            row = playing.lease(job.job_id, job.attempt)
+            for name in data.draw(st.lists(STEP_NAMES, max_size=1)):
+                self.command({"type": "record_step", "worker_id": "w", **row, "name": name, "value": number})
+            kind = data.draw(st.sampled_from(["Signal", "Signal", "Sleep", "Failure", "running"]))
+            row["cursor"] = data.draw(st.sampled_from([None, 1, 2]))
+            if kind == "running":
+                self.command(playing.heartbeat("w", row, lease_seconds=lease_seconds))
+                continue
+            if kind == "Failure":
+                row |= {"outcome": kind, "error": "e", "next_due": None}
+            else:
+                end = format_instant(Instant(self.now + data.draw(st.sampled_from([1, 4, 30])) * SECOND))
+                wait = {"kind": kind, "name": data.draw(STEP_NAMES)}
+                row |= {"outcome": "Returned", "next_due": end, "wait": wait}
+            self.command(playing.report("w", row))
+
+    @rule(number=st.integers(0, 1), name=STEP_NAMES, command_id=COMMAND_IDS)
+    def signal(self, number: int, name: str, command_id: str | None) -> None:
+        self.timers()
+        job = self.log.jobs.get(JobId(f"q/{number}"))
+        stored = [] if job is None else [step for step in job.steps.steps if step.name == name]
+        expected = Result.DUPLICATE if stored else Result.OK
+        if job is None or job.record.state.is_terminal:
+            expected = Result.NOT_WAITING
+        if stored and command_id is not None and stored[0].cause_command_id == command_id:
+            expected = Result.OK
+        command = {"type": "signal_job", "job_id": f"q/{number}", "name": name, "command_id": command_id}
+        assert result_of(self.command(command)) is expected
+
+    @rule(
+        number=st.integers(0, 1),
+        kind=st.sampled_from(["requeue"] * 3 + ["reschedule"] * 3 + ["cancel", "purge"]),
+        start=st.sampled_from([{}, {"from_step": "a"}, {"from_step": "b"}, {"fresh": True}]),
+    )
+    def control(self, number: int, kind: str, start: WireObject) -> None:
+        self.command({"type": kind, "job_id": f"q/{number}", **(start if kind == "requeue" else {})})
+
+
 SCHEDULE_IDS = st.sampled_from(["q/s", "q/t"])
 
 
@@ -586,6 +640,8 @@ TestJobs.settings = settings(
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
 )
+TestSteps = StepMachine.TestCase
+TestSteps.settings = settings(TestJobs.settings, max_examples=1_000 if _slow else 30)
 TestSchedules = ScheduleMachine.TestCase
 TestSchedules.settings = settings(
     max_examples=1_500 if _slow else 60,

@@ -82,7 +82,10 @@ def public(cls: type) -> set[str]:
         ({f"| `{code.value}` |" for code in ReasonCode}, ["why-is-my-job-not-running.md"]),
         (public(Harness), ["testing.md"]),
         (public(ObserverContext), ["observers.md"]),
-        (public(JobContext), ["dependencies.md", "cancel-and-requeue.md", "tags.md", "../contract.md"]),
+        (
+            public(JobContext),
+            ["dependencies.md", "cancel-and-requeue.md", "tags.md", "steps.md", "../contract.md"],
+        ),
         (public(Client), ["*.md", "../contract.md", "../concepts.md", "../coming-from.md"]),
     ],
     ids=["why", "Harness", "ObserverContext", "JobContext", "Client"],

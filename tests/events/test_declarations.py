@@ -32,7 +32,7 @@ from tidelog_events.wire import Tags, to_wire
 from tidelog_projections.tables.fold import Changes
 
 EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
-OF_OPERATORS = sorted(COMMANDS_BY_TYPE.keys() - {"enqueue", "claim", "heartbeat", "report"})
+OF_OPERATORS = sorted(COMMANDS_BY_TYPE.keys() - {"enqueue", "claim", "heartbeat", "report", "record_step"})
 JOB_FIELDS = {
     "payload": {"order": 17},
     "tags": ["urgent"],

@@ -42,10 +42,13 @@ def test_invalid_commands_do_not_match(command: JsonObject) -> None:
 def test_events_match(name: str) -> None:
     event = TRANSITIONS[name]
     optional = {"actor", "cause_command_id", "follow_ups", "member_of", "progress", "reply_to"}
+    optional |= {"kept_steps", "wait"}
     if event["type"] not in ("leased", "lease_renewed", "lease_expired"):
         optional.add("worker_id")
     if event["type"] in {"enqueued", "revived"}:
         optional.add("batch")
+    if event["type"] == "job_signalled":
+        optional.add("due_time")
 
     TRANSITION.validate(event | {"new_field": 1})
     for field in event.keys() - optional:

@@ -13,7 +13,7 @@ from tidelog.log.port import NewRecord
 from tidelog.log.topics import Topics
 from tidelog_events.codec import encode_transition
 from tidelog_events.identity import JobId, Partition
-from tidelog_events.instants import LAST_INSTANT, SECOND, Instant, parse_instant
+from tidelog_events.instants import LAST_INSTANT, SECOND, Instant, format_instant, parse_instant
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
@@ -127,6 +127,7 @@ def random_story(seed: int, steps: int, story: Story | None = None) -> Story:
         (_claim, 8),
         (_report, 10),
         (_on_a_job, 4),
+        (_on_steps, 5),
         (_on_a_queue, 2),
         (_on_a_schedule, 2),
         (_pass_time, 3),
@@ -184,6 +185,24 @@ def _on_a_job(story: Story, choose: random.Random) -> None:
     command = choose.choice(["cancel", "requeue", "requeue", "revive"])
     known: list[str] = [*sorted(story.state.jobs)] or [_job_id(choose)]
     story.do(command, job_id=choose.choice(known), actor=choose.choice([None, "ann\0"]))
+
+
+def _on_steps(story: Story, choose: random.Random) -> None:
+    if not story.state.jobs:
+        return
+    job, name = story.state.jobs[choose.choice(sorted(story.state.jobs))], choose.choice("abc")
+    value: Json = {"text": "x\0y", "big": 10**30}
+    if job.state is JobState.LEASED:
+        fence: dict[str, Json] = {"job_id": job.job_id, "worker_id": job.lease_owner, "attempt": job.attempt}
+        story.do("record_step", **fence, name=choose.choice("abd"), value=value)
+        end = format_instant(Instant(story.state.now + 5 * SECOND))
+        wait: Json = {"kind": choose.choice(["Sleep", "Signal"]), "name": name}
+        story.report(job.job_id, "Returned", next_due=end, wait=wait, cursor=name)
+    elif job.state.is_terminal:
+        names = [] if job.journal is None else list(job.journal.steps)
+        story.do("requeue", job_id=job.job_id, from_step=choose.choice(names) if names else None)
+    else:
+        story.do("signal_job", job_id=job.job_id, name=name, payload=value, actor="ann")
 
 
 def _on_a_queue(story: Story, choose: random.Random) -> None:

@@ -18,6 +18,7 @@ from tidelog_events.transitions import JobTransition, Purged
 from tidelog_events.wire import Tags
 from tidelog_projections.projection import Projection
 from tidelog_projections.read.jobs import JobFilter, page
+from tidelog_projections.tables.job_steps import job_steps
 from tidelog_projections.tables.rows import step_row
 
 
@@ -50,6 +51,9 @@ async def test_batches_redelivery_and_rebuilds_lead_to_the_same_rows(
     assert jobs == {job_id: _as_stored(record) for job_id, record in folded(events).items()}
     steps = {job_id: [astuple(step) for step in await projection.history(job_id)] for job_id in jobs}
     assert steps == _histories(events)
+    journals = {job_id: job.journal.records() for job_id, job in story.state.jobs.items() if job.journal}
+    assert sum(map(len, journals.values())) == len(rows["job_steps"])
+    assert {job_id: await projection.read(job_steps, job_id) for job_id in journals} == journals
     schedules = {each.schedule_id: each for each in await projection.schedules()}
     assert schedules.keys() == story.state.schedules.keys()
     for schedule_id, record in story.state.schedules.items():
@@ -117,7 +121,7 @@ async def test_a_rebuild_restores_jobs_whose_events_have_expired(
     await forget_attempts()
     after = await tables.everything()
     counts = ("queue_depths", "job_counts")
-    for table in ("jobs", "job_tags", "job_dependencies", *counts, "projection_position"):
+    for table in ("jobs", "job_steps", "job_tags", "job_dependencies", *counts, "projection_position"):
         assert after[table] == before[table], table
     story.enqueue("alpha/after")
     write(log, story)

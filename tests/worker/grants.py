@@ -20,6 +20,7 @@ def granted(
     lease_expiry: Instant = Instant(0),
     cancel_requested: bool = False,
     returned: int | None = None,
+    waits: int | None = None,
 ) -> Grant:
     """A job with a lease."""
     return Grant(
@@ -33,4 +34,5 @@ def granted(
         cancel_requested=cancel_requested,
         due_time=Instant(0),
         returned=returned or UNSET,
+        waits=waits or UNSET,
     )

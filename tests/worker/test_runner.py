@@ -43,6 +43,7 @@ class Jobs:
         self._loop = asyncio.get_running_loop()
         self.runner = Runner(
             self.registry,
+            worker_id="worker",
             loop=self._loop,
             cancel_by_exception=cancel_by_exception,
             client=Harness(App()).client,
@@ -135,6 +136,7 @@ async def test_an_unknown_job_is_returned_for_ten_minutes_with_varying_delays() 
         assert max(due_times) <= wall_clock() + 1.5 * seconds * SECOND
         assert due_times != sorted(due_times)
     assert isinstance(await jobs.run("new", returned=15), Unroutable)
+    assert isinstance(await jobs.run("new", returned=15, waits=1), ReturnedOutcome), "waits do not count"
 
 
 @pytest.mark.parametrize(

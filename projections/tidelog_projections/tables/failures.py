@@ -21,6 +21,7 @@ from tidelog_events.transitions import (
     Quarantined,
     Requeued,
     RetryScheduled,
+    Returned,
     Succeeded,
 )
 from tidelog_projections.postgres.statements import Row, names, storable, unnest
@@ -102,7 +103,8 @@ class FailureChanges:
         """Note a failed attempt. `before` and the result are why the job's last attempt failed, if it did."""
         error_of = _ERRORS.get(type(event))
         if error_of is None:
-            return None if type(event) in _FORGET_FAILURE else before
+            is_wait = type(event) is Returned and event.wait is not None  # the job no longer retries
+            return None if is_wait or type(event) in _FORGET_FAILURE else before
         error = error_of(event)
         return self.add(event.queue, event.wire_name, error, event.at, has_ended=event.state.is_terminal)
 

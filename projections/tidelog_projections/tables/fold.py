@@ -9,7 +9,7 @@ What runs for each event compares types: because of their metaclass, `isinstance
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Final, NamedTuple, TypeAlias
@@ -32,6 +32,7 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import JobState
+from tidelog_events.steps import StepRecord
 from tidelog_events.transitions import (
     AuditSpec,
     BatchClosed,
@@ -39,6 +40,7 @@ from tidelog_events.transitions import (
     ConcurrencyLimitSet,
     Enqueued,
     JobEvent,
+    JobSignalled,
     JobTransition,
     KeyLimitSet,
     Leased,
@@ -57,6 +59,7 @@ from tidelog_events.workflow_record import JOIN_WIRE_NAME
 from tidelog_projections.postgres.statements import storable, storable_tags
 from tidelog_projections.tables.failures import FailureChanges, JobFailure
 from tidelog_projections.tables.history import STORED_STEPS, FirstSteps, History
+from tidelog_projections.tables.job_steps import JobStepChanges
 from tidelog_projections.tables.schedules import ScheduleChanges
 from tidelog_projections.tables.statistics import ActivityChanges, NameLimit
 from tidelog_projections.tables.workers import WorkerChanges
@@ -201,6 +204,7 @@ class Changes:
         self.counts: Counter[tuple[str, QueueName, JobState]] = Counter()
         names = names or NameLimit()
         self.failures = FailureChanges(names)
+        self.job_steps = JobStepChanges()
         self.workers = WorkerChanges()
         self.workflows = WorkflowChanges()
         self.activity = ActivityChanges(
@@ -227,7 +231,7 @@ class Changes:
         if event.AUDIT is not None and not _is_automatic(event):
             self._add_audit(event, event.AUDIT)
 
-    def put(self, record: JobRecord, parents: tuple[JobId, ...]) -> None:
+    def put(self, record: JobRecord, parents: tuple[JobId, ...], steps: Iterable[StepRecord] = ()) -> None:
         """Add the record of a job that has no row yet, for a rebuild."""
         record.tags = storable_tags(record.tags)
         record.wire_name = storable(record.wire_name)
@@ -240,6 +244,7 @@ class Changes:
             )
         self.partition_of[record.queue] = record.partition
         self.workers.restore(record)
+        self.job_steps.put(record.job_id, steps)
 
     def _add_audit(self, event: Transition, audit: AuditSpec) -> None:
         self.audit.append(
@@ -265,6 +270,8 @@ class Changes:
             change.is_changed = True
             if type(event) is Succeeded:
                 change.output = change.record.output
+            elif type(event) in JobStepChanges.EVENTS:
+                self.job_steps.add(event)
         failure = self.failures.record(event, change.failure)
         is_of_row = False
         if change.record is not None:
@@ -279,7 +286,7 @@ class Changes:
                 change.failure = failure
                 change.is_changed = True
         self.workers.add(event)
-        if type(event) is Rescheduled:
+        if type(event) is Rescheduled or type(event) is JobSignalled:
             self.activity.reschedule(event)
         if isinstance(event, JobTransition):
             self.activity.add(event)
@@ -294,6 +301,7 @@ class Changes:
                 return
             # The purge of the earlier job with this id is among the rejected records.
             change.delete(event)
+            self.job_steps.forget(event.job_id)
         change.record = JobRecord.created(event)
         change.record.wire_name = storable(event.wire_name)
         change.record.tags = storable_tags(event.tags)
@@ -303,6 +311,7 @@ class Changes:
     def _add_purge(self, event: Purged) -> None:
         self.partition_of[event.queue] = event.partition
         self.jobs.setdefault(event.job_id, JobChange()).delete(event)
+        self.job_steps.forget(event.job_id)
 
     def _add_queue_event(self, event: QueueEvent) -> None:
         settings = self.queues.get(event.queue) or QueueRow(queue=event.queue, partition=event.partition)

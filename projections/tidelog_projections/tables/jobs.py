@@ -130,13 +130,15 @@ async def read_jobs(
 
 DELETIONS: Final = (("job_id", "text"), ("sequence", "bigint"), ("purged_at", "timestamptz"))
 """The columns of `Deletion`."""
-# Tags and parents have no sequence. They are deleted with the row of their job, or if the job has no row.
+# Tags, parents and recorded steps have no sequence. They are deleted with the row of their job, or if
+# the job has no row.
 _DELETE: Final = f"""
 WITH deleted AS (SELECT * FROM {unnest(DELETIONS)}),
 kept AS (SELECT d.job_id FROM deleted d JOIN jobs j ON j.job_id = d.job_id AND j.sequence >= d.sequence),
 gone AS (SELECT job_id FROM deleted EXCEPT SELECT job_id FROM kept),
 steps AS (DELETE FROM {{steps}} t USING deleted d WHERE t.job_id = d.job_id),
 tags AS (DELETE FROM job_tags t USING gone WHERE t.job_id = gone.job_id),
+recorded AS (DELETE FROM job_steps s USING gone WHERE s.job_id = gone.job_id),
 parents AS (DELETE FROM job_dependencies d USING gone WHERE d.job_id = gone.job_id)
 DELETE FROM jobs j USING gone WHERE j.job_id = gone.job_id
 """
@@ -186,6 +188,7 @@ async def write_jobs(connection: Connection, changes: Changes) -> None:
         await execute_columns(connection, _UPDATE, _arrays(changed, CHANGING_COLUMNS))
     await _write_tags_and_parents(connection, changes)
     await _write_steps(connection, changes)
+    await changes.job_steps.write(connection)
 
 
 def _arrays(changes: list[JobChange], fields: tuple[JobColumn, ...]) -> list[list[object]]:

@@ -13,6 +13,7 @@ from tidelog_events.states import JobState
 from tidelog_events.transitions import (
     DeadLettered,
     Enqueued,
+    JobSignalled,
     JobTransition,
     Leased,
     LeaseExpired,
@@ -279,9 +280,10 @@ class ActivityChanges:
             name = OTHER
         return self._windows[event.at - event.at % length, length // SECOND, event.queue, name]
 
-    def reschedule(self, event: Rescheduled) -> None:
+    def reschedule(self, event: Rescheduled | JobSignalled) -> None:
         """Measure the waiting time from the new due time on."""
-        self._due_or_leased_at[event.job_id] = event.due_time
+        if event.due_time is not None:
+            self._due_or_leased_at[event.job_id] = event.due_time
 
     def rows(self) -> Iterator[Row]:
         """A row for each window, for `ADD_ACTIVITY`."""

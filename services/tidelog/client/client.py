@@ -25,6 +25,7 @@ from tidelog.client.errors import (
     Duplicate,
     InvalidCommand,
     NoProjection,
+    PayloadTooLarge,
     ScheduleNotFound,
     WaitTimeout,
     unexpected_reply,
@@ -52,6 +53,7 @@ from tidelog.encryption.envelope import Place
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
 from tidelog.why import Why, ask_why
+from tidelog_events.bounds import MAX_STEP_BYTES
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import (
     Cancel,
@@ -61,6 +63,7 @@ from tidelog_events.commands import (
     PauseJob,
     PauseQueue,
     Purge,
+    RecordStep,
     RemoveSchedule,
     Requeue,
     Reschedule,
@@ -71,6 +74,7 @@ from tidelog_events.commands import (
     SetConcurrencyLimit,
     SetKeyLimit,
     SetRateLimit,
+    SignalJob,
     TriggerSchedule,
 )
 from tidelog_events.identity import (
@@ -86,7 +90,7 @@ from tidelog_events.identity import Sequence as EventSequence
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
-from tidelog_events.replies import Reply, Result, SignalReply, TriggerReply
+from tidelog_events.replies import Reply, Result, SignalReply, StepReply, TriggerReply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
@@ -97,6 +101,7 @@ from tidelog_projections.read.jobs import JobFilter
 RowT = TypeVar("RowT", JobRecord, ScheduleView)
 Explain: TypeAlias = Callable[[JobId], Awaitable[Why]]
 CancelResult: TypeAlias = Literal[Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED]
+SignalResult: TypeAlias = Literal[Result.OK, Result.DUPLICATE, Result.NOT_WAITING]
 
 
 class Client:
@@ -109,8 +114,8 @@ class Client:
     Each method that sends a command may raise these errors, besides those in its own description:
         LogUnavailable: the log cannot be reached. Nothing was sent.
         ReplyTimeout: no engine replied in time, but one may still process the command. Enqueues, schedule
-            triggers and the closing of batches are sent a second time before this error, which is safe. Other
-            commands are sent once.
+            triggers, `signal_job` and the closing of batches are sent a second time before this error, which
+            is safe. Other commands are sent once.
         ClientClosed: the client was closed before or during the call.
 
     With encryption, calls that write or read the values of jobs may also raise `KeyStoreUnavailable`.
@@ -450,6 +455,8 @@ class Client:
         self,
         job_id: str,
         *,
+        from_step: str | None = None,
+        fresh: bool = False,
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
@@ -457,8 +464,11 @@ class Client:
     ) -> None:
         """Run a dead-lettered or quarantined job again, now. Takes the arguments of `cancel`.
 
+        It keeps its steps and its cursor. `from_step` drops that step, those that were recorded after it, and
+        the cursor. `fresh` drops all.
+
         Raises:
-            NotRequeueable: the job is in another state or does not exist.
+            NotRequeueable: the job is in another state, does not exist, or has no such step.
             JobChanged: as for `cancel`.
         """
         timeout = in_seconds(timeout)
@@ -467,6 +477,8 @@ class Client:
             job_id,
             timeout,
             Result.REQUEUED,
+            from_step=from_step,
+            fresh=fresh,
             actor=actor,
             command_id=command_id,
             if_version=if_version,
@@ -696,6 +708,54 @@ class Client:
             if not reply.more:
                 return count
 
+    async def signal_job(
+        self,
+        job_id: str,
+        name: str,
+        payload: object = None,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> SignalResult:
+        """Send a signal to the `ctx.wait_for` of one job. It is stored, so it may come before the wait.
+
+        Args:
+            job_id: the job.
+            name: as in `ctx.wait_for`.
+            payload: a JSON value, a model or a dataclass, of up to 64 KiB.
+            actor: who sends it.
+            command_id: a repeated call with the same one returns `Ok` again. Random by default.
+            timeout: seconds to wait for the reply.
+
+        Returns:
+            `Ok`; `Duplicate` if the name has a value or has timed out; `NotWaiting` if the job has ended or
+            does not exist.
+
+        Raises:
+            InvalidCommand: an argument is malformed.
+            PayloadTooLarge: the payload is too large, or the job has no room for another step.
+        """
+        from tidelog.client.values import UnfitValue, value_type  # pydantic takes long to import
+
+        timeout = in_seconds(timeout)
+        command = check_command(SignalJob, job_id=job_id, name=name, actor=actor, command_id=command_id)
+        try:
+            command.payload = value_type(Any).encode(payload)
+        except UnfitValue as error:
+            raise InvalidCommand("payload", f"payload {error}") from None
+        what, size = f"signal {name!r} to {job_id}", len(command.payload)
+        if size > MAX_STEP_BYTES:
+            raise PayloadTooLarge(
+                job_id, size, message=f"The {what} has {size} bytes; the limit is {MAX_STEP_BYTES}."
+            )
+        reply = await self._dispatcher.execute(command, what, timeout, repeat=True)
+        if isinstance(reply, StepReply) and reply.result is Result.PAYLOAD_TOO_LARGE:
+            raise PayloadTooLarge(job_id, size, message=f"The {what} was not stored: {reply.message}.")
+        if reply.result not in get_args(SignalResult):
+            raise unexpected_reply(reply, what)
+        return cast("SignalResult", reply.result)
+
     async def pause_queue(
         self,
         queue: str,
@@ -786,7 +846,7 @@ class Client:
         For programs that pass on the commands of others. An `Enqueue` must have a `job_id`.
         """
         timeout = in_seconds(timeout)
-        is_safe = isinstance(command, Enqueue | TriggerSchedule)
+        is_safe = isinstance(command, Enqueue | TriggerSchedule | RecordStep | SignalJob)
         return await self._dispatcher.execute(command, f"the command {command.TYPE}", timeout, repeat=is_safe)
 
     async def execute_enqueues(

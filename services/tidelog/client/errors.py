@@ -124,12 +124,15 @@ class NotCancellable(_WithoutEffect):
 
 
 class NotRequeueable(_WithoutEffect):
-    """The job is neither dead-lettered nor quarantined, does not exist, or its unique key is taken."""
+    """The job is neither dead-lettered nor quarantined, does not exist, or its unique key is taken.
+
+    Or it has not recorded the step in `from_step`.
+    """
 
     result = Result.NOT_REQUEUEABLE
     reason = (
-        "cannot be requeued: it is neither DeadLettered nor Quarantined, it does not exist, or another job "
-        "has its unique key."
+        "cannot be requeued: it is neither DeadLettered nor Quarantined, it does not exist, another job "
+        "has its unique key, or it has not recorded the step to start from."
     )
 
 
@@ -192,6 +195,11 @@ WITHOUT_EFFECT: Final = {
         NotOpen,
     )
 }
+UNUSED_SIGNAL: Final = {
+    Result.DUPLICATE: "The signal was not stored: its name has a value already, or has timed out.",
+    Result.NOT_WAITING: "The signal was not stored: the job has ended, or there is no such job.",
+}
+"""What the results of `signal_job` mean, for the command line and the API."""
 
 
 class ScheduleNotFound(CommandRefused):

@@ -60,10 +60,11 @@ class PayloadTooLarge(CommandRefused):
 
     result = Result.PAYLOAD_TOO_LARGE
 
-    def __init__(self, job_id: str, size: int, *, is_encrypted: bool = False) -> None:
+    def __init__(self, job_id: str, size: int, *, is_encrypted: bool = False, message: str = "") -> None:
         form = "once it is encrypted" if is_encrypted else "of compact JSON"
         super().__init__(
-            f"The payload of {job_id} has {size} bytes {form}; the limit is {MAX_PAYLOAD_BYTES}. "
+            message
+            or f"The payload of {job_id} has {size} bytes {form}; the limit is {MAX_PAYLOAD_BYTES}. "
             "Store the data elsewhere and enqueue a reference to it."
         )
         self.job_id = job_id

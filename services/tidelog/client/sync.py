@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Protocol, Self, Unpack
 
 from tidelog.client.blocking import BlockingClient
-from tidelog.client.client import CancelResult, Client
+from tidelog.client.client import CancelResult, Client, SignalResult
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.job_query import BulkOptions, BulkResult, JobFilters
 from tidelog.client.job_request import JobRequest
@@ -248,6 +248,8 @@ class SyncClient(BlockingClient):
         self,
         job_id: str,
         *,
+        from_step: str | None = None,
+        fresh: bool = False,
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
@@ -255,12 +257,17 @@ class SyncClient(BlockingClient):
     ) -> None:
         """Run a dead-lettered or quarantined job again, now. Takes the arguments of `cancel`.
 
+        It keeps its steps and its cursor. `from_step` drops that step, those that were recorded after it, and
+        the cursor. `fresh` drops all.
+
         Raises:
-            NotRequeueable: the job is in another state or does not exist.
+            NotRequeueable: the job is in another state, does not exist, or has no such step.
             JobChanged: as for `cancel`."""
         self._call(
             Client.requeue,
             job_id=job_id,
+            from_step=from_step,
+            fresh=fresh,
             if_version=if_version,
             actor=actor,
             command_id=command_id,
@@ -476,6 +483,43 @@ class SyncClient(BlockingClient):
             queue=queue,
             data_key=data_key,
             actor=actor,
+            timeout=timeout,
+        )
+
+    def signal_job(
+        self,
+        job_id: str,
+        name: str,
+        payload: object = None,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> SignalResult:
+        """Send a signal to the `ctx.wait_for` of one job. It is stored, so it may come before the wait.
+
+        Args:
+            job_id: the job.
+            name: as in `ctx.wait_for`.
+            payload: a JSON value, a model or a dataclass, of up to 64 KiB.
+            actor: who sends it.
+            command_id: a repeated call with the same one returns `Ok` again. Random by default.
+            timeout: seconds to wait for the reply.
+
+        Returns:
+            `Ok`; `Duplicate` if the name has a value or has timed out; `NotWaiting` if the job has ended or
+            does not exist.
+
+        Raises:
+            InvalidCommand: an argument is malformed.
+            PayloadTooLarge: the payload is too large, or the job has no room for another step."""
+        return self._call(
+            Client.signal_job,
+            job_id=job_id,
+            name=name,
+            payload=payload,
+            actor=actor,
+            command_id=command_id,
             timeout=timeout,
         )
 

@@ -14,7 +14,7 @@ import msgspec
 
 from tidelog.core.archive import Archive
 from tidelog.core.entities import REMOTE_DEPENDENTS, Job, RemoteDependent, Table
-from tidelog.core.evolve import index_job, index_live_job
+from tidelog.core.evolve import index_job, index_live_job, index_timeouts
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
 from tidelog_events.cron import BUNDLED, ZoneDatabase
@@ -264,6 +264,7 @@ def _rebuild_indexes(state: PartitionState) -> None:
         index_job(state, job)
         if not job.state.is_terminal:
             index_live_job(state, job)
+            index_timeouts(state, job)
         elif state.jobs.archive is not None:
             state.jobs.evictable.add(job.job_id)
         if job.schedule_id is not None:

@@ -1,8 +1,8 @@
 """Checkpoints the entries of jobs lazily, and completes them from the events (docs/adr/0013).
 
 Most jobs end within seconds. So an enqueue, a lease or a renewal is *deferred*: it does not write the job's
-entry, but makes the job *dirty*. Every other event writes the entry in its own transaction. Dirty jobs are
-checkpointed about once a minute.
+entry, but makes the job *dirty*. So are steps and cursors, of which a job may have many. Every other event
+writes the entry in its own transaction. Dirty jobs are checkpointed about once a minute.
 
 The guarantee: the entries, plus the events from `DirtyJobs.first_event` on, give every job exactly. Each
 transaction stores that sequence. It assumes that a deferred event carries all that it changes in the entry.
@@ -25,7 +25,15 @@ from tidelog_events.identity import (
 )
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
-from tidelog_events.transitions import Enqueued, JobEvent, Leased, LeaseRenewed, Transition
+from tidelog_events.transitions import (
+    CursorSaved,
+    Enqueued,
+    JobEvent,
+    Leased,
+    LeaseRenewed,
+    StepRecorded,
+    Transition,
+)
 from tidelog_events.wire import encode
 
 _INTERVAL: Final = 60 * SECOND
@@ -34,6 +42,8 @@ _MAX_INTERVAL: Final = 120 * SECOND
 _MAX_EVENTS: Final = 200_000
 """A busy engine checkpoints them after 120 s or 200,000 events, whichever comes first."""
 
+_DEFERRED: Final = frozenset({Leased, LeaseRenewed, StepRecorded, CursorSaved})
+
 RecordT = TypeVar("RecordT", bound=JobRecord)
 
 
@@ -41,7 +51,7 @@ def _is_deferred(event: Transition) -> bool:
     """Whether the event only makes its job dirty, because `replay` can apply it."""
     if type(event) is Enqueued:
         return not event.parents and not event.state.is_terminal
-    return type(event) is Leased or type(event) is LeaseRenewed
+    return type(event) in _DEFERRED
 
 
 def outlasts_checkpoint(job: Job, queue: Queue) -> bool:
@@ -96,6 +106,8 @@ class DirtyJobs:
                 job = self._jobs[event.job_id]
                 job.ordinal = event.ordinal
                 job.set_lease(event)
+            elif isinstance(event, StepRecorded | CursorSaved):
+                self._jobs[event.job_id].update_journal(event)
             self._add(event)
 
     def checkpoint(self, now: Instant, sequence: Sequence, room: int) -> int:

@@ -14,6 +14,7 @@ from tidelog.core.queue import ParkedClaim, Queue
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.instants import later
+from tidelog_events.jsontext import NULL
 from tidelog_events.replies import ClaimReply, Grant
 from tidelog_events.specs import copy_job_spec
 from tidelog_events.states import LEASED
@@ -21,6 +22,9 @@ from tidelog_events.transitions import Leased
 from tidelog_events.wire import constructor
 
 _new_grant: Final = constructor(Grant)
+
+_MAX_STEP_BYTES: Final = 8 * 1024 * 1024
+"""A claim gets no more jobs once their steps are this large, so that its transaction stays short."""
 
 
 def claim(decision: Decision, command: Claim) -> None:
@@ -112,6 +116,7 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
     """Lease due jobs in claim order: as many as the claim asks for, and as the queue has room for."""
     expiry = later(decision.now, command.lease_seconds)
     grants: list[Grant] = []
+    step_bytes = 0
     for _ in range(min(command.max_jobs, MAX_CLAIMED_JOBS, queue.room_at(decision.now))):
         job = queue.take_due(decision.now)
         if job is None:
@@ -131,6 +136,8 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
             )
         )
         grants.append(_grant_of(job))
+        if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
+            break
     return grants
 
 
@@ -153,6 +160,9 @@ def _grant_of(job: Job) -> Grant:
         member_of=job.member_of,
     )
     copy_job_spec(job, grant)
+    if (journal := job.journal) is not None:
+        grant.waits, grant.steps = journal.waits or UNSET, journal.values() or UNSET
+        grant.cursor = UNSET if journal.cursor == NULL else journal.cursor
     return grant
 
 

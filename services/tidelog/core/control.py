@@ -107,9 +107,14 @@ def requeue(decision: Decision, command: Requeue) -> None:
     job = _find(decision, command, REQUEUEABLE_STATES, Result.NOT_REQUEUEABLE)
     if job is None:
         return
-    if job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
+    steps = [] if job.journal is None else list(job.journal.steps)
+    is_key_taken = job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key)
+    if is_key_taken or command.from_step not in (None, *steps):
         decision.reply(command, Result.NOT_REQUEUEABLE)
         return
+    kept_steps = 0 if command.fresh else None
+    if command.from_step is not None:
+        kept_steps = steps.index(command.from_step)
     decision.emit(
         Requeued(
             **decision.transition_fields(job),
@@ -117,6 +122,7 @@ def requeue(decision: Decision, command: Requeue) -> None:
             state=JobState.AWAITING_PARENT if SIGNAL.is_closed(job) else JobState.SCHEDULED,
             attempt=0,
             due_time=decision.now,
+            kept_steps=kept_steps,
         )
     )
     decision.wake_claims(job.queue)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidelog.core import batches, control, schedules, signals
+from tidelog.core import batches, control, schedules, signals, steps
 from tidelog.core.claim import claim, end_waits, serve_parked, wake_due_queues
 from tidelog.core.decision import Decision, Position, Rules
 from tidelog.core.dependencies import (
@@ -46,6 +46,7 @@ RULES: Final[Rules] = {
     Report: report,
     **control.RULES,
     **signals.RULES,
+    **steps.RULES,
     **batches.RULES,
     **schedules.RULES,
 }

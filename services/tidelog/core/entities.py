@@ -12,10 +12,11 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
+from tidelog.core.journal import Journal
 from tidelog.core.messages import LinkParent
 from tidelog.core.rate import TokenBucket
 from tidelog_events.codec import encode_command
-from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive
+from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
 from tidelog_events.identity import (
     NO_SEQUENCE,
     ClientId,
@@ -27,7 +28,7 @@ from tidelog_events.identity import (
 from tidelog_events.instants import Instant, later
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
-from tidelog_events.transitions import Enqueued, Leased
+from tidelog_events.transitions import CursorSaved, Enqueued, JobEvent, Leased, StepRecorded
 from tidelog_events.wire import Message
 
 K = TypeVar("K", bound=str)
@@ -36,7 +37,7 @@ V = TypeVar("V", bound=Message)
 HeapEntry: TypeAlias = tuple[Instant, Sequence, JobId]
 """When a job is due, its enqueue sequence and its id. Ids are reused, enqueue sequences are not."""
 
-HeldCommand: TypeAlias = Enqueue | GuardedCommand | CloseBatch
+HeldCommand: TypeAlias = Enqueue | GuardedCommand | CloseBatch | SignalJob
 """A command that may have to wait for a pending enqueue."""
 
 REMOTE_DEPENDENTS: Final = ">"
@@ -84,6 +85,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         member_failure: for a batch, how the first member ended that did not succeed.
         revived_at: for a batch, the sequence of its last `revived`. It counts the first end of a member after
             that.
+        journal: its steps, cursor and waits; None if it has never had any.
     """
 
     # Its name in the entry is "changed", because "version" is the tag there.
@@ -103,6 +105,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     joined: int = 0
     member_failure: JobState | None = None
     revived_at: Sequence = Sequence(0)
+    journal: Journal | None = None
 
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
@@ -128,6 +131,13 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         self.lease = event.sequence
         self.lease_command_id = event.cause_command_id
         self.lease_reply_to = event.reply_to
+
+    def update_journal(self, event: JobEvent) -> None:
+        """Apply an event to the journal, after `apply`. The first step, cursor or wait creates it."""
+        if self.journal is None and (self.wait is not None or isinstance(event, StepRecorded | CursorSaved)):
+            self.journal = Journal()
+        if self.journal is not None:
+            self.journal.apply(event)
 
     def start_signal_timeout(self, now: Instant) -> None:
         """Set the deadline, if the job waits only for its signal."""

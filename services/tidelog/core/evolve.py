@@ -21,8 +21,10 @@ from tidelog_events.states import LEASED, REQUEUEABLE_STATES, SCHEDULED, JobStat
 from tidelog_events.transitions import (
     JOB_EVENT_CLASSES,
     ConcurrencyLimitSet,
+    CursorSaved,
     Enqueued,
     JobEvent,
+    JobSignalled,
     JobTransition,
     KeyLimitSet,
     Leased,
@@ -36,16 +38,20 @@ from tidelog_events.transitions import (
     QueueResumed,
     RateLimitSet,
     Requeued,
+    Returned,
     Revived,
     ScheduleEvent,
     SchedulePut,
     ScheduleRemoved,
     Signalled,
+    StepRecorded,
     Transition,
 )
 
 _REORDERING: Final = frozenset(cls for cls in JOB_EVENT_CLASSES if not ORDER_FIELDS.isdisjoint(cls.CHANGES))
 """The events that may move a job in the claim order."""
+_OPENING_JOURNAL: Final = frozenset({StepRecorded, JobSignalled, CursorSaved, Returned})
+"""The events that may give a job its journal."""
 
 
 class ImpossibleEvent(RuntimeError):
@@ -98,6 +104,15 @@ def index_live_job(state: PartitionState, job: Job) -> None:
         state.queue(job.queue).add_holder(job.unique_key, job.job_id)
 
 
+def index_timeouts(state: PartitionState, job: Job) -> None:
+    """Set the timer for the signals that a job's handler has waited for.
+
+    It is the timer of the signal gate, which a job has passed before its handler runs.
+    """
+    if job.journal is not None and job.state is not JobState.AWAITING_PARENT:
+        state.signal_timers.set(job.timer_key, job.journal.next_timeout)
+
+
 def _create_job(state: PartitionState, event: Enqueued) -> None:
     job = Job.enqueued(event)
     state.jobs[job.job_id] = job
@@ -143,6 +158,9 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
     before, owner, version = job.state, job.lease_owner, job.version
     job.apply(event)
     state.dirty.track(event)
+    if job.journal is not None or type(event) in _OPENING_JOURNAL:
+        job.update_journal(event)
+        index_timeouts(state, job)
     if isinstance(event, JobTransition):
         job.ordinal = event.ordinal
         if before.is_terminal:

@@ -9,13 +9,14 @@ from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.entities import Job
 from tidelog.core.unique import yield_to_newer
 from tidelog_events.causes import lease_expired, too_many_expiries
-from tidelog_events.commands import Claim, Heartbeat, LeaseRow
+from tidelog_events.commands import Claim, Heartbeat, LeaseRow, Report
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, later
+from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import HeartbeatReply, LeaseResult
 from tidelog_events.specs import Progress
 from tidelog_events.states import LEASED, JobState
-from tidelog_events.transitions import LeaseExpired, LeaseRenewed
+from tidelog_events.transitions import CursorSaved, LeaseExpired, LeaseRenewed
 
 
 def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow) -> Job | None:
@@ -55,6 +56,22 @@ def renew(
     )
 
 
+def save_cursor(decision: Decision, job: Job, command: Heartbeat | Report, cursor: JsonBytes | None) -> None:
+    """Store the cursor of a running job, unless it has that one already."""
+    cursor = cursor or NULL
+    if cursor != (NULL if job.journal is None else job.journal.cursor):
+        decision.emit(
+            CursorSaved(
+                **decision.job_fields(job),
+                actor=command.actor,
+                state=job.state,
+                attempt=job.attempt,
+                worker_id=command.worker_id,
+                cursor=cursor,
+            )
+        )
+
+
 def heartbeat(decision: Decision, command: Heartbeat) -> None:
     """Renew the leases that the worker still holds. The reply says for each row whether it was renewed."""
     expiry = later(decision.now, command.lease_seconds)
@@ -63,6 +80,8 @@ def heartbeat(decision: Decision, command: Heartbeat) -> None:
         job = leased_job(decision, command.worker_id, row)
         if job is not None:
             renew(decision, job, command, expiry, row.progress)
+            if row.cursor is not UNSET:
+                save_cursor(decision, job, command, row.cursor)
         rows.append(
             LeaseResult(
                 job_id=row.job_id,

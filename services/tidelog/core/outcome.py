@@ -10,7 +10,8 @@ from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.entities import Job
 from tidelog.core.followups import start_follow_ups
-from tidelog.core.lease import leased_job
+from tidelog.core.lease import leased_job, save_cursor
+from tidelog.core.steps import begin_wait
 from tidelog.core.unique import yield_to_newer
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
 from tidelog_events.causes import CancelCause
@@ -21,12 +22,14 @@ from tidelog_events.commands import (
     Report,
     ReturnedOutcome,
     Success,
+    UnfinishedOutcome,
     Unroutable,
 )
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, later
 from tidelog_events.replies import ReportReply, Result, RowResult
 from tidelog_events.states import SUCCEEDED, JobState
+from tidelog_events.steps import JobWait
 from tidelog_events.transitions import (
     Cancelled,
     DeadLettered,
@@ -49,6 +52,7 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
     if job is None:
         return RowResult.STALE_LEASE
     follow_ups: tuple[JobId, ...] = ()
+    wait = None
     if isinstance(row, Success):
         if len(row.output) > MAX_OUTPUT_BYTES:
             return RowResult.OUTPUT_TOO_LARGE
@@ -57,7 +61,32 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
             if started is None:
                 return RowResult.FOLLOW_UP_REFUSED
             follow_ups = started
+    elif isinstance(row, ReturnedOutcome) and row.wait is not None:
+        if not job.cancel_requested:
+            wait = begin_wait(decision, command, job, row.wait, row.next_due)
+            if wait is None:
+                return RowResult.WAIT_REFUSED
+        else:
+            row = CancelledOutcome(job_id=row.job_id, attempt=row.attempt)
+    if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:
+        save_cursor(decision, job, command, row.cursor)
+    decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
+    if job.unique_key is not None:
+        yield_to_newer(decision, job)
+    decision.wake_claims(job.queue)
+    if job.state.is_terminal:
+        resolve_dependents(decision, job)
+    return RowResult.APPLIED
 
+
+def _event_of(
+    decision: Decision,
+    command: Report,
+    job: Job,
+    row: Outcome,
+    follow_ups: tuple[JobId, ...],
+    wait: JobWait | None,
+) -> JobTransition:
     fields: Any = decision.transition_fields(job)
     fields["actor"], fields["worker_id"], fields["attempt"] = command.actor, command.worker_id, job.attempt
     now = decision.now
@@ -83,16 +112,11 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
             )
         case ReturnedOutcome():
             due = now if row.next_due is None else row.next_due
-            event = Returned(state=JobState.SCHEDULED, due_time=due, reason=row.reason, **fields)
+            due = due if wait is None else wait.until
+            event = Returned(state=JobState.SCHEDULED, due_time=due, reason=row.reason, wait=wait, **fields)
         case _:
             assert_never(row)
-    decision.emit(event)
-    if job.unique_key is not None:
-        yield_to_newer(decision, job)
-    decision.wake_claims(job.queue)
-    if job.state.is_terminal:
-        resolve_dependents(decision, job)
-    return RowResult.APPLIED
+    return event
 
 
 def _retry_at(decision: Decision, job: Job, row: Failure) -> Instant | None:

@@ -8,6 +8,7 @@ from typing import Final
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.gates import SIGNAL, waits
+from tidelog.core.steps import time_out_signals
 from tidelog_events.bounds import MAX_SIGNAL_BYTES
 from tidelog_events.commands import SendSignal
 from tidelog_events.replies import Result, SignalReply
@@ -47,9 +48,11 @@ def send_signal(decision: Decision, command: SendSignal) -> None:
 
 
 def expire_signals(decision: Decision, limit: int) -> None:
-    """Dead-letter the jobs whose signal did not come in time."""
+    """Dead-letter the jobs whose signal did not come in time. If a handler waits, record the timeout."""
     for _, job_id in decision.state.signal_timers.take_due(decision.now, limit):
         job = decision.state.jobs.get(job_id)
+        if job is not None:
+            time_out_signals(decision, job)
         if job is None or job.signal is None or not SIGNAL.is_closed(job):
             continue  # the cascade of an earlier one has cancelled it
         error = f"Signal '{job.signal.key}' did not come in time."

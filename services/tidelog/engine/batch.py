@@ -126,7 +126,7 @@ class CommitBatch:
         job, schedule = state.jobs.get(JobId(key)), state.schedules.get(ScheduleId(key))
         if job is not None and key in state.jobs.changed:
             self._changed.add(key)
-            self.size += len(job.payload) + len(job.output)
+            self.size += len(job.payload) + len(job.output) + (0 if job.journal is None else job.journal.size)
         if schedule is not None:
             self._changed.add(key)
             self.size += len(schedule.payload)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, Unpack
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeAlias, Unpack, overload
 
 from typing_extensions import TypeVar
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from tidelog.client.job_request import JobRequest
     from tidelog.client.newjob import FollowUpOptions
     from tidelog.client.sync import SyncClient
+    from tidelog.handler.steps import Steps
     from tidelog_events.record import JobRecord
 else:  # with this function, type checkers would accept any name
     __getattr__ = context_attribute
@@ -45,7 +47,10 @@ ReadProgress: TypeAlias = Callable[[], Progress]
 
 _OUTPUT_SECONDS: Final = 30.0
 """How long to wait for parents and members. The engine may start a job before Postgres has their ends."""
+_creating_steps: Final = threading.Lock()
 StateT_co = TypeVar("StateT_co", covariant=True, default=object)  # typing has no defaults before Python 3.13
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class InvalidTag(TidelogError):
@@ -137,6 +142,7 @@ class JobContext(Generic[StateT_co]):
         client: Client,
         sync_client: SyncClient,
         new_follow_up: NewFollowUp,
+        new_steps: Callable[[Grant], Steps],
         on_progress: Callable[[ReadProgress], None] = lambda _: None,
         cancelled: CancelSignal | None = None,
         state: StateT_co | None = None,
@@ -149,6 +155,8 @@ class JobContext(Generic[StateT_co]):
         self._grant = grant
         self._lease_expiry = grant.lease_expiry
         self._new_follow_up = new_follow_up
+        self._new_steps = new_steps
+        self.used_steps: Steps | None = None
         self._tags: dict[Tag, None] = {}
         self._follow_ups: dict[str, JsonBytes] = {}
         self._on_progress = on_progress
@@ -173,7 +181,7 @@ class JobContext(Generic[StateT_co]):
 
     @property
     def attempt(self) -> int:
-        """The number of this attempt, from 1. A requeue resets it."""
+        """The number of this attempt, from 1. Each wait ends an attempt, and a requeue resets the number."""
         return self._grant.attempt
 
     @property
@@ -281,6 +289,8 @@ class JobContext(Generic[StateT_co]):
                 `same_batch`, and the job is in no batch.
             InvalidCommand, PayloadTooLarge, WireNameTooLong: the job is malformed.
         """
+        if self.used_steps is not None:
+            self.used_steps.refuse_in_step("ctx.follow_up")
         if same_batch:
             if self.member_of is None:
                 raise InvalidFollowUp(f"same_batch needs a batch, and {self.job_id} is not a member of one.")
@@ -323,6 +333,98 @@ class JobContext(Generic[StateT_co]):
         if not self._has_announced_progress:
             self._has_announced_progress = True
             self._on_progress(self._read_progress)
+
+    @overload
+    async def step(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function and record what it returns. Later attempts get that value without the call.
+
+        If the worker dies between the call and the record, the function runs again. So give other systems
+        the job's id and the step's name as an idempotency key. If the function raises, nothing is recorded.
+
+        Args:
+            name: 1 to 200 printable characters, used once in an attempt.
+            function: async, or plain, which runs in a thread. The value is stored as JSON of up to 64 KiB,
+                and read back by the function's return annotation, also in the first attempt.
+            args, kwargs: passed to the function. They are not stored.
+
+        Raises:
+            InvalidStep: the name is in use, the value cannot be stored, or this is within another step.
+        """
+        return await self._steps.step(name, function, partial(function, *args, **kwargs))
+
+    @overload
+    def step_blocking(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    def step_blocking(
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    def step_blocking(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """As `step`, for handlers in threads."""
+        return self._steps.step_blocking(name, function, partial(function, *args, **kwargs))
+
+    @property
+    def cursor(self) -> Any:
+        """What `save_cursor` saved last, in this attempt or an earlier one. None before that."""
+        return self._steps.cursor
+
+    def save_cursor(self, value: object) -> None:
+        """Remember how far a loop is, for the next attempt. Call it as often as you like.
+
+        The cursor is sent with heartbeats and when the attempt ends. After a crash it is some seconds old.
+
+        Raises:
+            ValueError: the value is not plain JSON or has more than 8 KiB, or this is within a step.
+        """
+        self._steps.save_cursor(value)
+
+    async def sleep(self, name: str, duration: float | timedelta | datetime) -> None:
+        """End this attempt, and run the handler again after a duration or at a time. Then this returns.
+
+        The job needs no worker meanwhile, and the attempt is not charged. `name` is as for `step`.
+        """
+        await self._steps.waiting(partial(self._steps.sleep, name, duration))
+
+    def sleep_blocking(self, name: str, duration: float | timedelta | datetime) -> None:
+        """As `sleep`, for handlers in threads."""
+        self._steps.sleep(name, duration)
+
+    @overload
+    async def wait_for(self, name: str, payload_type: type[T], *, timeout: float | timedelta) -> T: ...
+    @overload
+    async def wait_for(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any: ...
+    async def wait_for(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any:
+        """The payload that `client.signal_job` has sent to this job. Until then, wait as `sleep` does.
+
+        Args:
+            name: of the signal. It may not be that of a step.
+            payload_type: converts the payload. Plain JSON values by default.
+            timeout: seconds from the first time that the job waits for this name.
+
+        Raises:
+            SignalTimeout: the signal did not come in time.
+        """
+        return await self._steps.waiting(partial(self._steps.wait_for, name, payload_type, timeout))
+
+    @overload
+    def wait_for_blocking(self, name: str, payload_type: type[T], *, timeout: float | timedelta) -> T: ...
+    @overload
+    def wait_for_blocking(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any: ...
+    def wait_for_blocking(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any:
+        """As `wait_for`, for handlers in threads."""
+        return self._steps.wait_for(name, payload_type, timeout)
+
+    @property
+    def _steps(self) -> Steps:
+        with _creating_steps:  # threads of one handler must share them
+            self.used_steps = self.used_steps or self._new_steps(self._grant)
+            return self.used_steps
 
     def raise_if_cancelled(self) -> None:
         """End the handler if it should stop. For handlers in threads, which cannot be interrupted.

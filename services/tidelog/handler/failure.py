@@ -17,8 +17,43 @@ from typing import Final
 from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply, apply_to_message
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog_events.bounds import MAX_TEXT_BYTES, cut_text
-from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_datetime, from_seconds, later
+from tidelog_events.instants import (
+    MAX_SECONDS,
+    Instant,
+    Micros,
+    NotAnInstant,
+    from_datetime,
+    from_seconds,
+    later,
+)
 from tidelog_events.spellings import in_seconds
+
+
+@dataclass(frozen=True, slots=True)
+class DueTime:
+    """When a handler wants to run again: at a time, or after a delay."""
+
+    at: Instant | None = None
+    delay: Micros = Micros(0)
+
+    @classmethod
+    def of(cls, what: str, delay: float | timedelta | None, at: datetime | None) -> DueTime:
+        """Check the arguments of `what`. Raises `ValueError`."""
+        if (delay is None) is (at is None):
+            raise ValueError(f"{what} needs either delay or at")
+        if at is not None:
+            try:
+                return cls(at=from_datetime(at))
+            except NotAnInstant as error:
+                raise ValueError(f"at={at!r} is not valid: {error}") from None
+        seconds = float(in_seconds(delay or 0))
+        if not (math.isfinite(seconds) and 0 <= seconds <= MAX_SECONDS):
+            raise ValueError(f"delay={delay!r} must be 0 to {MAX_SECONDS:,} seconds")
+        return cls(delay=from_seconds(seconds))
+
+    def from_now(self, now: Instant) -> Instant:
+        """The time, if the attempt ends now."""
+        return later(now, self.delay) if self.at is None else self.at
 
 
 class GiveUp(Exception):
@@ -55,23 +90,11 @@ class TryAgain(Exception):
         self, message: str = "", *, delay: float | timedelta | None = None, at: datetime | None = None
     ) -> None:
         super().__init__(message)
-        if (delay is None) is (at is None):
-            raise ValueError("TryAgain needs either delay or at")
-        if at is not None:
-            try:
-                self._at: Instant | None = from_datetime(at)
-            except NotAnInstant as error:
-                raise ValueError(f"at={at!r} is not valid: {error}") from None
-            return
-        self._at = None
-        seconds = float(in_seconds(delay or 0))
-        if not (math.isfinite(seconds) and 0 <= seconds <= MAX_SECONDS):
-            raise ValueError(f"delay={delay!r} must be 0 to {MAX_SECONDS:,} seconds")
-        self._delay = from_seconds(seconds)
+        self._due_time = DueTime.of("TryAgain", delay, at)
 
     def due(self, now: Instant) -> Instant:
         """When the next attempt is due."""
-        return later(now, self._delay) if self._at is None else self._at
+        return self._due_time.from_now(now)
 
 
 def next_due(error: BaseException, now: Instant) -> NextDue:

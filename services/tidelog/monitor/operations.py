@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from tidelog.client.checking import check_command, check_job_id
-from tidelog.client.errors import WITHOUT_EFFECT, Duplicate, InvalidCommand, ScheduleNotFound
+from tidelog.client.errors import UNUSED_SIGNAL, WITHOUT_EFFECT, Duplicate, InvalidCommand, ScheduleNotFound
 from tidelog.client.rerun import copy_of
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.gate import refuse
@@ -16,7 +16,7 @@ from tidelog.monitor.problems import STATUS_OF_RESULT, Problem
 from tidelog_events import commands
 from tidelog_events.commands import Command, JobCommand, ScheduleCommand
 from tidelog_events.identity import queue_of
-from tidelog_events.replies import EnqueueReply, InvalidReply, Reply, Result, SignalReply
+from tidelog_events.replies import EnqueueReply, InvalidReply, Reply, Result, SignalReply, StepReply
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -50,6 +50,7 @@ OPERATIONS: Final[dict[type[Command], Operation]] = {
     commands.Reschedule: Operation(Scope.REQUEUE, f"{_JOB}reschedule"),
     commands.Purge: Operation(Scope.CANCEL, f"{_JOB}purge"),
     commands.SendSignal: Operation(Scope.ENQUEUE, "POST /queues/{queue}/signal"),
+    commands.SignalJob: Operation(Scope.ENQUEUE, f"{_JOB}signal"),
     commands.CloseBatch: Operation(Scope.ENQUEUE, f"{_JOB}close"),
     commands.PauseQueue: Operation(Scope.QUEUES),
     commands.ResumeQueue: Operation(Scope.QUEUES),
@@ -151,6 +152,12 @@ async def submit(connections: Connections, command: Command) -> Reply:
             raise ScheduleNotFound(command.schedule_id)
         case Reply() if reply.result in WITHOUT_EFFECT and isinstance(command, JobCommand):
             raise WITHOUT_EFFECT[reply.result](command.job_id)
-        case EnqueueReply(message=str(message)) | SignalReply(message=str(message)):
+        case StepReply(result=Result.DUPLICATE | Result.NOT_WAITING):
+            raise Problem(409, UNUSED_SIGNAL[reply.result], result=reply.result)
+        case (
+            EnqueueReply(message=str(message))
+            | SignalReply(message=str(message))
+            | StepReply(message=str(message))
+        ):
             raise Problem(STATUS_OF_RESULT.get(reply.result, 409), message, result=reply.result)
     return reply

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tidelog_events.jsontext import Json
 
 
-_SENSITIVE: Final = ("payload", "output", "failure_detail")
+_SENSITIVE: Final = ("payload", "output", "failure_detail", "value", "cursor")
 
 
 def may_view(access: Access, job_id: str) -> bool:

@@ -169,7 +169,11 @@ async def _restore(
         )
         for settings in state.settings.values()
     ]
-    jobs = (RestoredJob(job, tuple(job.parents)) for job in snapshot.jobs.all() if job.job_id not in reused)
+    jobs = (
+        RestoredJob(job, tuple(job.parents), [] if job.journal is None else job.journal.records())
+        for job in snapshot.jobs.all()
+        if job.job_id not in reused
+    )
     await new.restore(queues, state.schedules.values(), jobs, position)
 
 

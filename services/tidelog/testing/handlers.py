@@ -12,6 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from contextvars import Context
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -93,7 +94,21 @@ class VirtualExecutor(HandlerExecutor):
         return self.start_task(self._attempt(grant), handler, grant.job_id)
 
     def submit(self, grant: Grant, work: Work) -> None:
-        self.start_thread(self._attempt(grant), work)
+        attempt = self._attempt(grant)
+
+        def run() -> None:
+            try:
+                work()
+            finally:  # the attempt may go on after a step, and need a thread again
+                with suppress(RuntimeError):  # the loop is closed
+                    self._loop.call_soon_threadsafe(self._leave_thread, attempt)
+
+        self.start_thread(attempt, run)
+
+    def _leave_thread(self, attempt: VirtualAttempt) -> None:
+        if attempt in self._in_threads:
+            self._in_threads.remove(attempt)
+        self._wake.set()
 
     def raised(self, grant: Grant, error: BaseException) -> None:
         self._raised.append((self._attempt(grant).number, Raised(grant.job_id, grant.attempt, error)))
@@ -213,6 +228,7 @@ class VirtualExecutor(HandlerExecutor):
             except TimeoutError:
                 pass
             await self._run_loop()
+            self._start_next_thread()  # a step that runs beside another one
         for attempt in busy:
             if self._caller is not None and attempt is self._caller.attempt:
                 continue  # the test cannot be what it waits for

@@ -74,6 +74,7 @@ class VirtualWorker:
         self._driver = Driver(WORKER_ID, WORKER_ID, settings, policy, engine.partitions)
         self._runner = Runner(
             registry,
+            worker_id=WORKER_ID,
             loop=loop,
             cancel_by_exception=settings.cancel_by_exception,
             client=client,

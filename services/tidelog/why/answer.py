@@ -33,7 +33,11 @@ class ReasonCode(StrEnum):
     AWAITING_PARENTS = "awaiting_parents"
     """`parents_remaining`, `parents`: [{`job_id`, `state`}] of those that have not ended."""
     AWAITING_SIGNAL = "awaiting_signal"
-    """`key`, `queue`, `timeout_seconds`."""
+    """`key`, `queue`, `timeout_seconds`. If its handler waits for the signal: `name`, `timeout_at`."""
+    SNOOZED = "snoozed"
+    """Its handler raised `Snooze`. `due_time`."""
+    SLEEPING = "sleeping"
+    """Its handler is in `ctx.sleep`. `name`, `due_time`."""
     AWAITING_MEMBERS = "awaiting_members"
     """The batch is open, or members have not ended. `open`, `left`, `members`: [{`job_id`, `state`}], at most
     16, and `in_cycle`: a member that itself waits for the batch."""

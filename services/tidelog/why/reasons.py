@@ -19,6 +19,7 @@ from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import BatchCounts, JobSignal
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.steps import JobWait, WaitKind
 from tidelog_projections.read.batches import MAX_MEMBERS_LEFT, MembersLeft
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 
@@ -101,7 +102,9 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     yield from _paused(snapshot, job)
     diagnostics, queue = snapshot.diagnostics, snapshot.diagnostics.queue
     is_due = job.due_time <= snapshot.now
-    if not is_due:
+    if not is_due and job.wait is not None and job.wait.until > snapshot.now:
+        yield _waiting(snapshot, job, job.wait)
+    elif not is_due:
         yield _not_due(snapshot, job)
     limit = None if queue is None else queue.concurrency_limit
     is_full = is_due and limit is not None and diagnostics.leased >= limit
@@ -156,6 +159,26 @@ def _awaiting_signal(job: JobRecord, signal: JobSignal) -> Reason:
         ReasonCode.AWAITING_SIGNAL,
         f"Waiting for the signal {plain(key)!r}. To send it: {suggest('signal', key, queue=job.queue)}.",
         {"key": signal.key, "queue": job.queue, "timeout_seconds": timeout},
+    )
+
+
+def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait) -> Reason:
+    name = plain(wait.name or "")
+    end = wait.until if wait.kind is WaitKind.SIGNAL else job.due_time
+    until = f"until {at(end)}, in {span(snapshot.now, end)}"
+    if wait.kind is WaitKind.SIGNAL:
+        return Reason(
+            ReasonCode.AWAITING_SIGNAL,
+            f"The handler waits for the signal {name!r} {until}. To send it: "
+            f"{suggest('signal-job', job.job_id, wait.name)}.",
+            {"name": wait.name, "timeout_at": at(end)},
+        )
+    remedy = f"To run it now: {suggest('reschedule', job.job_id)}."
+    if wait.kind is WaitKind.SLEEP:
+        details: dict[str, Json] = {"name": wait.name, "due_time": at(end)}
+        return Reason(ReasonCode.SLEEPING, f"The handler sleeps in {name!r} {until}. {remedy}", details)
+    return Reason(
+        ReasonCode.SNOOZED, f"The handler has snoozed the job {until}. {remedy}", {"due_time": at(end)}
     )
 
 
@@ -216,7 +239,7 @@ def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
     details: dict[str, Json] = {"due_time": at(job.due_time), "attempt": job.attempt}
     due = f"due at {at(job.due_time)}, in {span(snapshot.now, job.due_time)}"
     error = snapshot.diagnostics.last_error
-    if job.attempt == 0 or error is None:
+    if job.attempt == 0 or error is None or job.wait is not None:
         subject = "The job" if job.attempt == 0 else f"Attempt {job.attempt + 1}"
         return Reason(ReasonCode.NOT_DUE, f"{subject} is {due}.", details)
     ended = "was returned" if error.type == "returned" else "failed"

@@ -13,13 +13,15 @@ from tidelog.formatting import first_few
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
 from tidelog.handler.failure import FailureText
+from tidelog.handler.steps import FEWER_STEPS, ReadCursor
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.worker import outcomes
 from tidelog.worker.leases import Heartbeats, HeldLease, Phase
 from tidelog.worker.messages import Action, Extend, LeaseKey, Outgoing, Start, Stop, StopReason
-from tidelog.worker.outcomes import job_fields, log_failure, logger
+from tidelog.worker.outcomes import job_fields, log_failure, log_lost_lease, logger
 from tidelog.worker.reports import ReportedRow, Reports
 from tidelog.worker.settings import WorkerSettings
+from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEPS
 from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import CommandId, JobId, Sequence, partition_of
 from tidelog_events.replies import Grant, HeartbeatReply, RowResult
@@ -152,7 +154,14 @@ class Attempts:
         """A handler reported progress, which `read` returns. Send it soon."""
         lease = self._held.get(key)
         if lease is not None and lease.phase is Phase.RUNNING:
-            lease.read_progress = read
+            lease.read_progress, lease.has_news = read, True
+            self._schedule_check(lease)
+
+    def cursor(self, key: LeaseKey, read: ReadCursor) -> None:
+        """A handler saved a cursor, which `read` returns. Send it soon, and with the outcome."""
+        lease = self._held.get(key)
+        if lease is not None and lease.phase is Phase.RUNNING:
+            lease.read_cursor, lease.has_news = read, True
             self._schedule_check(lease)
 
     def end(self, key: LeaseKey, outcome: Outcome | None) -> None:
@@ -160,7 +169,7 @@ class Attempts:
         lease = self._held.get(key)
         if lease is None or lease.has_ended:
             return
-        lease.read_progress = None
+        lease.read_progress, lease.has_news = None, False
         if lease.is_hanging:
             lease.is_hanging = False
             logger.info(
@@ -237,6 +246,14 @@ class Attempts:
                     lease,
                     "FollowUpRefused: the handler finished, but the engine rejected one of its follow-ups, "
                     "and enqueued none. Check that workers and engines have the same release.",
+                    due=None,
+                )
+            case RowResult.WAIT_REFUSED:
+                self._report_failure(
+                    lease,
+                    f"WaitRefused: a sleep or a signal needs a step, and the job has reached the limit of "
+                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes. {FEWER_STEPS} To wait in a loop, "
+                    "raise `Snooze`.",
                     due=None,
                 )
             case _:
@@ -399,6 +416,8 @@ class Attempts:
 
     def _report(self, lease: HeldLease, outcome: Outcome) -> None:
         lease.phase = Phase.REPORTED
+        if lease.read_cursor is not None:
+            outcomes.add_cursor(outcome, lease.read_cursor())
         self._reports.add(outcome, give_up_at=self._report_deadline(lease))
 
     def _report_failure(self, lease: HeldLease | None, error: str, *, due: NextDue) -> None:
@@ -406,6 +425,8 @@ class Attempts:
         if lease is not None:
             log_failure(lease.grant, error, due=due)
             failure = outcomes.failed(lease.grant, FailureText(error, error), due=due)
+            if lease.read_cursor is not None:
+                outcomes.add_cursor(failure, lease.read_cursor())
             self._reports.add(failure, give_up_at=self._report_deadline(lease), alone=True)
 
     def _report_deadline(self, lease: HeldLease) -> float:
@@ -424,15 +445,7 @@ class Attempts:
         self._schedule_check(lease)
 
     def _lose(self, lease: HeldLease, why: str) -> None:
-        logger.warning(
-            "Lost the lease of job %s (%s), attempt %d: %s. Its handler is stopped and its outcome ignored, "
-            "as the job may run elsewhere.",
-            lease.grant.job_id,
-            lease.grant.wire_name,
-            lease.grant.attempt,
-            why,
-            extra=job_fields(lease.grant),
-        )
+        log_lost_lease(lease.grant, why)
         if lease.occupies_slot:
             self._stop(lease, StopReason.LEASE_LOST)
             lease.abandon_at = min(lease.abandon_at, lease.timeout_at + CANCEL_SECONDS)

@@ -24,6 +24,7 @@ from tidelog.worker.messages import (
     Action,
     Answered,
     Began,
+    CursorChanged,
     Drain,
     Ended,
     Event,
@@ -195,6 +196,8 @@ class Driver:
                 self._attempts.begin(key, timeout, log, now)
             case Progressed(key, read):
                 self._attempts.progress(key, read)
+            case CursorChanged(key, read):
+                self._attempts.cursor(key, read)
             case Ended(key, outcome):
                 self._attempts.end(key, outcome)
             case SendFailed(command_ids):

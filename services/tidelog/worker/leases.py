@@ -13,8 +13,11 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
+from msgspec import UNSET
+
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
+from tidelog.handler.steps import ReadCursor
 from tidelog.worker.messages import LeaseKey, Outgoing, StopReason
 from tidelog.worker.settings import WorkerSettings
 from tidelog_events.commands import Heartbeat, HeartbeatRow
@@ -25,6 +28,8 @@ from tidelog_events.replies import Grant, HeartbeatReply, LeaseResult
 _logger = logging.getLogger("tidelog.worker")
 
 _MAX_ROWS = 500
+_MAX_ROWS_WITH_CURSORS = 50
+"""A heartbeat must fit into a record."""
 _PROGRESS_SECONDS = 2.0
 _PROGRESS_SHARE = 0.05
 """Progress is sent after this share of the time that the attempt has taken, so that an attempt writes few
@@ -57,6 +62,9 @@ class HeldLease:
         abandon_at: when the worker no longer waits for a handler that was asked to stop.
         stop: why it was asked to stop.
         read_progress: returns the progress to send. None if there is nothing new.
+        read_cursor: returns the cursor. None if the attempt has saved none. Each heartbeat has it, since the
+            one before may be lost.
+        has_news: whether progress or cursor have changed since the last heartbeat.
         log: what the handler has logged, for the report if it hangs.
     """
 
@@ -77,6 +85,8 @@ class HeldLease:
     abandon_at: float = inf
     stop: StopReason | None = None
     read_progress: ReadProgress | None = None
+    read_cursor: ReadCursor | None = None
+    has_news: bool = False
     log: AttemptLog | None = None
 
     @property
@@ -118,7 +128,7 @@ class Heartbeats:
         if lease.awaits_reply:
             return lease.requested_at + self._lease_seconds / 9
         seconds = self._lease_seconds / 3
-        if lease.read_progress is not None:
+        if lease.has_news:
             elapsed = lease.requested_at - lease.received_at
             seconds = min(seconds, max(_PROGRESS_SECONDS, elapsed * _PROGRESS_SHARE))
         return lease.requested_at + seconds
@@ -139,12 +149,11 @@ class Heartbeats:
                 and (
                     self.due_at(lease) <= now
                     or lease.requested_at <= now - self._lease_seconds / 6
-                    or (lease.read_progress is not None and self.due_at(lease) <= now + _PROGRESS_SECONDS / 2)
+                    or (lease.has_news and self.due_at(lease) <= now + _PROGRESS_SECONDS / 2)
                 )
             ]
-            outgoing += [
-                self._send(rows[first : first + _MAX_ROWS], now) for first in range(0, len(rows), _MAX_ROWS)
-            ]
+            size = _MAX_ROWS_WITH_CURSORS if any(lease.read_cursor for lease in rows) else _MAX_ROWS
+            outgoing += [self._send(rows[first : first + size], now) for first in range(0, len(rows), size)]
         return outgoing
 
     def complete(self, reply: HeartbeatReply) -> list[tuple[HeldLease, LeaseResult, float]]:
@@ -181,6 +190,7 @@ class Heartbeats:
         for lease in leases:
             lease.requested_at = now
             lease.awaits_reply = True
+            lease.has_news = False
             read, lease.read_progress = lease.read_progress, None
             rows.append(
                 HeartbeatRow(
@@ -188,6 +198,7 @@ class Heartbeats:
                     attempt=lease.grant.attempt,
                     lease=lease.grant.lease,
                     progress=None if read is None else read(),
+                    cursor=UNSET if lease.read_cursor is None else lease.read_cursor(),
                 )
             )
         command = Heartbeat(

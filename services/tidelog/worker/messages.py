@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
+from tidelog.handler.steps import ReadCursor
 from tidelog_events.commands import Claim, Heartbeat, Outcome, Report
 from tidelog_events.identity import CommandId, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant
@@ -56,6 +57,13 @@ class Progressed(Struct, frozen=True):
     read: ReadProgress
 
 
+class CursorChanged(Struct, frozen=True):
+    """A handler saved a cursor. No other event follows until `read` is called."""
+
+    key: LeaseKey
+    read: ReadCursor
+
+
 class Ended(Struct, frozen=True):
     """A handler ended, or will never start. Without an outcome nothing is reported."""
 
@@ -87,7 +95,7 @@ class Retire(Struct, frozen=True):
     reason: str
 
 
-HandlerEvent: TypeAlias = Began | Progressed | Ended
+HandlerEvent: TypeAlias = Began | Progressed | CursorChanged | Ended
 Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain | Retire
 
 

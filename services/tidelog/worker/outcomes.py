@@ -13,6 +13,7 @@ from tidelog.formatting import escape
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.failure import FailureText
 from tidelog.handler.tracebacks import redact_error
+from tidelog.handler.waits import Waiting
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.shell import suggest
@@ -24,6 +25,7 @@ from tidelog_events.commands import (
     Outcome,
     ReturnedOutcome,
     Success,
+    UnfinishedOutcome,
     Unroutable,
 )
 from tidelog_events.identity import queue_of
@@ -88,6 +90,19 @@ def log_failure(
             record.exc_info = (type(shown.exception), shown.exception, shown.exception.__traceback__)
             record.exc_text = shown.traceback  # formatters use it, instead of reading the source again
         logger.handle(record)
+
+
+def log_lost_lease(grant: Grant, why: str) -> None:
+    """Log that an attempt is abandoned."""
+    logger.warning(
+        "Lost the lease of job %s (%s), attempt %d: %s. Its handler is stopped and its outcome ignored, as "
+        "the job may run elsewhere.",
+        grant.job_id,
+        grant.wire_name,
+        grant.attempt,
+        why,
+        extra=job_fields(grant),
+    )
 
 
 def succeeded(
@@ -170,6 +185,19 @@ def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = N
     )
 
 
+def waiting(grant: Grant, wait: Waiting, now: Instant) -> ReturnedOutcome:
+    """The handler has begun a snooze, a sleep or a wait for a signal."""
+    row = returned(grant, due=wait.end.from_now(now))
+    row.wait = wait.wait
+    return row
+
+
+def add_cursor(row: Outcome, cursor: JsonBytes) -> None:
+    """Add the cursor to an outcome after which the job may run again."""
+    if isinstance(row, UnfinishedOutcome):
+        row.cursor = cursor
+
+
 _FRAME_BYTES = 1_024
 _BYTES_PER_CHAR = 6
 """As JSON: a control character takes six, and no character takes more."""
@@ -183,11 +211,12 @@ def max_size(row: Outcome) -> int:
             return _FRAME_BYTES + size + _BYTES_PER_CHAR * _tag_chars(row.add_tags)
         case Failure():
             chars = len(row.error) + len(row.failure_detail or "") + _tag_chars(row.add_tags)
-            return _FRAME_BYTES + _BYTES_PER_CHAR * chars
+            return _FRAME_BYTES + _BYTES_PER_CHAR * chars + len(row.cursor or b"")
         case Unroutable():
-            return _FRAME_BYTES + _BYTES_PER_CHAR * len(row.reason)
+            return _FRAME_BYTES + _BYTES_PER_CHAR * len(row.reason) + len(row.cursor or b"")
         case ReturnedOutcome():
-            return _FRAME_BYTES + _BYTES_PER_CHAR * len(row.reason or "")
+            chars = len(row.reason or "") + (0 if row.wait is None else len(row.wait.name or ""))
+            return _FRAME_BYTES + _BYTES_PER_CHAR * chars + len(row.cursor or b"")
         case CancelledOutcome():
             return _FRAME_BYTES
         case _:

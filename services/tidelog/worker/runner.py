@@ -31,6 +31,8 @@ from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.failure import FailureText, failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
+from tidelog.handler.steps import StepChanged, Steps
+from tidelog.handler.waits import wait_in
 from tidelog.redaction import Redact, WithoutMessages, redacted
 from tidelog.retry import BY_POLICY
 from tidelog.shell import suggest
@@ -40,6 +42,7 @@ from tidelog.worker.encrypted import AttemptCipher, EncryptedAttemptLog, erased
 from tidelog.worker.messages import (
     Action,
     Began,
+    CursorChanged,
     Ended,
     Extend,
     HandlerEvent,
@@ -52,8 +55,10 @@ from tidelog.worker.messages import (
 from tidelog.worker.outcomes import job_fields, log_failure, logger
 from tidelog.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
 from tidelog.worker.stalls import THREAD_PREFIX
+from tidelog.worker.step_host import WorkerStepHost
 from tidelog.worker.tracing import tracing_middleware
 from tidelog_events.commands import Failure, Outcome
+from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, from_seconds, later
 from tidelog_events.replies import Grant
 
@@ -129,6 +134,7 @@ class Runner:
 
     Args:
         registry: the application's jobs.
+        worker_id: holds the leases.
         loop: the application's event loop, for async handlers.
         cancel_by_exception: whether an async handler gets a `CancelledError` when its job is cancelled.
         client: the `ctx.client` of handlers. If it has encryption, so have the attempts.
@@ -144,6 +150,7 @@ class Runner:
         self,
         registry: JobRegistry,
         *,
+        worker_id: WorkerId,
         loop: asyncio.AbstractEventLoop,
         cancel_by_exception: bool,
         client: Client,
@@ -154,6 +161,7 @@ class Runner:
         metrics: WorkerMetrics | None = None,
     ) -> None:
         self._registry = registry
+        self._worker_id = worker_id
         self._cipher = client.cipher
         self._redact = registry.redact if self._cipher is None else WithoutMessages(registry.redact)
         self._middleware = (*tracing_middleware(self._redact), *registry.middleware)
@@ -195,6 +203,7 @@ class Runner:
             client=self._client,
             sync_client=self._sync_client,
             new_follow_up=new_follow_up if cipher is None else cipher.new_follow_up,
+            new_steps=self._new_steps,
             on_progress=lambda read: self._on_event(Progressed(key, read)),
             cancelled=self._executor.cancel_signal(grant),
             state=self._state,
@@ -238,6 +247,21 @@ class Runner:
         for key in list(self._runs):
             self.stop(key, StopReason.LEASE_LOST)
         self._executor.close()
+
+    def _new_steps(self, grant: Grant) -> Steps:
+        key = LeaseKey(grant.job_id, grant.lease)
+        run = self._runs.get(key)  # None for a task that has outlived its handler
+        host = WorkerStepHost(
+            grant=grant,
+            worker_id=self._worker_id,
+            client=self._client,
+            hooks=self._registry.thread_hooks,
+            submit=lambda work: self._executor.submit(grant, work),
+            stop_reason=lambda: StopReason.LEASE_LOST if run is None else run.stop,
+            abandon=lambda: self.stop(key, StopReason.LEASE_LOST),
+            cursor_saved=lambda read: self._on_event(CursorChanged(key, read)),
+        )
+        return Steps(grant, host)
 
     def _begin(self, run: _Run) -> bool:
         """Returns whether the handler may start. If a stop came first, the attempt has already ended."""
@@ -306,22 +330,31 @@ class Runner:
     async def _async_outcome(self, run: _Run) -> Outcome | None:
         try:
             arguments = _arguments(run)
+            try:
+                if self._middleware or run.cipher is not None:
+                    value = await self._call_through_middleware(run, arguments)
+                else:
+                    value = await run.definition.function(**arguments)
+            finally:
+                if run.context.used_steps is not None:
+                    await run.context.used_steps.finish()
             if run.cipher is not None:
-                value = await self._call_through_middleware(run, arguments)
                 await run.cipher.fetch_keys_of_follow_ups()
-                return self._returned(run, value)
-            if self._middleware:
-                return self._returned(run, await self._call_through_middleware(run, arguments))
-            return self._returned(run, await run.definition.function(**arguments))
-        except UnroutableJob as error:
+            return self._returned(run, value)
+        except (UnroutableJob, StepChanged) as error:
             return self._unroutable(run.grant, error)
         except BaseException as error:  # noqa: BLE001  any exception of a handler is an outcome
             return self._raised(run, error)
 
     def _outcome(self, run: _Run) -> Outcome | None:
         try:
-            return self._returned(run, _call(run.definition, _arguments(run), self._registry.thread_hooks))
-        except UnroutableJob as error:
+            try:
+                value = _call(run.definition, _arguments(run), self._registry.thread_hooks)
+            finally:
+                if run.context.used_steps is not None:
+                    run.context.used_steps.finish_blocking()
+            return self._returned(run, value)
+        except (UnroutableJob, StepChanged) as error:
             return self._unroutable(run.grant, error)
         except BaseException as error:  # noqa: BLE001  any exception of a handler is an outcome
             return self._raised(run, error)
@@ -376,19 +409,18 @@ class Runner:
             raise error
         return result
 
-    def _unroutable(self, grant: Grant, error: UnroutableJob) -> Outcome:
+    def _unroutable(self, grant: Grant, error: UnroutableJob | StepChanged) -> Outcome:
         """Return a job that no handler accepts, for a while: a newer release may run it during a deploy."""
         reason = redacted(self._registry.redact, str(error), "UnroutableJob")
-        if sum(map(_return_delay, range(grant.returned or 0))) >= self._quarantine_after:
+        if sum(map(_return_delay, range(_returns(grant)))) >= self._quarantine_after:
             return _unroutable(grant, reason)
         return self._return(grant, reason, "If no other worker can run it, it will be quarantined.")
 
     def _return(self, grant: Grant, reason: str, outlook: str) -> Outcome:
         """Return a job that cannot start now, for longer each time."""
-        returns = grant.returned or 0
         # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
         # go to the same wrong worker every time.
-        delay = _return_delay(returns) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
+        delay = _return_delay(_returns(grant)) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
         logger.warning(
             "Job %s (%s) is returned for %.0f s: %s. %s",
             grant.job_id,
@@ -430,6 +462,9 @@ class Runner:
         if issubclass(type(error), asyncio.CancelledError) and run.stop is not None:
             return _stopped_outcome(run, error)
         now = self._executor.now()
+        if (wait := wait_in(error)) is not None:
+            is_late = run.stop is StopReason.TIMED_OUT
+            return _stopped_outcome(run) if is_late else outcomes.waiting(run.grant, wait, now)
         due = next_due(error, now)
         if due is BY_POLICY and run.stop is None:
             due = run.definition.rules.due_after(error, run.grant, now)
@@ -454,6 +489,11 @@ class Runner:
 
 
 _MAX_RETURN_DELAY = 60
+
+
+def _returns(grant: Grant) -> int:
+    """How often workers could not run the job. Waits do not count."""
+    return (grant.returned or 0) - (grant.waits or 0)
 
 
 def _return_delay(returns: int) -> int:

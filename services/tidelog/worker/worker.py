@@ -116,6 +116,7 @@ class Worker:
         """
         runner = Runner(
             self._registry,
+            worker_id=self._worker_id,
             loop=asyncio.get_running_loop(),
             cancel_by_exception=self._settings.cancel_by_exception,
             client=self._client,

@@ -1,0 +1,69 @@
+"""The exceptions by which a handler waits without a worker (contract section 8, Steps and waits).
+
+They are no `Exception`s, so that `except Exception` does not take a wait for a failure.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import cast
+
+from tidelog.handler.failure import DueTime
+from tidelog_events.errors import TidelogError
+from tidelog_events.steps import WaitKind, WaitSpec
+
+
+class Waiting(BaseException):
+    """Ends an attempt because the job waits. `ctx.sleep` and `ctx.wait_for` raise it."""
+
+    def __init__(self, wait: WaitSpec, end: DueTime) -> None:
+        super().__init__()
+        self.wait = wait
+        self.end = end
+
+
+class Snooze(Waiting):
+    """Raise this in a handler to run it again later, for example to poll.
+
+        raise Snooze(delay=30)
+
+    It is no failure: the attempt is not charged, and later retries are not delayed more. It is not an
+    `Exception`, so `except Exception` does not catch it.
+
+    Args:
+        delay: seconds, or a timedelta. Not together with `at`.
+        at: a time with a time zone. A time in the past means now.
+
+    Raises:
+        ValueError: as for `TryAgain`.
+    """
+
+    __module__ = "tidelog"
+
+    def __init__(self, delay: float | timedelta | None = None, *, at: datetime | None = None) -> None:
+        super().__init__(WaitSpec(kind=WaitKind.SNOOZE), DueTime.of("Snooze", delay, at))
+
+
+class SignalTimeout(TidelogError):
+    """The signal of `ctx.wait_for` did not come in time. Every later attempt gets this exception, too.
+
+    Attributes:
+        name: of the signal.
+    """
+
+    __module__ = "tidelog"
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"The signal {name!r} did not come in time.")
+        self.name = name
+
+
+def wait_in(error: BaseException) -> Waiting | None:
+    """The wait that an exception stands for. A `TaskGroup` raises a group, whose first one counts."""
+    while issubclass(type(error), BaseExceptionGroup):  # `isinstance` would run the handler's code
+        waits, others = BaseExceptionGroup.split(error, Waiting)  # type: ignore[call-overload]
+        if others is not None:
+            return None
+        error = waits.exceptions[0]
+    is_complete = issubclass(type(error), Waiting) and "end" in vars(error)  # a subclass may skip `__init__`
+    return cast("Waiting", error) if is_complete else None
