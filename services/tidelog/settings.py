@@ -34,6 +34,7 @@ from pydantic_settings import (
 
 from tidelog.core.retention import Retention
 from tidelog.log.kafka.options import (
+    Compression,
     KafkaOptions,
     KafkaReplication,
     KafkaSecurity,
@@ -284,6 +285,8 @@ class Settings(BaseSettings):
             there are fewer.
         kafka_min_insync_replicas: `min.insync.replicas` of new topics. Default: the replication factor minus
             one, but at least 1.
+        kafka_compression: the codec of the batches that this process writes. Every client reads gzip; zstd
+            makes them as small in less time.
         monitor_access: the file that says who may use the monitor, and has its secret. Created if missing.
         monitor_anonymous: whether users of this machine may see jobs without signing in.
         monitor_sensitive: whether users with the scope `sensitive` may see payloads, outputs and failure
@@ -340,6 +343,9 @@ class Settings(BaseSettings):
     ] = None
     kafka_replication_factor: ReplicaCount | None = None
     kafka_min_insync_replicas: ReplicaCount | None = None
+    kafka_compression: Annotated[Compression, BeforeValidator(lambda value: str(value).strip().lower())] = (
+        "gzip"
+    )
     monitor_access: Annotated[str, AfterValidator(lambda value: str(Path(value).absolute()))] = (
         ".tidelog/monitor.toml"
     )
@@ -379,6 +385,7 @@ class Settings(BaseSettings):
                 token_provider=self.kafka_sasl_token_provider,
             ),
             KafkaReplication(self.kafka_replication_factor, self.kafka_min_insync_replicas),
+            self.kafka_compression,
         )
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import struct
 
 import pytest
@@ -16,7 +17,7 @@ from tests.conformance.cluster import SECONDS, KafkaCluster, append, read_to_end
 from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.port import Isolation, Log, OutcomeUnknown, RecordTooLarge, TopicPartition, UnknownTopic
 
-_TOO_LARGE = "x" * 5_000
+_TOO_LARGE = secrets.token_hex(2_500)  # also when it is compressed
 
 
 @pytest.fixture

@@ -106,6 +106,21 @@ def test_incomplete_credentials_are_rejected() -> None:
     assert "sesame" not in repr(KafkaSecurity("SASL_SSL", username="ann", password="open sesame"))  # noqa: S106 - as above
 
 
+async def test_large_batches_are_compressed_unless_the_setting_says_none(kafka_address: str) -> None:
+    topic, sizes = f"topic-{uuid4().hex}", []
+    settings = [{}, {"kafka_compression": "ZSTD"}, {"kafka_compression": "none"}]
+    for partition, setting in enumerate(settings):
+        options = Settings(log=f"kafka://{kafka_address}", **setting).kafka
+        async with await KafkaLog.open(kafka_address, options) as log:
+            await log.create_topics([TopicSpec(topic, len(settings))])
+            for appender in (await log.producer(), await log.writer(topic)):
+                await appender.append([record(topic, "x" * 1_000, partition=partition)] * 50, timeout=SECONDS)
+            assert values(await read_to_end(log, topic, partition)) == ["x" * 1_000] * 100
+            sizes = await log.partition_bytes(topic)
+    assert [size < 10_000 for size in sizes] == [True, True, False]
+    assert sizes[0] != sizes[1]
+
+
 @pytest.mark.parametrize(
     ("asked", "brokers", "used"),
     [

@@ -21,7 +21,7 @@ from aiokafka.errors import (
 
 from tidelog.log.kafka.client import BrokerClient, Client, cancel_tasks, use_broker_client
 from tidelog.log.kafka.client_logs import limited_logs
-from tidelog.log.kafka.options import KafkaSecurity
+from tidelog.log.kafka.options import Compression, KafkaSecurity
 from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
 
@@ -58,10 +58,11 @@ class ClientOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Bootstrap servers and security settings, the same for every client of a log."""
+    """Bootstrap servers, security settings and compression, the same for every client of a log."""
 
     bootstrap: str
     security: KafkaSecurity
+    compression: Compression = "none"
     _ssl_context: ssl.SSLContext | None = field(init=False, repr=False)
     _tokens: Tokens | None = field(init=False, repr=False)
 
@@ -73,6 +74,11 @@ class Connection:
     def address(self) -> str:
         """The log's address, as in `TIDELOG_LOG`."""
         return f"kafka://{self.bootstrap}"
+
+    @property
+    def codec(self) -> str | None:
+        """The `compression_type` of a producer."""
+        return None if self.compression == "none" else self.compression
 
     def options(self) -> ClientOptions:
         """Parameters for a client of aiokafka."""

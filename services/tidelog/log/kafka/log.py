@@ -50,14 +50,14 @@ class KafkaLog(Log):
 
         Args:
             bootstrap: some of the brokers, `host:port[,host:port]`.
-            options: TLS and SASL, and the replication of new topics.
+            options: TLS and SASL, compression, and the replication of new topics.
 
         Raises:
             LogUnavailable: none of these brokers responds.
             WrongKafkaOptions: a file of the security settings cannot be used.
         """
         options = options or KafkaOptions()
-        connection = Connection(bootstrap, options.security)
+        connection = Connection(bootstrap, options.security, options.compression)
         client = BrokerClient(**connection.options())
         await connection.start(client, "connecting")
         return cls(connection, client, options.replication)

@@ -14,6 +14,7 @@ DEFAULT_REPLICATION = 3
 
 Protocol = Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]
 Mechanism = Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"]
+Compression = Literal["gzip", "snappy", "lz4", "zstd", "none"]
 TokenProvider = Callable[[], str | Awaitable[str]]
 
 
@@ -119,7 +120,8 @@ class KafkaReplication:
 
 @dataclass(frozen=True, slots=True)
 class KafkaOptions:
-    """All options of a cluster."""
+    """All options of a cluster. The default `compression` is the codec that every client can read."""
 
     security: KafkaSecurity = field(default_factory=KafkaSecurity)
     replication: KafkaReplication = field(default_factory=KafkaReplication)
+    compression: Compression = "gzip"

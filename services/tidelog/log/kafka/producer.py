@@ -27,6 +27,9 @@ from tidelog.log.port import Fenced, LogError, NewRecord, OutcomeUnknown, Produc
 MAX_BATCH_BYTES = 1_000_000
 """A batch of this size takes no more records. A single record may be larger."""
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
+_COMPRESSED_BYTES = 4_096
+"""Fewer bytes for a partition are not compressed: it would delay single commands, and save a quarter."""
+_NO_CODEC = 0
 
 Batches: TypeAlias = "list[asyncio.Future[RecordMetadata]]"
 """Batches that were handed to aiokafka."""
@@ -74,7 +77,7 @@ class KafkaProducer(Producer):
                 await self._admin.check_records(records)
                 async with self._turn:
                     client = await self._connect()
-                    sent = await send(client, records)
+                    sent = await send(client, records, is_transactional=False)
                 await confirm(sent)
         except (TimeoutError, KafkaError) as error:
             if client is None:
@@ -101,6 +104,7 @@ class KafkaProducer(Producer):
                 **self._connection.options(),
                 enable_idempotence=True,
                 acks="all",
+                compression_type=self._connection.codec,
                 max_batch_size=MAX_BATCH_BYTES,
                 max_request_size=MAX_REQUEST_BYTES,
             )
@@ -120,7 +124,9 @@ class KafkaProducer(Producer):
             stopping.add_done_callback(self._stopping.discard)
 
 
-async def send(producer: AIOKafkaProducer, records: Sequence[NewRecord]) -> Batches:
+async def send(
+    producer: AIOKafkaProducer, records: Sequence[NewRecord], *, is_transactional: bool
+) -> Batches:
     """Hand records to a producer in batches, which is 2.5 times faster than one by one. `confirm` them."""
     by_partition: defaultdict[tuple[str, int], list[NewRecord]] = defaultdict(list)
     for record in records:
@@ -131,7 +137,10 @@ async def send(producer: AIOKafkaProducer, records: Sequence[NewRecord]) -> Batc
     batches: Batches = []
     try:
         for (topic, partition), of_partition in by_partition.items():
-            builder = producer.create_batch()
+            if sum(len(record.value or b"") for record in of_partition) < _COMPRESSED_BYTES:
+                builder = BatchBuilder(MAX_BATCH_BYTES, _NO_CODEC, is_transactional=is_transactional)
+            else:
+                builder = producer.create_batch()
             for record in of_partition:
                 if not _append(builder, record):
                     batches.append(await producer.send_batch(builder, topic, partition=partition))

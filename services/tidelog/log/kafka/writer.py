@@ -61,6 +61,7 @@ class KafkaWriter(Writer):
             transactional_id=transactional_id,
             transaction_timeout_ms=math.ceil(transaction_seconds * 1_000),
             acks="all",
+            compression_type=connection.codec,
             retry_backoff_ms=_RETRY_BACKOFF_MS,
             max_batch_size=MAX_BATCH_BYTES,
             max_request_size=MAX_REQUEST_BYTES,
@@ -119,7 +120,7 @@ class KafkaWriter(Writer):
     async def _run_transaction(self, records: Sequence[NewRecord]) -> None:
         await self._client.begin_transaction()
         # aiokafka commits even if a broker has rejected a batch, so wait for all of them first.
-        sent = await send(self._client, records)
+        sent = await send(self._client, records, is_transactional=True)
         try:
             await confirm(sent)
         except KafkaError as error:
