@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import re
 
 from tidelog.log.address import open_log
@@ -39,11 +40,12 @@ def test_only_the_command_and_the_setting_change_it(installation):
 def test_old_events_are_deleted_but_unprocessed_ones_only_by_force(installation, postgres_dsn):
     async def write():
         async with await open_log(postgres_dsn) as log:
-            producer = await log.producer()
+            producer, rng = await log.producer(), random.Random(1)  # noqa: S311
             for age in (3, 0):
-                await producer.append([NewRecord(HISTORY[0], 0, b"k", b"x" * 899)] * 100, timeout=30)
+                records = [NewRecord(HISTORY[0], 0, b"k", rng.randbytes(1_000)) for _ in range(100)]
+                await producer.append(records, timeout=30)
                 await log.session.fetch(
-                    "UPDATE tidelog_log.records SET appended_at = appended_at - $1", age * DAY * 1_000
+                    "UPDATE tidelog_log.blocks SET appended_at = appended_at - $1", age * DAY * 1_000
                 )
 
     async def first_offset():

@@ -47,9 +47,11 @@ async def test_offset_at_is_exact_to_the_millisecond(cluster: Cluster, log: Log)
     while time.time() < at + 0.002:
         pass  # until the clock that counts milliseconds has advanced
     await append(log, *(record(topic, str(number)) for number in range(9)))
-    assert await log.offset_at(tp, 0.0) == 0
-    assert await log.offset_at(tp, at) == 9
-    assert await log.offset_at(tp, at + 3_600) == await log.end_offset(tp)
+    for _ in range(2):
+        assert await log.offset_at(tp, 0.0) == 0
+        assert await log.offset_at(tp, at) == 9
+        assert await log.offset_at(tp, at + 3_600) == await log.end_offset(tp)
+        await cluster.compact()  # a log may store the records in another way then
 
 
 async def test_a_paused_partition_is_not_read(cluster: Cluster, log: Log) -> None:

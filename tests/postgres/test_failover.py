@@ -132,6 +132,7 @@ async def test_no_record_is_lost_after_a_move_without_sequences(pair):
     async with await PostgresLog.open(old.dsn) as log:
         await log.create_topics([TopicSpec("events", 1)])
         await append(log, record("events", "a"), record("events", "b"))
+        await log.clean()  # they become a block
         await (await log.join("old group", "events")).commit({0: 1}, timeout=SECONDS)
     await asyncio.to_thread(move_by_logical_replication, old, new)
 
@@ -153,13 +154,15 @@ async def test_no_record_is_lost_after_a_move_without_sequences(pair):
         for step in (
             lambda: append(log, record("events", "c")),
             lambda: append(log, record("events", "d"), record("events", "e")),
+            lambda: append(log, *[record("events", "f")] * 10),  # a block, as are the next
+            lambda: append(log, *[record("events", "g")] * 10),
             lambda: log.create_topics([TopicSpec("more", 2)]),
             lambda: log.join("second group", "events"),
             lambda: log.join("third group", "events"),
         ):
             await set_back(connection)
             await step()
-        assert values(await read_to_end(log, "events")) == list("abcde")
+        assert values(await read_to_end(log, "events")) == list("abcde" + "f" * 10 + "g" * 10)
     await connection.close()
 
 

@@ -22,10 +22,11 @@ TP = TopicPartition("events", 0)
 # What processes do all the time.
 _STEPS = {
     "append": "append('engine', {epoch}, ARRAY[{partition}], '{{f}}', '{{k}}', '{{v}}', '{{NULL}}')",
-    "publish": "publish(ARRAY[{partition}])",
-    "read": "read(ARRAY[{partition}], ARRAY[(SELECT end_offset - 1 FROM publish(ARRAY[{partition}]))], 9, 9)",
+    "publish": "publish(ARRAY[{partition}], 99)",
+    "read": "read_stored(ARRAY[{partition}],"
+    " ARRAY[(SELECT end_offset - 1 FROM publish(ARRAY[{partition}], 99))], 9, 9)",
     "commit": "commit_offsets({group}, '{member}', '{{0}}', '{{1}}', '{{NULL}}')",
-    "heartbeat": "heartbeat({group}, '{member}', 0.01)",
+    "heartbeat": "renew_member({group}, '{member}', 0.01)",
     "clean": "clean(9999999999999, 0)",
     "merge": "merge_spans()",
 }

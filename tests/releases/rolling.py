@@ -62,6 +62,7 @@ class Site:
         self._environment = {name: value for name, value in os.environ.items() if "TIDELOG_" not in name}
         self._environment |= {**variables, "PYTHONPATH": str(ROOT)}
         self._numbers = count()
+        self.is_on_postgres = "TIDELOG_LOG" not in variables
 
     def run(self, age: str, *arguments: str) -> str:
         command = [self._pythons[age], "-m", "tidelog", *arguments]
@@ -69,6 +70,18 @@ class Site:
         if done.returncode:
             raise UpgradeFailed(f"the {age} `tidelog {' '.join(arguments)}` failed: {done.stderr}")
         return done.stdout
+
+    def expect_refusal(self, age: str, *arguments: str, saying: str) -> None:
+        """The command must say this. A role may keep running, and say it again."""
+        name = f"refused-{next(self._numbers)}.log"
+        with (self.folder / name).open("w") as log:
+            command = [self._pythons[age], "-m", "tidelog", *arguments]
+            popen = subprocess.Popen(command, cwd=self.folder, env=self._environment, stdout=log, stderr=log)
+        try:
+            self.wait_until(f"{saying!r} in {name}", lambda: saying in " ".join(self.lines(name)))
+        finally:
+            popen.kill()
+            popen.wait()
 
     def start(self, age: str, role: str) -> Process:
         name = f"{age}-{role}-{next(self._numbers)}"
@@ -141,6 +154,14 @@ def upgrade_one_at_a_time(site: Site, old: dict[str, Process]) -> None:
         site.keep_working(f"the old {role} has stopped")
         if role == "projector":
             enqueue_for_later(site)
+        if role == "observer" and site.is_on_postgres:
+            site.expect_refusal("new", "init", "--finalize", saying="0.2.0 is using the log")
+    site.run("new", "init", "--finalize")
+    site.keep_working("the upgrade is finalized")
+    if site.is_on_postgres:
+        for arguments in (["engine"], ["worker", APP], ["observe", APP], ["enqueue", "echo"]):
+            site.expect_refusal("old", *arguments, saying="Upgrade")
+        site.keep_working("an old engine, worker, observer and client were refused")
 
 
 def upgrade_from_0_1_0(site: Site, old: dict[str, Process]) -> None:

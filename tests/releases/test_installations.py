@@ -83,6 +83,14 @@ async def query(dsn, text):
         await connection.close()
 
 
+async def repack(dsn):
+    """Finalize the upgrade, as if it had been a while ago, and pack the stored records into blocks."""
+    await query(dsn, "SELECT setval('tidelog_log.old_release_seen_at', 1)")
+    async with await open_log(dsn) as log:
+        await log.finalize_upgrade()
+        return await log.clean()
+
+
 async def run_waiting_jobs(dsn, jobs, waiting):
     """Opens every gate that the stored jobs wait at. Returns their outputs."""
     async with App(Settings(postgres=dsn)).client() as client:
@@ -115,8 +123,12 @@ def test_a_stored_installation_opens_whole_and_its_waiting_jobs_run_once(release
 
     initialised = installation.run("init")
     assert initialised.exit_code == 0, initialised.output
-    # With a later version in this column, a worker of 0.2.0 would not start again during an upgrade.
-    assert asyncio.run(query(postgres_dsn, "SELECT max(version) FROM tidelog_log.schema_version")) == [(9,)]
+    if release.version == "0.2.0":
+        # With a later version in this column, its workers would not start again during an upgrade.
+        assert asyncio.run(query(postgres_dsn, "SELECT max(version) FROM tidelog_log.schema_version")) == [
+            (9,)
+        ]
+    assert asyncio.run(repack(postgres_dsn)) > 0
     assert_reads_as_stored(installation, stored)
     assert set(throughput) <= set(asyncio.run(query(postgres_dsn, THROUGHPUT)))
 

@@ -149,12 +149,19 @@ def test_a_file_that_cannot_be_imported_stops_the_start(installation, database, 
     assert database.execute("SELECT count(*) FROM tidelog_log.topics").fetchone() == (0,)
 
 
-def test_a_file_from_a_trial_is_not_imported_into_another_database(installation, database):
+def test_a_file_from_a_trial_is_not_imported_into_another_database(installation, database, postgres_dsn):
     database.execute("DROP SCHEMA tidelog CASCADE")
     for _ in range(2):
         result = installation.run("init")
         assert (result.exit_code, "so it is not imported" in result.output) == (0, True), result.output
-    database.execute("SELECT tidelog.enqueue('x')")
-    named = installation.having(log="sqlite:.tidelog/log.db").run("init")
-    assert named.exit_code != 0
-    assert "two logs cannot be merged" in " ".join(named.output.split())
+    database.execute("SELECT tidelog.enqueue('x'), tidelog.enqueue('y')")
+    for replaced in (2, 0):  # first they are rows, then a block
+        named = installation.having(log="sqlite:.tidelog/log.db").run("init")
+        assert named.exit_code != 0
+        assert "two logs cannot be merged" in " ".join(named.output.split())
+        assert asyncio.run(_clean(postgres_dsn)) == replaced
+
+
+async def _clean(dsn):
+    async with await open_log(dsn) as log:
+        return await log.clean()

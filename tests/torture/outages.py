@@ -199,7 +199,7 @@ def run_outages(log: str, only: Sequence[str], seed: int, console: Console) -> l
             return [f"--only matches none of: {', '.join(outage.name for outage in every)}"]
         outages = Outages(chosen, console.print)
         options = Options(
-            seed, 0.0, settle_seconds=_SETTLE_SECONDS, rate=_JOBS_PER_SECOND, mix=Mix(long=0.05)
+            seed, 0.0, settle_seconds=_SETTLE_SECONDS, rate=_JOBS_PER_SECOND, mix=Mix(long=0.05), repacks=True
         )
         try:
             running = run_audited(

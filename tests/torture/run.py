@@ -22,6 +22,7 @@ from tests.providers.kafka import running_own_kafka
 from tests.providers.kafka_broker import Broker
 from tests.providers.postgres import create_database
 from tests.torture.audit import Audit
+from tests.torture.cleaners import repacking, unchanged
 from tests.torture.faults import Action, FaultKind, Target, inject, plan
 from tests.torture.jobs import HANDLER_JOURNAL, OBSERVER_JOURNAL, QUEUES, SCHEDULES, Kind
 from tests.torture.journal import Journal
@@ -80,6 +81,7 @@ class Options:
         mix: the kinds of jobs.
         slots: how many jobs a worker runs at once.
         retention: seconds for which ended jobs are kept.
+        repacks: whether further cleaners repack a log in Postgres all the time, and are killed doing it.
     """
 
     seed: int
@@ -91,6 +93,7 @@ class Options:
     mix: Mix = field(default_factory=Mix)
     slots: int = 16
     retention: float = 24 * 3_600.0
+    repacks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,7 +214,10 @@ async def run_audited(
     journals = Journal(folder / "handlers.jsonl"), Journal(folder / "observers.jsonl")
     audit = Audit(_PARTITIONS, settings.retention.succeeded, *journals)
     log_ends = asyncio.Event()
-    async with await open_log(settings.log) as log, asyncio.TaskGroup() as group:
+    async with await open_log(settings.log) as log, asyncio.TaskGroup() as group, AsyncExitStack() as stack:
+        if options.repacks and bootstrap is None:
+            await stack.enter_async_context(unchanged(log, settings.topics.transitions, audit.problems))
+            await stack.enter_async_context(repacking(database, options.seed, audit.counts, pause=0.4))
         deployment = Deployment(settings, log, audit, every_role)
         following = group.create_task(audit.follow(log, settings.topics.transitions, log_ends))
         async with running([role for role in every_role if role not in roles["engine"]]):

@@ -35,4 +35,6 @@ async def test_kafka_under_torture(tmp_path: Path, postgres: Postgres, own_kafka
 
 
 async def test_the_embedded_log_under_torture(tmp_path: Path, postgres: Postgres) -> None:
-    await check_run(Options(1, 15.0, gap=(1.0, 1.8)), tmp_path, postgres, None)
+    outcome = await check_run(Options(1, 15.0, gap=(1.0, 1.8), repacks=True), tmp_path, postgres, None)
+    assert outcome.counts["cleaners: records rewritten"] > outcome.counts["events"]
+    assert outcome.counts["cleaners: kill -9 during a rewrite"] > 0

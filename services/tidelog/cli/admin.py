@@ -45,13 +45,28 @@ class Initialised:
     weaker: list[str]
 
 
-async def init(as_json: JsonOption = False) -> None:
+async def init(
+    finalize: Annotated[
+        bool,
+        typer.Option(
+            "--finalize",
+            help="As the last step of an upgrade from 0.2.0: compress the log in Postgres, and refuse "
+            "processes of that release from now on. Fails while one is running.",
+        ),
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
     """Create the topics and the Postgres schema. Safe to repeat.
 
     Upgrades an older schema, and applies TIDELOG_LOG_RETENTION. Fails if existing topics have incompatible
     settings.
     """
-    result = await initialise(read_settings())
+    settings = read_settings()
+    result = await initialise(settings)
+    if finalize:
+        async with open_log(settings) as log:
+            is_new = await log.finalize_upgrade()
+        print_message("The upgrade is finalized." if is_new else "There is no upgrade to finalize.")
     if as_json:
         print_json(result)
         return

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
 from itertools import groupby
+from math import inf
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidelog.log.adapter import check_sizes, missing_key
 from tidelog.log.port import (
@@ -19,32 +20,93 @@ from tidelog.log.port import (
     OutcomeUnknown,
     Producer,
     Writer,
+    record_size,
 )
+from tidelog.log.postgres.blocks import BLOCK_BYTES, BLOCK_RECORDS, encode_headers, pack
 from tidelog.log.postgres.session import Session
-from tidelog.log.postgres.topics import TopicCatalog
+from tidelog.log.postgres.topics import Topic, TopicCatalog
 
 _APPEND: Final = "CALL tidelog_log.append_and_notify($1, $2, $3, $4, $5, $6, $7, $8, $9, NULL)"
 _APPEND_ONE: Final = "CALL tidelog_log.append_one_and_notify($1, $2, $3, $4, $5)"
+_APPEND_BLOCKS: Final = (
+    "CALL tidelog_log.append_blocks_and_notify($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, NULL)"
+)
+_IS_FINALIZED: Final = "SELECT tidelog_log.is_finalized()"
+_MANY_RECORDS: Final = 8
+_LARGE_BYTES: Final = 16 * 1024
+"""Fewer and smaller records are faster as single rows. The cleaner packs them later."""
+_ASK_SECONDS: Final = 10.0
+"""How often an appender asks whether the log has been finalized."""
 
 
-def encode_headers(headers: tuple[tuple[str, bytes], ...]) -> bytes | None:
-    """Encode headers for the table, as readable JSON. Latin-1 has a character for each byte."""
-    if not headers:
-        return None
-    return json.dumps([[name, value.decode("latin-1")] for name, value in headers]).encode("ascii")
+class _Row(NamedTuple):
+    """The arguments of `append_blocks` for one row or block."""
+
+    partition_id: int
+    is_compacted: bool
+    key: bytes | None
+    value: bytes | None
+    headers: bytes | None
+    length: int | None = None
+    size: int | None = None
 
 
-def decode_headers(stored: bytes | None) -> tuple[tuple[str, bytes], ...]:
-    """Decode what `encode_headers` returned."""
-    if stored is None:
-        return ()
-    return tuple((name, value.encode("latin-1")) for name, value in json.loads(stored))
+class _Share(NamedTuple):
+    """The records of an append for one partition."""
+
+    topic: Topic
+    partition_id: int
+    records: list[NewRecord]
+
+    @property
+    def shares_blocks(self) -> bool:
+        """Whether its records share blocks. These need consecutive ids, which other appends would take."""
+        return len(self.records) >= _MANY_RECORDS and self.topic.has_one_writer
+
+    @property
+    def has_blocks(self) -> bool:
+        return self.shares_blocks or any(map(_is_large, self.records))
+
+    def rows(self, *, may_pack: bool) -> Iterator[_Row]:
+        is_compacted = self.topic.cleanup is Cleanup.COMPACT
+        rest = self.records
+        if may_pack and self.shares_blocks:
+            # An engine's last entry is its position. The next one supersedes it, and would outdate the block.
+            packed, rest = (rest[:-1], rest[-1:]) if is_compacted else (rest, [])
+            yield from map(self._block, _cut(packed))
+        for record in rest:
+            if may_pack and _is_large(record):
+                yield self._block([record])
+            else:
+                _, _, key, value, headers = record
+                yield _Row(self.partition_id, is_compacted, key, value, encode_headers(headers))
+
+    def _block(self, records: Sequence[NewRecord]) -> _Row:
+        is_compacted = self.topic.cleanup is Cleanup.COMPACT
+        length, size, block, outline = pack([record[2:] for record in records], is_compacted=is_compacted)
+        return _Row(self.partition_id, is_compacted, outline, block, None, length, size)
+
+
+def _is_large(record: NewRecord) -> bool:
+    return len(record.value or b"") >= _LARGE_BYTES
+
+
+def _cut(records: Sequence[NewRecord]) -> Iterator[Sequence[NewRecord]]:
+    """Cut records into the parts that become blocks."""
+    begin = size = 0
+    for end, (_, _, key, value, headers) in enumerate(records, 1):
+        size += record_size(key, value, headers)
+        if size >= BLOCK_BYTES or end - begin == BLOCK_RECORDS or end == len(records):
+            yield records[begin:end]
+            begin, size = end, 0
 
 
 class _Appender:
     def __init__(self, session: Session, topics: TopicCatalog) -> None:
         self._session = session
         self._topics = topics
+        self._is_finalized = False
+        self._asked_at = -inf
 
     async def append(
         self,
@@ -60,40 +122,46 @@ class _Appender:
         Returns False if the writer is fenced: a newer one was opened, or Postgres has crashed.
         """
         check_sizes(records)
-        partition_ids: list[int] = []
-        notified_ids: set[int] = set()
-        are_compacted: list[bool] = []
-        for (name, partition), neighbours in groupby(records, itemgetter(0, 1)):
-            topic = await self._topics.find(name)
-            partition_id, is_compacted = topic.partition_id(partition), topic.cleanup is Cleanup.COMPACT
-            keys = [record.key for record in neighbours]
-            if is_compacted and None in keys:
-                raise missing_key(name)
-            partition_ids += [partition_id] * len(keys)
-            are_compacted += [is_compacted] * len(keys)
-            if not is_compacted:  # no reader waits for new records of compacted topics
-                notified_ids.add(partition_id)
-        if len(records) == 1 and writer is None and not are_compacted[0]:
-            _, _, key, value, headers = records[0]
-            one = (_APPEND_ONE, partition_ids[0], key, value, encode_headers(headers), is_durable)
+        shares = await self._share_out(records)
+        may_pack = any(share.has_blocks for share in shares) and await self._may_pack(timeout)
+        rows = [row for share in shares for row in share.rows(may_pack=may_pack)]
+        if len(rows) == 1 and writer is None and not may_pack and not rows[0].is_compacted:
+            one = (_APPEND_ONE, rows[0].partition_id, rows[0].key, rows[0].value, rows[0].headers, is_durable)
             await self._session.run_once(lambda connection: connection.fetchval(*one), timeout=timeout)
             return True
-        headers_of = [record.headers for record in records]
-        arguments = (
-            writer,
-            epoch,
-            partition_ids,
-            are_compacted,
-            [record.key for record in records],
-            [record.value for record in records],
-            [*map(encode_headers, headers_of)] if any(headers_of) else [],  # `unnest` pads [] with NULLs
-            list(notified_ids),
-            is_durable,
-        )
-        is_appended: bool = await self._session.run_once(
-            lambda connection: connection.fetchval(_APPEND, *arguments), timeout=timeout
-        )
+        # No reader waits for new records of compacted topics.
+        notified = [share for share in shares if share.topic.cleanup is not Cleanup.COMPACT]
+        *columns, lengths, sizes = zip(*rows, strict=True)
+        arguments = [writer, epoch, *columns, [share.partition_id for share in notified], is_durable]
+        if may_pack:
+            arguments += [[len(share.records) for share in notified], lengths, sizes]
+        statement = _APPEND_BLOCKS if may_pack else _APPEND
+        try:
+            is_appended: bool = await self._session.run_once(
+                lambda connection: connection.fetchval(statement, *arguments), timeout=timeout
+            )
+        except LogUnavailable:
+            self._is_finalized, self._asked_at = False, -inf  # a failover may have lost it
+            raise
         return is_appended
+
+    async def _share_out(self, records: Sequence[NewRecord]) -> list[_Share]:
+        by_partition: dict[tuple[str, int], list[NewRecord]] = {}
+        for tp, neighbours in groupby(records, itemgetter(0, 1)):
+            by_partition.setdefault(tp, []).extend(neighbours)
+        shares = []
+        for (name, partition), of_partition in by_partition.items():
+            topic = await self._topics.find(name)
+            shares.append(_Share(topic, topic.partition_id(partition), of_partition))
+            if topic.cleanup is Cleanup.COMPACT and any(record.key is None for record in of_partition):
+                raise missing_key(name)
+        return shares
+
+    async def _may_pack(self, timeout: float) -> bool:
+        if not self._is_finalized and time.monotonic() - self._asked_at >= _ASK_SECONDS:
+            ((self._is_finalized,),) = await self._session.fetch(_IS_FINALIZED, timeout=timeout)
+            self._asked_at = time.monotonic()
+        return self._is_finalized
 
 
 class PostgresProducer(Producer):

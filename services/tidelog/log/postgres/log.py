@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Self, TypeVar
 from weakref import WeakSet
 
-from tidelog.clock import Reminder
 from tidelog.log.adapter import check_specs, group_in_use
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
@@ -30,18 +28,14 @@ from tidelog.log.port import (
     Writer,
 )
 from tidelog.log.postgres.append import PostgresProducer, PostgresWriter
+from tidelog.log.postgres.cleaner import Cleaner
 from tidelog.log.postgres.member import PostgresMember
-from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE, PostgresReader, publish
+from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE, PostgresReader, publish, read_stored
 from tidelog.log.postgres.session import Session
 from tidelog.log.postgres.topics import Topic, TopicCatalog
+from tidelog.log.postgres.upgrade import finalize, upgrade_status
 from tidelog_projections.errors import EmbeddedPostgresError
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder
-
-logger = logging.getLogger(__name__)
-
-_CLEAN_SECONDS: Final = 10.0
-_COMPACT_AFTER: Final = 10_000
-"""A compacted partition is cleaned after this many new records."""
 
 _DESCRIBE_TOPICS: Final = """
 SELECT t.name, t.cleanup, t.retention_ms, count(*)
@@ -82,7 +76,7 @@ class PostgresLog(Log):
     ) -> None:
         self._session = session
         self._server = server
-        self._clock = clock
+        self._cleaner = Cleaner(session, clock)
         self._topics = TopicCatalog(session, finds_moved=self._finds_moved_topics)
         self._children: WeakSet[Producer | Writer | Reader | Member] = WeakSet()
         self._cleaning: asyncio.Task[None] | None = None
@@ -136,7 +130,16 @@ class PostgresLog(Log):
 
     async def describe(self) -> LogDescription:
         ((version,),) = await self._session.fetch("SHOW server_version")
-        return LogDescription("postgresql", version.partition(" ")[0])
+        status = await upgrade_status(self._session)
+        return LogDescription(
+            "postgresql",
+            version.partition(" ")[0],
+            is_finalized=status.is_finalized,
+            has_old_processes=not status.is_finalized and status.has_old_processes,
+        )
+
+    async def finalize_upgrade(self) -> bool:
+        return await finalize(self._session)
 
     async def describe_topics(self, names: Sequence[str]) -> dict[str, TopicDescription]:
         return {
@@ -200,11 +203,18 @@ class PostgresLog(Log):
 
     async def offset_at(self, tp: TopicPartition, at: float) -> int:
         partition_id = await self._topics.partition_id(tp)
-        bounds = await self._bounds(tp)
-        ((offset,),) = await self._session.fetch(
-            "SELECT tidelog_log.offset_at($1, $2, $3, $4)", partition_id, *bounds, round(at * 1_000)
+        start, end = await self._bounds(tp)
+        since = round(at * 1_000)
+        ((low,),) = await self._session.fetch(
+            "SELECT tidelog_log.offset_at($1, $2, $3, $4)", partition_id, start, end, since
         )
-        return int(offset)
+        while low < end:  # it may be in the middle of the next block
+            offsets, times, _ = await read_stored(self._session, partition_id, low, 1)
+            for offset, appended_at in zip(offsets, times, strict=True):
+                if offset >= low and appended_at >= since:
+                    return min(offset, end)
+            low = offsets[-1] + 1 if offsets else end
+        return end
 
     async def producer(self) -> Producer:
         return self._adopted(PostgresProducer(self._session, self._topics))
@@ -236,34 +246,21 @@ class PostgresLog(Log):
     async def join(self, group: str, topic: str) -> Member:
         member = await PostgresMember.join(self._session, group, await self._topics.find(topic))
         if self._cleaning is None:  # the roles clean, not every client
-            self._cleaning = asyncio.create_task(self._keep_cleaning(), name="tidelog log retention")
+            self._cleaning = asyncio.create_task(
+                self._cleaner.keep_cleaning(self._member_ids), name="tidelog log cleaner"
+            )
         return self._adopted(member)
 
-    async def clean(self, *, compact_after: int = 0) -> None:
-        """Apply retention and compaction now."""
-        partitions = await self._session.fetch("SELECT id FROM tidelog_log.partitions")
-        await publish(self._session, [partition_id for (partition_id,) in partitions])  # some have no reader
-        more = True
-        while more:
-            ((more,),) = await self._session.fetch(
-                "SELECT tidelog_log.clean($1, $2) OR tidelog_log.merge_spans()",
-                round(self._clock() * 1_000),
-                compact_after,
-            )
+    async def clean(self, *, ahead: float = 0.0) -> int:
+        """Apply retention, compaction and repacking now. Returns how many rows and blocks were rewritten.
 
-    async def _keep_cleaning(self) -> None:
-        reminder = Reminder()
-        while True:
-            await asyncio.sleep(_CLEAN_SECONDS)
-            try:
-                members = [child.id for child in self._children if isinstance(child, PostgresMember)]
-                ((is_cleaner,),) = await self._session.fetch("SELECT tidelog_log.has_cleaner($1)", members)
-                if is_cleaner:
-                    await self.clean(compact_after=_COMPACT_AFTER)
-            except LogError as error:
-                logger.log(
-                    reminder.log_level, "Old records of the log were not deleted; trying again: %s", error
-                )
+        With `ahead`, it does what would be due so many seconds later. Tombstones are marked at most once an
+        hour and go an hour later, so it takes two such calls to delete the newest ones.
+        """
+        return await self._cleaner.clean(ahead)
+
+    def _member_ids(self) -> list[str]:
+        return [child.id for child in self._children if isinstance(child, PostgresMember)]
 
     async def close(self) -> None:
         if self._cleaning is not None:

@@ -29,7 +29,7 @@ _GROUP: Final = """
 INSERT INTO tidelog_log.groups (name, topic_id) VALUES ($1, $2)
 ON CONFLICT (name, topic_id) DO UPDATE SET name = excluded.name RETURNING id
 """
-_HEARTBEAT: Final = "SELECT * FROM tidelog_log.heartbeat($1, $2, $3)"
+_HEARTBEAT: Final = "SELECT * FROM tidelog_log.renew_member($1, $2, $3)"
 _COMMITTED: Final = "SELECT next_offset FROM tidelog_log.committed_offsets($1) WHERE partition = $2"
 _COMMIT: Final = "SELECT tidelog_log.commit_offsets($1, $2, $3, $4, $5)"
 

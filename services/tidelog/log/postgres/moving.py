@@ -15,13 +15,15 @@ import asyncpg
 from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogUnavailable
 from tidelog.log.postgres.log import PostgresLog
+from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE
 from tidelog.log.postgres.session import MOVED, STATEMENT_SECONDS, channel_of
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection
 
 _LOCK: Final = "SET LOCAL lock_timeout = '3s'; LOCK TABLE tidelog_log.records IN SHARE ROW EXCLUSIVE MODE"
-"""Postgres cancels an autovacuum that is in the way, but only after a second (`deadlock_timeout`)."""
+"""Whoever writes blocks locks this table first. Postgres cancels an autovacuum that is in the way, but only
+after a second (`deadlock_timeout`)."""
 _LOCK_SECONDS: Final = 30.0
 _LOCK_PAUSE_SECONDS: Final = 0.5
 _SNAPSHOT_TRIES: Final = 10
@@ -48,7 +50,7 @@ _MARK: Final = "UPDATE tidelog_log.topics SET moved_to = $2 WHERE name = ANY($1)
 _FREE_NAME: Final = """
 UPDATE tidelog_log.topics SET name = name || ' (moved)' WHERE name = $1 AND moved_to IS NOT NULL
 """
-_PUBLISH: Final = "SELECT partition_id, end_offset FROM tidelog_log.publish($1)"
+_PUBLISH: Final = "SELECT partition_id, end_offset FROM tidelog_log.publish($1, $2)"
 _FORWARDED: Final = "SELECT partition_id, next_offset, target_offset FROM tidelog_log.forwarded"
 _SAVE_FORWARDED: Final = """
 INSERT INTO tidelog_log.forwarded
@@ -134,11 +136,12 @@ class MovingLog(PostgresLog):
         async def work(connection: Connection) -> None:
             _check_paused(await connection.fetch(_PAUSE_FOREVER, writers), writers)
             await connection.execute(_MARK, topics, address)
-            await connection.execute(
-                f"CREATE OR REPLACE TRIGGER moved_{topic.id} BEFORE INSERT ON tidelog_log.records"
-                f" FOR EACH ROW WHEN (NEW.partition_id IN ({ids}))"
-                f" EXECUTE FUNCTION tidelog_log.refuse_unless_forwarded('{message}')"
-            )
+            for table in ("records", "blocks"):
+                await connection.execute(
+                    f"CREATE OR REPLACE TRIGGER moved_{topic.id} BEFORE INSERT ON tidelog_log.{table}"
+                    f" FOR EACH ROW WHEN (NEW.partition_id IN ({ids}))"
+                    f" EXECUTE FUNCTION tidelog_log.refuse_unless_forwarded('{message}')"
+                )
             await connection.execute(_SAVE_FORWARDED, *_columns(topic.partition_ids, forwarded), seconds)
 
         await self._with_lock(work)
@@ -184,7 +187,9 @@ class MovingLog(PostgresLog):
         async def work(connection: Connection) -> list[asyncpg.Record] | None:
             try:
                 async with connection.transaction(isolation="repeatable_read"):
-                    return await connection.fetch(_PUBLISH, ids)
+                    # Before the snapshot. The cleaner must not join spans that this one does not see.
+                    await connection.execute("LOCK TABLE tidelog_log.blocks IN SHARE MODE")
+                    return await connection.fetch(_PUBLISH, ids, PUBLISHED_AT_ONCE)
             except (asyncpg.SerializationError, asyncpg.UniqueViolationError):
                 return None  # a reader gave out offsets at the same time
 

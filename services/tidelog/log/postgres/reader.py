@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog.log.adapter import SignalledReader, out_of_range
 from tidelog.log.port import LogUnavailable, Record, TopicPartition
-from tidelog.log.postgres.append import decode_headers
+from tidelog.log.postgres.blocks import Content, Unpacked, decode_headers, unpack
 from tidelog.log.postgres.session import Session, channel_of
 
 if TYPE_CHECKING:
@@ -20,13 +21,17 @@ if TYPE_CHECKING:
 
 MAX_READ_BYTES: Final = 8 * 1024 * 1024
 PUBLISHED_AT_ONCE: Final = 20_000
-"""One call of `publish` gives offsets to at most this many records of a partition."""
+"""One call of `publish` gives offsets to at most this many rows and blocks of a partition."""
 _MANY_NOTIFICATIONS: Final = 20
 _MANY_SECONDS: Final = 0.02
 """After `_MANY_NOTIFICATIONS` for one partition within this time, the reader asks Postgres to notify at a
 fixed interval instead of after each append."""
-_PUBLISH: Final = "SELECT * FROM tidelog_log.publish($1)"
-_READ: Final = "SELECT * FROM tidelog_log.publish_and_read($1, $2, $3, $4)"
+_PUBLISH: Final = "SELECT * FROM tidelog_log.publish($1, $2)"
+_READ: Final = "SELECT * FROM tidelog_log.publish_and_read($1, $2, $3, $4, $5)"
+_READ_STORED: Final = """
+SELECT "offset", appended_at, key, value, headers, block
+FROM tidelog_log.read_stored(ARRAY[$1::integer], ARRAY[$2::bigint], $3, $4)
+"""
 _READ_NEWEST: Final = "SELECT * FROM tidelog_log.read_newest($1, $2, $3)"
 _NEWEST: Final = re.compile(r"([0-9]{1,18}) [0-9]+ ([1-9])")
 """A notification of `publish_newest`: the first offset, the first id and the number of records."""
@@ -37,8 +42,26 @@ Bounds = Mapping[int, tuple[int, int]]
 
 async def publish(session: Session, partition_ids: list[int]) -> Bounds:
     """Give offsets to the new records of some partitions, and return their bounds."""
-    rows = await session.fetch(_PUBLISH, sorted(partition_ids))  # sorted, since it locks them
+    ids = sorted(partition_ids)  # since it locks them
+    rows = await session.fetch(_PUBLISH, ids, PUBLISHED_AT_ONCE)
     return {partition_id: (start, end) for partition_id, start, end in rows}
+
+
+async def read_stored(session: Session, partition_id: int, offset: int, count: int) -> Unpacked:
+    """Read the whole rows and blocks that have the next records from an offset on, with their times."""
+    offsets: list[int] = []
+    times: list[int] = []
+    contents: list[Content] = []
+    rows = await session.fetch(_READ_STORED, partition_id, offset, count, MAX_READ_BYTES)
+    for last, at, key, value, headers, block in rows:
+        if block is None:
+            found = Unpacked([last], [at], [(key, value, decode_headers(headers))])
+        else:
+            found = unpack(block, last, at)
+        offsets += found.offsets
+        times += found.times
+        contents += found.contents
+    return Unpacked(offsets, times, contents)
 
 
 class PostgresReader(SignalledReader):
@@ -109,6 +132,7 @@ class PostgresReader(SignalledReader):
                 _READ,
                 [self._ids[tp] for tp in wanted],
                 list(wanted.values()),
+                PUBLISHED_AT_ONCE,
                 max_records,
                 MAX_READ_BYTES,
                 is_short=True,
@@ -130,7 +154,7 @@ class PostgresReader(SignalledReader):
         except BaseException:
             self._unread.add(tp)
             raise
-        # The notification may be outdated, and `pause` or `seek` may have been called during the query.
+        # The records may be in a block or deleted, and `pause` or `seek` may have been called meanwhile.
         if len(rows) < length or self._positions.get(tp) != offset:
             self._unread.add(tp)
             return []
@@ -154,16 +178,16 @@ class PostgresReader(SignalledReader):
                 raise out_of_range(tp, wanted[tp], start, end)
             ends[tp] = end
         records: list[Record] = []
-        size = 0
-        for partition_id, offset, _, key, value, headers in rows[len(wanted) :]:
+        for partition_id, offset, _, key, value, headers, block, _ in rows[len(wanted) :]:
             tp = self._tps[partition_id]
-            records.append(Record(*tp, offset, key, value, decode_headers(headers)))
-            size += len(key or b"") + len(value or b"") + len(headers or b"")
+            if block is None:
+                records.append(Record(*tp, offset, key, value, decode_headers(headers)))
+            else:
+                records += _records_of(block, offset, tp, wanted[tp], max_records - len(records))
             ends[tp] = max(ends[tp], offset + 1)  # another reader may have published more since then
         # The records are in the order of `wanted`. If a limit was reached, the partition of the last record
         # may have more, and those after it were not read. All others are complete.
-        is_limited = len(records) == max_records or size >= MAX_READ_BYTES
-        last = TopicPartition(*records[-1][:2]) if is_limited else None
+        last = TopicPartition(*records[-1][:2]) if rows[-1]["is_limit"] else None
         is_after_last = False
         for tp, offset in wanted.items():
             if is_after_last:
@@ -186,3 +210,15 @@ class PostgresReader(SignalledReader):
                 self._session.unsubscribe([channel], callback)
             for steady in self._steady:
                 steady.cancel()
+
+
+def _records_of(block: bytes, last: int, tp: TopicPartition, offset: int, count: int) -> list[Record]:
+    """Up to `count` records of a block, from an offset on. `last` is the offset of its last one."""
+    offsets, _, contents = unpack(block, last)
+    begin = bisect_left(offsets, offset)
+    part = slice(begin, begin + count)
+    topic, partition = tp
+    return [
+        Record(topic, partition, at, key, value, headers)
+        for at, (key, value, headers) in zip(offsets[part], contents[part], strict=True)
+    ]

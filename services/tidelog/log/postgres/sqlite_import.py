@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from tidelog.log.port import LogError
+from tidelog.log.postgres.blocks import unpack
 from tidelog.log.postgres.session import SCHEMA, Session
 
 if TYPE_CHECKING:
@@ -31,12 +32,11 @@ _IMPORT_SECONDS: Final = 86_400.0
 _CREATE_IMPORTS: Final = """
 CREATE TABLE IF NOT EXISTS tidelog_log.imports (topics text[] PRIMARY KEY, file text, appended bigint)
 """
-_HAS_JOBS: Final = """
-SELECT EXISTS (
-    SELECT FROM tidelog_log.topics t JOIN tidelog_log.partitions p ON p.topic_id = t.id
-    JOIN tidelog_log.records r ON r.partition_id = p.id
-    WHERE t.name = ANY($1) AND position('"type":"enqueue' IN r.value) > 0
-)
+_ENQUEUE: Final = b'"type":"enqueue'
+_MAY_HAVE_JOBS: Final = """
+SELECT r.block FROM tidelog_log.topics t JOIN tidelog_log.partitions p ON p.topic_id = t.id
+JOIN tidelog_log.stored r ON r.partition_id = p.id
+WHERE t.name = ANY($1) AND (r.block IS NOT NULL OR position($2 IN r.value) > 0)
 """
 _HAS_MEMBERS: Final = """
 SELECT EXISTS (
@@ -155,7 +155,7 @@ class _Import:
         ) and bool(await self._target.fetchval("SELECT max(next_offset) FROM tidelog.projection_position"))
 
     async def run(self, *, is_named: bool) -> int | None:
-        if await self._target.fetchval(_HAS_JOBS, self._topics):
+        if await self._has_jobs():
             message = (
                 f"{self._file}, the log of Tidelog 0.1.0, is not imported, because the log in Postgres"
                 " already has jobs, and two logs cannot be merged. To run the jobs of the file, set"
@@ -186,6 +186,12 @@ class _Import:
             self._appended,
         )
         return count
+
+    async def _has_jobs(self) -> bool:
+        async for (block,) in self._target.cursor(_MAY_HAVE_JOBS, self._topics, _ENQUEUE):
+            if block is None or any(_ENQUEUE in (value or b"") for _, value, _ in unpack(block, 0).contents):
+                return True
+        return False
 
     async def _copy_topic(self, topic_id: int, name: str, cleanup: str, retention_ms: int | None) -> int:
         old = self._rows(

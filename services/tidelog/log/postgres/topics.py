@@ -24,20 +24,26 @@ WHERE t.name = ANY($1) GROUP BY t.id
 
 _SET_RETENTION: Final = "UPDATE tidelog_log.topics SET retention_ms = $2 WHERE id = $1"
 
-# Topics share tables, so this weighs a sample: three records in a row, at 32 places.
+_FIRST_SHORT_LIVED_ID: Final = 2_000_000
+"""Partitions from this id on belong to topics that were created with a retention: see `create_topic`."""
+
+# Topics share tables, so this weighs a sample: the bytes for each id, in three rows or blocks at 32 places.
 # A row takes 100 bytes more, with its entry in the index.
 _PARTITION_BYTES: Final = """
 SELECT coalesce((ids.last - ids.first + 1) * (
-    SELECT avg(100 + coalesce(pg_column_size(r.key), 0) + coalesce(pg_column_size(r.value), 0))
-    FROM generate_series(0, 31) AS place, LATERAL (
-        SELECT key, value FROM tidelog_log.records
-        WHERE partition_id = p.id AND id >= ids.first + (ids.last - ids.first) * place / 32
-        ORDER BY id LIMIT 3
-    ) r
+    SELECT avg((
+        SELECT sum(r.bytes) / sum(r.id - r.first_id + 1) FROM (
+            SELECT id, first_id, 100.0 + coalesce(pg_column_size(key), 0)
+                + coalesce(pg_column_size(value), pg_column_size(block), 0) AS bytes
+            FROM tidelog_log.stored
+            WHERE partition_id = p.id AND id >= ids.first + (ids.last - ids.first) * place / 32
+            ORDER BY id LIMIT 3
+        ) r
+    )) FROM generate_series(0, 31) AS place
 ), 0)::bigint
 FROM unnest($1::integer[]) WITH ORDINALITY AS p(id, number), LATERAL (SELECT
-    (SELECT id FROM tidelog_log.records WHERE partition_id = p.id ORDER BY id LIMIT 1) AS first,
-    (SELECT id FROM tidelog_log.records WHERE partition_id = p.id ORDER BY id DESC LIMIT 1) AS last
+    (SELECT first_id FROM tidelog_log.stored WHERE partition_id = p.id ORDER BY id LIMIT 1) AS first,
+    (SELECT id FROM tidelog_log.stored WHERE partition_id = p.id ORDER BY id DESC LIMIT 1) AS last
     OFFSET 0
 ) ids ORDER BY p.number
 """
@@ -52,6 +58,11 @@ class Topic:
     name: str
     cleanup: Cleanup
     partition_ids: tuple[int, ...]
+
+    @property
+    def has_one_writer(self) -> bool:
+        """Whether a partition usually has one writer. Many append to `commands`, `replies` and `links`."""
+        return self.partition_ids[0] < _FIRST_SHORT_LIVED_ID
 
     def partition_id(self, partition: int) -> int:
         """The id of a partition. Raises `UnknownTopic`."""

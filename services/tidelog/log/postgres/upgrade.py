@@ -1,0 +1,73 @@
+"""Finalizing an upgrade from 0.2.0, which cannot read blocks: the log writes them only afterwards.
+
+A finalized log refuses the processes of that release, so a mistake here stops one, but corrupts nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final, NamedTuple
+
+from tidelog.log.port import LogError
+from tidelog.log.postgres.session import Session
+
+_QUIET_SECONDS: Final = 12.0
+"""A process of 0.2.0 that reads the log is seen every 5 s."""
+_LOOK_SECONDS: Final = 0.5
+
+# Without the functions of 012_blocks.sql, because `tidelog doctor` also asks before `tidelog init` has run.
+_STATUS: Final = """
+SELECT EXISTS (SELECT FROM tidelog_log.schema_version WHERE version >= 12), seen_at,
+    tidelog_log.now_ms() - seen_at
+FROM pg_sequence_last_value(to_regclass('tidelog_log.old_release_seen_at')) seen_at
+"""
+_FINALIZE: Final = "INSERT INTO tidelog_log.schema_version (version) VALUES (12) ON CONFLICT DO NOTHING"
+
+
+class OldReleaseRuns(LogError):
+    """An upgrade cannot be finalized, because a process of the earlier release uses the log."""
+
+
+class UpgradeStatus(NamedTuple):
+    """Whether the log is finalized, and when a process of 0.2.0 was last seen, in milliseconds.
+
+    They are not tracked until `tidelog init` has upgraded the schema.
+    """
+
+    is_finalized: bool
+    seen_at: int | None
+    seen_ago: int | None
+
+    @property
+    def has_old_processes(self) -> bool:
+        """Whether one may still be running."""
+        return self.seen_ago is None or self.seen_ago < _QUIET_SECONDS * 1_000
+
+
+async def upgrade_status(session: Session) -> UpgradeStatus:
+    """Read the status."""
+    (row,) = await session.fetch(_STATUS)
+    return UpgradeStatus(*row)
+
+
+async def finalize(session: Session) -> bool:
+    """Let the log write blocks, once no process of 0.2.0 has used it for 12 s. False if it already does.
+
+    Raises:
+        OldReleaseRuns: one is seen during that wait. Nothing has changed.
+    """
+    first = status = await upgrade_status(session)
+    if status.is_finalized:
+        return False
+    deadline = time.monotonic() + _QUIET_SECONDS  # the server's clock may have been set back
+    while status.has_old_processes and time.monotonic() < deadline:
+        await asyncio.sleep(_LOOK_SECONDS)
+        status = await upgrade_status(session)
+        if status.seen_at != first.seen_at:
+            raise OldReleaseRuns(
+                f"A process of Tidelog 0.2.0 is using the log at {session.address}, so the upgrade was not"
+                " finalized. Upgrade all roles and applications, then try again."
+            )
+    await session.fetch(_FINALIZE)
+    return True
