@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidelog.cli.console import console, print_json, print_line, print_message, print_table
+from tidelog.cli.console import print_json, print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
+from tidelog.cli.progress import rebuild_with_bar
 from tidelog.cli.retention import set_retention
 from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_log, open_projection
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from tidelog.doctor.findings import Finding
     from tidelog.log.port import Log, TopicDescription, TopicSpec
     from tidelog.log.topics import TopicDifference
-    from tidelog.projector.rebuild import RebuildProgress
     from tidelog.settings import Settings
     from tidelog_projections.projection import Projection
 
@@ -272,36 +272,11 @@ async def rebuild(
 
     The old tables can be read until the new ones replace them.
     """
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-    from tidelog.projector.rebuild import rebuild as rebuild_projection
-
     settings = read_settings()
-    bar = Progress(
-        TextColumn("partitions"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TextColumn("{task.fields[jobs]} jobs, {task.fields[transitions]} events"),
-        TimeElapsedColumn(),
-        console=console(stderr=True),
-        disable=not sys.stderr.isatty(),
-    )
     async with open_log(settings) as log, open_projection(settings, create=True) as projection:
         if not force:
             await _refuse_empty_log(log, settings, projection)
-        with bar:
-            task = bar.add_task("", total=None, jobs=0, transitions=0)
-
-            def show(now: RebuildProgress) -> None:
-                bar.update(
-                    task,
-                    total=now.partitions,
-                    completed=now.done,
-                    jobs=now.jobs,
-                    transitions=now.transitions,
-                )
-
-            done = await rebuild_projection(log, settings.topics, projection, progress=show)
+        done = await rebuild_with_bar(log, settings, projection)
     if as_json:
         print_json({"partitions": done.partitions, "jobs": done.jobs, "transitions": done.transitions})
     else:

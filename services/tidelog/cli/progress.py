@@ -11,6 +11,11 @@ from tidelog.cli.logs import logs_json
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+    from tidelog.log.port import Log
+    from tidelog.projector.rebuild import RebuildProgress
+    from tidelog.settings import Settings
+    from tidelog_projections.projection import Projection
+
 
 class ProgressBar:
     """A bar on standard error, from the first `show` to the end of the block.
@@ -27,10 +32,11 @@ class ProgressBar:
     def show(self, step: str, done: int, total: int | None) -> None:
         """Update the bar. `total` is None if it is not known."""
         if self.is_visible:
-            bar = self._bar = self._bar or self._start()
+            bar = self._bar = self._bar or self._create()
             bar.update(bar.task_ids[0], description=step, completed=done, total=total)
+            bar.start()  # only the first call has an effect
 
-    def _start(self) -> Progress:
+    def _create(self) -> Progress:
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
         bar = Progress(
@@ -43,7 +49,6 @@ class ProgressBar:
             transient=True,
         )
         bar.add_task("", total=None)
-        bar.start()
         return bar
 
     def __enter__(self) -> Self:
@@ -52,3 +57,15 @@ class ProgressBar:
     def __exit__(self, *_: object) -> None:
         if self._bar is not None:
             self._bar.stop()
+
+
+async def rebuild_with_bar(log: Log, settings: Settings, projection: Projection) -> RebuildProgress:
+    """Rebuild the tables, and show how far that is."""
+    from tidelog.projector.rebuild import rebuild
+
+    with ProgressBar("partitions") as bar:
+
+        def show(now: RebuildProgress) -> None:
+            bar.show(f"Rebuilding: {now.jobs} jobs, {now.transitions} events", now.done, now.partitions)
+
+        return await rebuild(log, settings.topics, projection, progress=show)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import sqlite3
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -28,7 +28,14 @@ _VERSION: Final = 2
 _OFFSET_BITS: Final = 40
 """The key of a record in the file is the id of its partition, followed by so many bits for its offset."""
 _IMPORT_SECONDS: Final = 86_400.0
+_ROWS_PER_REPORT: Final = 100
 
+_COUNT_RECORDS: Final = f"""
+SELECT count(*) FROM topics t JOIN partitions p ON p.topic_id = t.id JOIN records r
+ON r.position >= (p.id << {_OFFSET_BITS}) + p.start_offset
+AND r.position < (p.id << {_OFFSET_BITS}) + p.next_offset
+WHERE t.name = ?
+"""  # noqa: S608  a constant
 _CREATE_IMPORTS: Final = """
 CREATE TABLE IF NOT EXISTS tidelog_log.imports (topics text[] PRIMARY KEY, file text, appended bigint)
 """
@@ -68,7 +75,14 @@ class NotImported(LogError):
     """The file cannot be imported. Nothing was changed."""
 
 
-async def import_file(session: Session, file: Path, topics: Collection[str], *, is_named: bool) -> int | None:
+async def import_file(
+    session: Session,
+    file: Path,
+    topics: Collection[str],
+    *,
+    is_named: bool,
+    progress: Callable[[int, int], None],
+) -> int | None:
     """Import these topics with their consumer groups. Returns the number of records; None if it was not due.
 
     Args:
@@ -78,6 +92,7 @@ async def import_file(session: Session, file: Path, topics: Collection[str], *, 
         is_named: whether the settings name the file. If it was only found, it may be left over from a trial.
             So it is imported only once, and only into the database that has its tables, or into the embedded
             one.
+        progress: called with the number of records that are copied, and that of all.
 
     Raises:
         NotImported: the file is damaged or in use, or Postgres has a log with jobs.
@@ -93,7 +108,7 @@ async def import_file(session: Session, file: Path, topics: Collection[str], *, 
             async with connection.transaction():
                 # Other processes that start now wait, and then find the import.
                 await connection.execute("LOCK TABLE tidelog_log.topics IN SHARE ROW EXCLUSIVE MODE")
-                job = _Import(source, connection, file, sorted(topics))
+                job = _Import(source, connection, file, sorted(topics), progress)
                 if await job.is_done() or (receipt.exists() and not is_named):
                     return None
                 if not is_named and not session.is_embedded and not await job.has_tables():
@@ -121,11 +136,20 @@ async def import_file(session: Session, file: Path, topics: Collection[str], *, 
 
 
 class _Import:
-    def __init__(self, source: sqlite3.Connection, target: Connection, file: Path, topics: list[str]) -> None:
+    def __init__(
+        self,
+        source: sqlite3.Connection,
+        target: Connection,
+        file: Path,
+        topics: list[str],
+        progress: Callable[[int, int], None],
+    ) -> None:
         self._source = source
         self._target = target
         self._file = file
         self._topics = topics
+        self._progress = progress
+        self._copied = self._total = 0
         found = (self._value("PRAGMA application_id"), self._value("PRAGMA user_version"))
         if found != (_APPLICATION_ID, _VERSION):
             raise sqlite3.DatabaseError("it is not in that release's format")
@@ -173,10 +197,10 @@ class _Import:
                 " run. Stop them all, wait ten seconds, and try again."
             )
         await self._target.execute(_PUT_ASIDE, self._topics)
-        count = 0
+        self._total = sum(self._value(_COUNT_RECORDS, name) for name in self._topics)
         for topic_id, name, cleanup, retention_ms in self._rows("SELECT * FROM topics ORDER BY id"):
             if name in self._topics:
-                count += await self._copy_topic(topic_id, name, cleanup, retention_ms)
+                await self._copy_topic(topic_id, name, cleanup, retention_ms)
                 await self._copy_groups(topic_id, name)
         await self._target.execute("SELECT tidelog_log.repair_sequences()")
         await self._target.execute(
@@ -185,7 +209,7 @@ class _Import:
             str(self._file),
             self._appended,
         )
-        return count
+        return self._copied
 
     async def _has_jobs(self) -> bool:
         async for (block,) in self._target.cursor(_MAY_HAVE_JOBS, self._topics, _ENQUEUE):
@@ -193,7 +217,7 @@ class _Import:
                 return True
         return False
 
-    async def _copy_topic(self, topic_id: int, name: str, cleanup: str, retention_ms: int | None) -> int:
+    async def _copy_topic(self, topic_id: int, name: str, cleanup: str, retention_ms: int | None) -> None:
         old = self._rows(
             "SELECT id, start_offset, next_offset FROM partitions WHERE topic_id = ? ORDER BY partition",
             topic_id,
@@ -201,7 +225,6 @@ class _Import:
         await self._target.execute(
             "SELECT tidelog_log.create_topic($1, $2, $3, $4)", name, len(old), cleanup, retention_ms
         )
-        count = 0
         for (old_id, start, end), (new_id,) in zip(
             old, await self._target.fetch(_PARTITION_IDS, name), strict=True
         ):
@@ -209,21 +232,25 @@ class _Import:
             records = self._source.execute(
                 "SELECT * FROM records WHERE position >= ? AND position < ?", (base + start, base + end)
             )
-            copied = await self._target.copy_records_to_table(
+            await self._target.copy_records_to_table(
                 "records",
                 schema_name=SCHEMA,
                 records=(
                     (new_id, position - base + 1, at, cleanup == "compact", key, value, headers)
-                    for position, at, key, value, headers in records
+                    for position, at, key, value, headers in self._counted(records)
                 ),
             )
-            count += int(copied.removeprefix("COPY "))
             if end:
                 await self._target.execute(_ADD_SPAN, new_id, end)
             await self._target.execute(
                 "UPDATE tidelog_log.progress SET start_offset = $2 WHERE partition_id = $1", new_id, start
             )
-        return count
+
+    def _counted(self, records: sqlite3.Cursor) -> Iterator[Any]:
+        while rows := records.fetchmany(_ROWS_PER_REPORT):
+            yield from rows
+            self._copied += len(rows)
+            self._progress(self._copied, self._total)
 
     async def _copy_groups(self, topic_id: int, topic: str) -> None:
         for old_id, name in self._rows("SELECT id, name FROM groups WHERE topic_id = ?", topic_id):
