@@ -49,27 +49,25 @@ def test_reload_returns_running_jobs_and_survives_an_error_in_the_code(installat
     assert all(json.loads(line) for line in up.said)
 
 
-def test_workers_retire_at_their_limits_and_are_replaced(installation):
-    (installation.folder / "shop.py").write_text(APP)
-    with installation.start("up", "shop:app", "--queues", "other", "--no-monitor") as up:
-        up.expect("Tidelog is up")
-        for key in "abc":
-            installation.enqueue("work", f"default/{key}", {})
-        options = ("--processes", "1", "--max-jobs", "2", "--max-memory", "400MB")
-        with installation.start("worker", "shop:app", *options) as worker:
-            a, b, c = (installation.ended(f"default/{key}") for key in "abc")
-            assert a["output"] == b["output"] != c["output"]
-            assert [job["attempt"] for job in (a, b, c)] == [1, 1, 1]
-            worker.stop()
-        assert "ERROR" not in "".join(worker.said)
+def test_workers_retire_at_their_limits_and_are_replaced(running):
+    (running.folder / "leaky.py").write_text(APP)
+    for key in "abc":
+        running.enqueue("work", f"leaky/{key}", {})
+    options = ("--processes", "1", "--max-jobs", "2", "--max-memory", "400MB")
+    with running.start("worker", "leaky:app", "--queues", "leaky", *options) as worker:
+        a, b, c = (running.ended(f"leaky/{key}") for key in "abc")
+        assert a["output"] == b["output"] != c["output"]
+        assert [job["attempt"] for job in (a, b, c)] == [1, 1, 1]
+        worker.stop()
+    assert "ERROR" not in "".join(worker.said)
 
-        with installation.start("worker", "shop:app", "--max-memory", "250MB") as worker:
-            installation.enqueue("work", "default/small", {})
-            small = installation.ended("default/small")
-            installation.enqueue("work", "default/leaks", {"megabytes": 250})
-            worker.expect("which is over its limit of 250.0 MB")
-            assert worker.end() == 5
-        assert installation.ended("default/leaks")["output"] == small["output"]
+    with running.start("worker", "leaky:app", "--queues", "leaky", "--max-memory", "250MB") as worker:
+        running.enqueue("work", "leaky/small", {})
+        small = running.ended("leaky/small")
+        running.enqueue("work", "leaky/leaks", {"megabytes": 250})
+        worker.expect("which is over its limit of 250.0 MB")
+        assert worker.end() == 5
+    assert running.ended("leaky/leaks")["output"] == small["output"]
 
 
 def test_sizes_need_a_unit():

@@ -27,29 +27,29 @@ async def test_a_copy_has_the_options_of_the_job_and_is_made_once_in_each_genera
         await h.enqueue(work.job(7), key="a", parents=[parent], tags=["red"], retry=Retry(3), **options)
         await h.advance(60)
         await h.purge(parent)
-        planned = await h.client.rerun("q/a", dry_run=True)
+        planned = await h.rerun("q/a", dry_run=True)
         assert h.job(planned) is None
-        copy = await h.client.rerun("q/a", actor="ann")
-        assert copy == planned == await h.client.rerun("q/a")
+        copy = await h.rerun("q/a", actor="ann")
+        assert copy == planned == await h.rerun("q/a")
         for dry_run in (False, True):
             with pytest.raises(Duplicate):
-                await h.client.rerun("q/a", on_duplicate="raise", dry_run=dry_run)
+                await h.rerun("q/a", on_duplicate="raise", dry_run=dry_run)
         with pytest.raises(Conflict):
-            await h.client.rerun("q/a", generation=2)
+            await h.rerun("q/a", generation=2)
         assert await h.run_due() == 1
         original, copied = h.job("q/a"), h.job(copy)
         differences = [n for n in JobSpec.__struct_fields__ if getattr(original, n) != getattr(copied, n)]
         assert (differences, list(copied.tags)) == (["tags"], ["red", ("rerun_of", "a")])
         assert (copied.state, copied.output_value) == ("Succeeded", h.now.isoformat())
 
-        second = await h.client.rerun(copy)
-        assert second == await h.client.rerun("q/a", generation=2) != copy
+        second = await h.rerun(copy)
+        assert second == await h.rerun("q/a", generation=2) != copy
         assert h.job(second).tags == copied.tags
 
         await h.purge("q/a")
         await h.enqueue(work.job(), key="a")
         await h.run_due()
-        assert await h.client.rerun("q/a") not in {copy, second}, "it is another job with the same id"
+        assert await h.rerun("q/a") not in {copy, second}, "it is another job with the same id"
 
 
 async def test_a_list_may_be_rerun_again_after_its_copies_have_succeeded():
@@ -85,9 +85,9 @@ async def test_jobs_that_a_copy_cannot_replace_are_refused():
         reasons = {"waits": "not ended", "child": "revive", "signalled": "signal", "batch": "no members"}
         for key, reason in {**reasons, "none": "does not exist"}.items():
             with pytest.raises(InvalidCommand, match=reason):
-                await h.client.rerun(f"q/{key}")
+                await h.rerun(f"q/{key}")
         with pytest.raises(InvalidCommand, match="generation is 0"):
-            await h.client.rerun(member, generation=0)
+            await h.rerun(member, generation=0)
         result = await h.client.jobs(states=["Succeeded", "Cancelled"]).rerun()
         assert (result.done, result.refused) == (1, 3)
 
@@ -98,6 +98,6 @@ async def test_the_copy_of_a_scheduled_job_works_on_the_same_tick():
     async with Harness(hourly, schedules=True) as h:
         await h.advance(timedelta(minutes=90))
         [job] = h.jobs()
-        copy = await h.client.rerun(job.job_id)
+        copy = await h.rerun(job.job_id)
         await h.run_due()
         assert h.job(copy).output_value == job.output_value == "2026-01-01T01:00:00+00:00"

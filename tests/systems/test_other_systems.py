@@ -44,7 +44,7 @@ import tidelog
 import tidelog.encryption
 import tidelog.outbox
 from tidelog import App, Settings, TidelogError
-from tidelog.testing import Harness
+from tidelog.testing import Harness, SyncHarness
 
 for name in tidelog.__all__:
     getattr(tidelog, name)
@@ -66,6 +66,9 @@ async def main():
 
 
 asyncio.run(main())
+with SyncHarness(app) as h:
+    h.enqueue(plain.job(fails=False))
+    assert h.run_due() == 1
 print(app.sync_client().send("greet", queue="greetings", key="sync"))
 try:
     App(settings=Settings(postgres="embedded:.")).sync_client().get("a/b")

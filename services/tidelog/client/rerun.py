@@ -13,7 +13,7 @@ from typing import Final
 
 from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import Conflict, InvalidCommand, unexpected_reply
-from tidelog.client.ids import new_id
+from tidelog.client.ids import new_id, now
 from tidelog.client.reading import ReadModel
 from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
@@ -53,6 +53,8 @@ def copy_of(
     if generation is None:
         generation = 1 + (int(earlier[2]) if earlier else 0)
     options |= {"payload": JsonBytes(job.payload), "tags": Tags(tags[:MAX_TAGS])}
+    if options.get("deadline") is not None and options["deadline"] <= now():
+        options["deadline"] = None  # the copy would be cancelled at once
     return Enqueue(
         command_id=CommandId(f"{bulk_id}{new_id()}"),
         actor=actor,

@@ -254,6 +254,7 @@ class Harness(Assertions):
     send_many = _of_client(Client.send_many)
     cancel = _of_client(Client.cancel)
     requeue = _of_client(Client.requeue)
+    rerun = _of_client(Client.rerun)
     revive = _of_client(Client.revive)
     start_workflow = _of_client(Client.start_workflow)
     workflow = _of_client(Client.workflow)
