@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from typing import Any, Final
 
 import msgspec
@@ -32,7 +33,7 @@ from tidelog_events.replies import (
     TriggerReply,
 )
 from tidelog_events.transitions import TRANSITION_CLASSES, Transition
-from tidelog_events.wire import MessageT, Unreadable, decode, encodable, encode
+from tidelog_events.wire import MessageT, Unreadable, decode, encodable, encode, union_decoder
 
 MAX_ARRAY: Final = 1_000
 """The commands or replies in one record."""
@@ -130,6 +131,13 @@ def decode_transition(raw: bytes | None) -> Transition | None:
         Undecodable: the value is not a JSON object, or a field is missing or invalid.
         UnknownVersion: this release knows the type, but not the version.
     """
+    if raw is not None and b'"version"' not in raw:
+        try:
+            event: Transition = _transition_decoder().decode(raw)
+        except (msgspec.MsgspecError, RecursionError):
+            pass  # the code below finds out why
+        else:
+            return event
     head = _read_head(raw)
     if not isinstance(head.type, str):
         raise Undecodable("an event has no type")
@@ -175,6 +183,12 @@ def _answer_class(kind: object, result: object) -> type[AnyReply] | None:
 def encode_command(command: Command) -> bytes:
     """Encode a command as the value of a record, without the fields that have their default."""
     return encode(command)
+
+
+@cache
+def _transition_decoder() -> msgspec.json.Decoder[Any]:
+    """It takes 10 ms to build, and clients do not need it."""
+    return union_decoder(TRANSITION_CLASSES)
 
 
 def _read_head(raw: bytes | None) -> _Head:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cache, partial
-from operator import attrgetter
+from functools import cache, partial, reduce
+from operator import attrgetter, or_
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar, cast, dataclass_transform, get_type_hints
 
 import msgspec
@@ -155,6 +155,12 @@ _encoder: Final = msgspec.json.Encoder(enc_hook=attrgetter("_json_value"))
 @cache
 def _decoder(cls: type[StructT]) -> msgspec.json.Decoder[StructT]:
     return msgspec.json.Decoder(cls, dec_hook=_read)
+
+
+def union_decoder(classes: Iterable[type[Message]]) -> msgspec.json.Decoder[Any]:
+    """A decoder that chooses among classes by their tag, and reads the text only once."""
+    union: Any = reduce(or_, classes)
+    return msgspec.json.Decoder(union, dec_hook=_read)
 
 
 def encode(value: object) -> bytes:
