@@ -14,6 +14,8 @@ from tests.providers.packages import CommandFailed, find_program
 from tests.providers.pgbouncer import running_pgbouncer
 from tests.providers.postgres import create_database, drop_database, running_postgres
 
+# Otherwise each test that watches the tables would wait. The quick start runs with the default.
+os.environ.setdefault("TIDELOG_PROJECTION_DELAY", "0")
 settings.register_profile("repeatable", derandomize=True)
 if os.environ.get("TIDELOG_RANDOM") != "slow":  # a test should fail because of a change, not by chance
     settings.load_profile("repeatable")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Concatenate, Final, Literal, ParamSpec, Self, TypeVar
 
@@ -16,6 +18,7 @@ from tidelog_projections.postgres.connection import SCHEMA, STATEMENT_SECONDS, P
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
 from tidelog_projections.postgres.migration import ensure_schema
 from tidelog_projections.postgres.polling import SharedPoll
+from tidelog_projections.postgres.wakeups import Waker
 from tidelog_projections.read import jobs, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
 from tidelog_projections.read.jobs import JobFilter, JobPage
@@ -33,6 +36,9 @@ if TYPE_CHECKING:
 
 _MAX_CONNECTIONS: Final = 5
 _RETRY_SECONDS: Final = 5.0
+_HELD_SECONDS: Final = 1.0
+"""How long a read that finds nothing waits for a projector to write what it has held back."""
+_HELD_POLL_SECONDS: Final = 0.003
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -60,6 +66,7 @@ class Projection:
         self._archive = archive
         self._names = NameLimit()
         self._live = LiveJobs()
+        self._waker = Waker(postgres)
         self._reached = SharedPoll(self._find_reached)
         self._ended = SharedPoll(self._find_ended)
 
@@ -183,7 +190,23 @@ class Projection:
 
     async def job(self, job_id: JobId) -> JobRecord | None:
         """A job, with the exact text of its payload and output. None if it does not exist."""
-        return await self._postgres.run(lambda connection: queries.job(connection, job_id))
+        record = await self._find(lambda connection: queries.job(connection, job_id))
+        if record is not None and not record.state.is_terminal:
+            await self.wake()  # the caller may ask again
+        return record
+
+    async def _find(self, query: Callable[[Connection], Awaitable[T]]) -> T:
+        """Read something that another process may just have created, and that a projector may hold back."""
+        found = await self._postgres.run(query)
+        deadline = time.monotonic() + _HELD_SECONDS
+        while not found and await self._waker.wake_and_check() and time.monotonic() < deadline:
+            await asyncio.sleep(_HELD_POLL_SECONDS)
+            found = await self._postgres.run(query)
+        return found
+
+    async def wake(self) -> None:
+        """Make projectors write events at once, for a moment. Call it again and again while waiting."""
+        await self._waker.wake()
 
     async def read(
         self, query: Callable[Concatenate[Connection, P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
@@ -221,7 +244,7 @@ class Projection:
 
     async def history(self, job_id: JobId) -> list[HistoryStep]:
         """The newest 64 steps of a job, oldest first. Empty if the job does not exist."""
-        return await self._postgres.run(lambda connection: queries.history(connection, job_id))
+        return await self._find(lambda connection: queries.history(connection, job_id))
 
     async def cancel_requests(self, job_id: JobId) -> list[ControlRequest]:
         """The newest 64 cancel requests to the worker of a job, oldest first."""
@@ -241,7 +264,7 @@ class Projection:
 
     async def schedule(self, schedule_id: ScheduleId) -> ScheduleView | None:
         """One schedule. None if it does not exist."""
-        return await self._postgres.run(lambda connection: schedules.schedule(connection, schedule_id))
+        return await self._find(lambda connection: schedules.schedule(connection, schedule_id))
 
     async def schedule_skips(self, schedule_id: ScheduleId) -> list[ScheduleSkip]:
         """The newest 64 ticks of a schedule that were skipped, oldest first."""
@@ -249,13 +272,11 @@ class Projection:
 
     async def workflow(self, workflow_id: str) -> WorkflowRecord | None:
         """A workflow. None if it has no jobs."""
-        return await self._postgres.run(lambda connection: workflows.workflow(connection, workflow_id))
+        return await self._find(lambda connection: workflows.workflow(connection, workflow_id))
 
     async def workflow_jobs(self, workflow_id: str, states: Collection[JobState]) -> list[WorkflowJob]:
         """The jobs of a workflow in some states, in the order of their enqueues."""
-        return await self._postgres.run(
-            lambda connection: workflows.workflow_jobs(connection, workflow_id, states)
-        )
+        return await self._find(lambda connection: workflows.workflow_jobs(connection, workflow_id, states))
 
     async def wait_for(self, partition: Partition, sequence: Sequence, *, timeout: float) -> bool:
         """Wait until the events of a partition up to `sequence` can be read. False after `timeout` seconds.
@@ -275,11 +296,17 @@ class Projection:
         self, wanted: Collection[tuple[Partition, Sequence]]
     ) -> dict[tuple[Partition, Sequence], Literal[True]]:
         positions = await self.positions()
-        return {
+        reached: dict[tuple[Partition, Sequence], Literal[True]] = {
             (partition, sequence): True
             for partition, sequence in wanted
             if sequence <= positions.get(partition, ProjectionPosition(partition)).sequence
         }
+        if len(reached) < len(wanted):
+            await self.wake()
+        return reached
 
     async def _find_ended(self, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
-        return await self._postgres.run(lambda connection: queries.ended_jobs(connection, job_ids))
+        ended = await self.read(queries.ended_jobs, job_ids)
+        if len(ended) < len(job_ids):
+            await self.wake()
+        return ended

@@ -124,6 +124,13 @@ def _read_duration(value: object) -> float:
     return seconds
 
 
+def _read_delay(value: object) -> float:
+    seconds = in_seconds(value) if isinstance(value, timedelta) else parse_duration(str(value))
+    if not 0 <= seconds <= 1:  # after two seconds, the dashboard reports that Postgres is behind
+        raise ValueError("must be 0 to 1 seconds")
+    return seconds
+
+
 def read_log_retention(value: object) -> float:
     """Seconds, or `inf` for `forever`. Raises `ValueError`."""
     if value == inf or (isinstance(value, str) and value.strip().lower() == "forever"):
@@ -272,6 +279,8 @@ class Settings(BaseSettings):
             runs. The next start then takes longer.
         history: how much of each job's history Postgres keeps.
         archive: whether purged jobs stay readable in Postgres.
+        projection_delay: how long projectors collect events before they write them, 0 to 1 seconds. Your own
+            SQL sees changes that much later. Clients and commands do not wait for it.
         kafka_security_protocol: Kafka's `security.protocol`.
         kafka_ca_file: PEM file with trusted certificate authorities. Default: those of the system.
         kafka_certificate_file: PEM file with the client certificate, if the brokers require one.
@@ -331,6 +340,7 @@ class Settings(BaseSettings):
     store: Annotated[str, AfterValidator(lambda value: str(Path(value).absolute()))] = ".tidelog/store"
     history: History = History.DETAIL
     archive: Switch = False
+    projection_delay: Annotated[float, BeforeValidator(_read_delay)] = 0.5
     kafka_security_protocol: Protocol = "PLAINTEXT"
     kafka_ca_file: File | None = None
     kafka_certificate_file: File | None = None

@@ -137,6 +137,7 @@ def test_arguments_override_variables_which_override_the_file(
         ),
         ({"RETENTION_SUCCEEDED": "2 months"}, r"'2 months': must be a number of seconds, or a duration"),
         ({"RETENTION_CANCELLED": "0"}, r"TIDELOG_RETENTION_CANCELLED='0': must be more than 0"),
+        ({"PROJECTION_DELAY": "500"}, r"TIDELOG_PROJECTION_DELAY='500': must be 0 to 1 seconds"),
         ({"ARCHIVE": "14d"}, r"TIDELOG_ARCHIVE='14d': must be on or off"),
         (
             {"KAFKA_SECURITY_PROTOCOL": "TLS"},

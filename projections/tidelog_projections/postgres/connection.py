@@ -32,8 +32,6 @@ _LAST_DELAY: Final = 1.0
 _POSTGRES_EPOCH: Final = 946_684_800_000_000
 """2000-01-01T00:00:00Z in microseconds since 1970: where the binary form of a timestamptz counts from."""
 
-_CLIENT_ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, OSError)
-
 T = TypeVar("T")
 
 
@@ -46,7 +44,7 @@ class Postgres:
 
     def __init__(self, pool: Pool, connector: Connector, *, retry_seconds: float) -> None:
         self._pool = pool
-        self._connector = connector
+        self.connector = connector
         self.address = connector.address.shown
         self._retry_seconds = retry_seconds
 
@@ -104,13 +102,13 @@ class Postgres:
         """
 
         async def attempt() -> T:
-            with self._connector.watching():
+            with self.connector.watching():
                 async with self._acquire() as connection:
                     return await work(connection)
 
         try:
             return await _retry(attempt, self._retry_seconds)
-        except _CLIENT_ERRORS as error:
+        except ERRORS as error:
             raise self._explained(error) from error
 
     @asynccontextmanager
@@ -119,7 +117,7 @@ class Postgres:
         try:
             async with self._acquire() as connection:
                 yield connection
-        except _CLIENT_ERRORS as error:
+        except ERRORS as error:
             raise self._explained(error) from error
 
     @asynccontextmanager
@@ -183,7 +181,7 @@ class Postgres:
         except TimeoutError:
             self._pool.terminate()
         finally:
-            await self._connector.close()
+            await self.connector.close()
 
 
 async def _retry(attempt: Callable[[], Awaitable[T]], seconds: float) -> T:
@@ -193,7 +191,7 @@ async def _retry(attempt: Callable[[], Awaitable[T]], seconds: float) -> T:
     while True:
         try:
             return await attempt()
-        except _CLIENT_ERRORS as error:
+        except ERRORS as error:
             if not is_transient(error) or time.monotonic() + delay > deadline:
                 raise
         await asyncio.sleep(delay)

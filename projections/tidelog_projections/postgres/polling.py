@@ -11,7 +11,9 @@ from typing import Final, Generic, TypeVar
 
 from tidelog_projections.errors import ProjectionUnavailable
 
-_FIRST_DELAY: Final = 0.005
+_FIRST_DELAY: Final = 0.002
+_GROWTH: Final = 1.5
+"""Small, because a projector that the first poll wakes takes a few milliseconds."""
 _LAST_DELAY: Final = 0.05
 _KEYS_AT_ONCE: Final = 1_000
 _PAUSE_FACTOR: Final = 4
@@ -88,7 +90,7 @@ class SharedPoll(Generic[K, V]):
                 ended = time.monotonic()
                 pause_ends = ended + _PAUSE_FACTOR * (ended - now)
                 next_poll = max(pause_ends, ended + delay)
-                delay = min(delay * 2, _LAST_DELAY)
+                delay = min(delay * _GROWTH, _LAST_DELAY)
             elif new:
                 # Poll for new callers at once: their row may exist already.
                 await self._poll_for(new)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 FRESH_SECONDS: Final = 2.0
 """How long a read waits for Postgres to catch up with the log."""
 _SCAN_TIMEOUT: Final = 10.0
-_POLL_INTERVAL: Final = 0.02
+_POLL_INTERVAL: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +110,10 @@ class HasPositions(Protocol):
         """The position of each partition that was read from."""
         ...
 
+    async def wake(self) -> None:
+        """Make projectors write what they hold back."""
+        ...
+
 
 async def wait_until_fresh(
     log: Log, topic: str, projection: HasPositions, queue: QueueName | None
@@ -124,10 +128,12 @@ async def wait_until_fresh(
     ends = {partition: await log.end_offset(TopicPartition(topic, partition)) for partition in partitions}
     behind = _behind(ends, await projection.positions())
     if behind:
+        await projection.wake()
         behind = await _ends_of_records(log, topic, behind)
     while behind := _behind(behind, await projection.positions()):
         if time.monotonic() > deadline:
             return sorted(behind)
+        await projection.wake()
         await asyncio.sleep(_POLL_INTERVAL)
     return []
 

@@ -15,15 +15,18 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from tidelog.clock import Backoff, Clock, wall_clock
+from tidelog.clock import Backoff, Clock, unless_stopped, wall_clock
 from tidelog.formatting import listed
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
+from tidelog.projector.batching import READ_SECONDS, Batcher
 from tidelog.projector.records import entry_of, store
 from tidelog_events.codec import UnknownVersion
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
 from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, ProjectionUnavailable, SequenceGap
+from tidelog_projections.postgres.address import PostgresAddress
+from tidelog_projections.postgres.wakeups import Listener
 from tidelog_projections.tables.position import EventBatch, LogEntry, ProjectionPosition
 
 if TYPE_CHECKING:
@@ -42,7 +45,7 @@ _SMALL_BATCH: Final = 500
 
 A batch takes 3 ms of CPU time, however small it is.
 """
-_READ_SECONDS: Final = 0.25
+_PAUSE_SECONDS: Final = 0.25
 _FIND_SECONDS: Final = 20.0
 _DELETE_OLD_SECONDS: Final = 3_600.0
 _CHECK_SECONDS: Final = 2.0
@@ -83,6 +86,8 @@ class Projector:
         log: has the events.
         topics: the names of the installation's topics.
         projection: the database.
+        delay: how long to collect events before writing them, in seconds. Readers who wait end it.
+        log_address: the DSN of a log in Postgres. Readers are heard there if the tables are behind a pooler.
         batch_records: the most records read at once.
         clock: the wall clock.
 
@@ -100,12 +105,16 @@ class Projector:
         topics: Topics,
         projection: Projection,
         *,
+        delay: float = 0.0,
+        log_address: str | None = None,
         batch_records: int = BATCH_RECORDS,
         clock: Clock = wall_clock,
     ) -> None:
         self._log = log
         self._topics = topics
         self._projection = projection
+        self._delay = delay
+        self._others = [] if log_address is None else [PostgresAddress.parse(log_address)]
         self._batch_records = batch_records
         self._clock = clock
         self._assigned: frozenset[Partition] = frozenset()
@@ -172,15 +181,18 @@ class Projector:
         self._assigned = assigned
         complete: dict[Partition, Instant] = {}
         reader = await self._open(assigned)
+        listener = Listener(self._projection.postgres, self._others)
+        batcher = Batcher(listener, self._delay, self._batch_records)
         try:
             while not stop.is_set() and member.assignment == assigned:
                 self._raise_if_all_stopped(assigned)
                 await self._delete_old()
                 await self._check_positions(assigned)
                 if reader is None:
-                    await member.changed(timeout=_READ_SECONDS)
+                    await listener.release()
+                    await unless_stopped(stop, member.changed(timeout=READ_SECONDS))
                     continue
-                records = await reader.read(max_records=self._batch_records, timeout=_READ_SECONDS)
+                records = await batcher.read(reader, stop)
                 now, began = self._clock(), time.monotonic()
                 if await self._write(reader, records, assigned):
                     await reader.close()
@@ -192,11 +204,14 @@ class Projector:
                         complete[partition] = self._positions[partition].last_event_at or now
                     if complete.keys() == assigned:
                         self.complete_until = min(complete.values())
-                pause = min(time.monotonic() - began, _READ_SECONDS) if len(records) < _SMALL_BATCH else 0
+                pause = (
+                    min(time.monotonic() - began, _PAUSE_SECONDS) if 0 < len(records) < _SMALL_BATCH else 0
+                )
                 await member.changed(timeout=pause)
             if reader is not None and member.assignment == assigned:
                 await self._finish(reader, assigned)
         finally:
+            await listener.close()
             if reader is not None:
                 await reader.close()
 
@@ -210,7 +225,7 @@ class Projector:
         sources = map(self._source, assigned - self.stopped.keys())
         ends = {source: await self._log.end_offset(source) for source in sources}
         while any(reader.position(source) < end for source, end in ends.items()):
-            records = await reader.read(max_records=self._batch_records, timeout=_READ_SECONDS)
+            records = await reader.read(max_records=self._batch_records, timeout=_PAUSE_SECONDS)
             if await self._write(reader, records, assigned) or time.monotonic() > deadline:
                 return
 

@@ -14,6 +14,7 @@ from tidelog.projector.relay import Relay
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings
+from tidelog_projections.postgres.address import is_postgres
 from tidelog_projections.postgres.embedded import require_server
 
 logger = logging.getLogger("tidelog.cli")
@@ -32,7 +33,13 @@ async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncI
                 Relay(log, settings.topics, address, create=address == settings.postgres)
                 for address in settings.outboxes
             ]
-            projecting = Projector(log, settings.topics, projection)
+            projecting = Projector(
+                log,
+                settings.topics,
+                projection,
+                delay=settings.projection_delay,
+                log_address=settings.log if is_postgres(settings.log) else None,
+            )
             roles = [projecting.run, *(relay.run for relay in relays)]
 
             async def run(stop: asyncio.Event) -> None:

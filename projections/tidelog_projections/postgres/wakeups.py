@@ -1,0 +1,148 @@
+"""How readers wake projectors, which otherwise hold events back for a moment to write them together.
+
+A reader sends a notification, and needs no rights for that. A projector holds events only while it can hear
+notifications. It then has a shared advisory lock, so a reader knows whether a missing row is about to come.
+A lost notification or lock only makes a reader see the tables as they are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from tidelog_projections.errors import ProjectionError
+from tidelog_projections.postgres.connector import Connector
+from tidelog_projections.postgres.driver import CLOSED_ERRORS, ERRORS
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tidelog_projections.postgres.address import PostgresAddress
+    from tidelog_projections.postgres.connection import Postgres
+    from tidelog_projections.postgres.driver import Connection
+
+_logger: Final = logging.getLogger(__name__)
+
+HOLDING_LOCK: Final = 0x71DE_0004
+_CHANNEL: Final = "tidelog_projectors"
+_AWAKE_SECONDS: Final = 0.2
+"""After a notification, projectors hold nothing back for this long."""
+_REPEAT_SECONDS: Final = 0.1
+"""A process notifies at most this often. That keeps projectors awake while it waits."""
+_STATEMENT_SECONDS: Final = 5.0
+_RECONNECT_SECONDS: Final = 30.0
+
+# A standby cannot notify.
+_WAKE: Final = (
+    f"SELECT NOT pg_try_advisory_xact_lock({HOLDING_LOCK}),"
+    f" CASE WHEN $1 AND NOT pg_is_in_recovery() THEN pg_notify('{_CHANNEL}', '') END"
+)
+_DATABASE: Final = "SELECT extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
+
+
+class Waker:
+    """The side of readers."""
+
+    def __init__(self, postgres: Postgres) -> None:
+        self._postgres = postgres
+        self._next_at = -inf
+
+    async def wake(self) -> None:
+        """Make projectors write events at once, for a moment. Call it again and again while waiting."""
+        if time.monotonic() >= self._next_at:
+            await self.wake_and_check()
+
+    async def wake_and_check(self) -> bool:
+        """Wake them, and return whether any has yet to write what it has held back."""
+        now = time.monotonic()
+        if notifies := now >= self._next_at:
+            self._next_at = now + _REPEAT_SECONDS
+        return bool(await self._postgres.run(lambda connection: connection.fetchval(_WAKE, notifies)))
+
+
+class Listener:
+    """The side of a projector: one connection, which the first `hold` opens.
+
+    Args:
+        postgres: the database of the tables.
+        others: addresses that may lead to the same database, in case its own is that of a pooler, which
+            passes on no notifications.
+    """
+
+    def __init__(self, postgres: Postgres, others: Sequence[PostgresAddress] = ()) -> None:
+        self._postgres = postgres
+        self._connectors = [
+            Connector(address, timeout=_STATEMENT_SECONDS, statement_seconds=_STATEMENT_SECONDS)
+            for address in (postgres.connector.address, *others)
+        ]
+        self._connection: Connection | None = None
+        self._connect_at = -inf
+        self._awake_until = -inf
+        self._woken = asyncio.Event()
+        self._is_holding = False
+
+    async def hold(self) -> bool:
+        """Announce that events are held back. False if they must not be: a reader waits, or none is heard."""
+        if time.monotonic() < self._awake_until:
+            return False
+        self._woken.clear()
+        try:
+            if self._connection is None and time.monotonic() >= self._connect_at:
+                self._connect_at = time.monotonic() + _RECONNECT_SECONDS
+                await self._listen()
+            if self._connection is not None:
+                lock = f"SELECT pg_try_advisory_lock_shared({HOLDING_LOCK})"
+                self._is_holding = await self._connection.fetchval(lock)
+        except (*ERRORS, *CLOSED_ERRORS, ProjectionError) as error:
+            self._drop(error)
+        return self._is_holding
+
+    async def wait(self, seconds: float) -> bool:
+        """Wait after `hold`. Returns whether it ended early: for a reader, or because none can be heard."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._woken.wait()
+        return self._woken.is_set()
+
+    async def release(self) -> None:
+        """Announce that the events that were held back are written."""
+        if self._is_holding and self._connection is not None:
+            self._is_holding = False
+            try:
+                await self._connection.execute("SELECT pg_advisory_unlock_all()")
+            except (*ERRORS, *CLOSED_ERRORS) as error:
+                self._drop(error)
+
+    async def close(self) -> None:
+        """Close the connection."""
+        self._disconnect()
+        for connector in self._connectors:
+            await connector.close()
+
+    async def _listen(self) -> None:
+        database = await self._postgres.run(lambda connection: connection.fetchval(_DATABASE))
+        for connector in self._connectors:
+            connection = self._connection = await connector.connect()
+            is_direct = connector.server is not None and not connector.server.is_pooled
+            if is_direct and await connection.fetchval(_DATABASE) == database:
+                await connection.add_listener(_CHANNEL, self._hear)
+                connection.add_termination_listener(lambda _: self._woken.set())
+                return
+            self._disconnect()
+
+    def _hear(self, *_: object) -> None:
+        self._awake_until = time.monotonic() + _AWAKE_SECONDS
+        self._woken.set()
+
+    def _drop(self, error: Exception) -> None:
+        _logger.debug("The projector cannot hear readers, so it writes events at once: %s", error)
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.terminate()
+        self._connection, self._is_holding = None, False
