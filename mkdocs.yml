@@ -69,6 +69,7 @@ nav:
       - how-to/workflows.md
       - how-to/schedules.md
       - how-to/keys.md
+      - how-to/order-and-deadlines.md
       - how-to/cancel-and-requeue.md
       - how-to/queues.md
       - how-to/progress.md

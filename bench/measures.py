@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import truediv
@@ -16,6 +16,7 @@ from bench.installation import EMBEDDED, Installation, installed
 from bench.jobs import QUEUE, noop, pickup, summary
 from bench.rules import compare_claims, run_jobs
 from bench.senders import REQUESTS, rates
+from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import NewJob
 from tidelog_events.identity import QueueName, partition_of
 from tidelog_projections.postgres.embedded import embedded_folder
@@ -56,6 +57,12 @@ BACKLOG_P50 = Figure("pickup while another queue waits, p50", "ms")
 BACKLOG_P95 = Figure("pickup while another queue waits, p95", "ms")
 BACKLOG_RATIO = Figure("the same, compared with an empty installation, p50", "times", 1.1, 1.1)
 DEPTH_RATIO = Figure("drain of a long queue, compared with a short one", "times")
+ORDER_RATIO = Figure("drain with order keys, compared with plain jobs", "% of the rate", 80, 80)
+ORDER_ENGINE = Figure("drain with order keys, engine", "CPU µs/job")
+FAIR_RATIO = Figure("drain with fair turns, compared with plain jobs", "% of the rate", 80, 80)
+FAIR_ENGINE = Figure("drain with fair turns, engine", "CPU µs/job")
+_KEYS = 10_000
+_KEY_ROUNDS = 3
 _SHORT_QUEUE = 10_000
 _BACKLOG_ROUNDS = 9
 _BACKLOG_PICKUPS = 60
@@ -96,10 +103,10 @@ def core(jobs: int) -> Values:
     }
 
 
-async def _drain(installation: Installation, load: Load) -> Values:
+async def _drain(installation: Installation, load: Load, jobs: Sequence[JobRequest | NewJob] = ()) -> Values:
     """Fill a paused queue with `enqueue_many`, then resume it until the last success."""
     client, engine = installation.client, installation.engine
-    jobs = [noop.job() for _ in range(load.jobs)]
+    jobs = jobs or [noop.job() for _ in range(load.jobs)]
     await client.pause_queue(QUEUE)
     client_cpu, engine_cpu = time.process_time(), engine.cpu_seconds
     began = time.perf_counter()
@@ -257,6 +264,28 @@ async def _depth(installation: Installation, load: Load) -> Values:
     return {DEPTH_RATIO: median(values[DRAIN] / others[DRAIN] for values, others in rounds)}
 
 
+async def _keys(installation: Installation, load: Load) -> Values:
+    """Drain plain jobs, jobs with 10,000 order keys, and jobs of 10,000 tenants with fair turns, in turns."""
+    keys = [str(number % min(_KEYS, load.jobs // 2 or 1)) for number in range(load.jobs)]
+    rounds = []
+    for _ in range(_KEY_ROUNDS):
+        plain = await _drain(installation, load)
+        ordered = await _drain(installation, load, [NewJob(noop.job(), order_key=key) for key in keys])
+        await installation.client.set_fairness(QUEUE, True)
+        fair = await _drain(installation, load, [NewJob(noop.job(), concurrency_key=key) for key in keys])
+        await installation.client.set_fairness(QUEUE, False)
+        rounds.append(
+            {
+                ORDER_RATIO: 100 * ordered[DRAIN] / plain[DRAIN],
+                FAIR_RATIO: 100 * fair[DRAIN] / plain[DRAIN],
+                DRAIN_ENGINE: plain[DRAIN_ENGINE],
+                ORDER_ENGINE: ordered[DRAIN_ENGINE],
+                FAIR_ENGINE: fair[DRAIN_ENGINE],
+            }
+        )
+    return {figure: median(values[figure] for values in rounds) for figure in rounds[0]}
+
+
 async def beside_empty(
     installation: Installation, measure: Callable[[Installation], Awaitable[Values]]
 ) -> list[tuple[Values, Values]]:
@@ -281,6 +310,7 @@ MEASURES: Final[Mapping[str, Callable[[Installation, Load], Awaitable[Values]]]]
     "pickup": _pickup,
     "backlog": _backlog,
     "depth": _depth,
+    "keys": _keys,
     "senders": _senders,
     "project": _project,
     "batch": _batch,

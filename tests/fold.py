@@ -29,6 +29,7 @@ from tidelog_events.transitions import (
     JobPaused,
     JobResumed,
     JobSignalled,
+    JobSkipped,
     JobTransition,
     Leased,
     LeaseExpired,
@@ -83,6 +84,9 @@ class Folded:
     priority: int
     concurrency_key: str | None
     unique_key: str | None
+    order_key: str | None
+    order_position: Sequence | None
+    deadline: Instant | None
     enqueued_at: Instant
     updated_at: Instant
     partition: Partition
@@ -138,6 +142,9 @@ class Folded:
             priority=birth.priority,
             concurrency_key=birth.concurrency_key,
             unique_key=birth.unique_key,
+            order_key=birth.order_key,
+            order_position=None,
+            deadline=birth.deadline,
             enqueued_at=birth.at,
             updated_at=birth.at,
             partition=birth.partition,
@@ -164,10 +171,13 @@ class Folded:
             case JobSignalled() if fact.due_time is not None:
                 self.wait = None
             case Requeued() | Revived():
+                self.deadline = None
                 self.returned = self.expired = 0
                 self.cancel_requested = False
                 self.parents_remaining = getattr(fact, "parents_remaining", 0)
                 self.batch = getattr(fact, "batch", None) or self.batch
+            case JobSkipped():
+                self.order_position = None
             case CancelRequested():
                 self.cancel_requested = True
             case LeaseExpired() if self.retry.max_expiries is not UNSET:
@@ -202,6 +212,10 @@ class Folded:
             self.wait = None
         if fact.state is not JobState.AWAITING_PARENT:
             self.parents_remaining = 0
+        if fact.state in (JobState.SUCCEEDED, JobState.CANCELLED):
+            self.order_position = None
+        elif self.order_key is not None and self.order_position is None and not fact.state.is_terminal:
+            self.order_position = fact.sequence
         due: Instant | None = getattr(fact, "due_time", None)
         if fact.state in TERMINAL_STATES:
             self.cancel_requested = self.paused = False

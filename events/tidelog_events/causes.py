@@ -25,6 +25,8 @@ class CancelKind(Enum):
     """The batch was to run after a failure, and all of its members ended without one."""
     REPLACED = "replaced-by:"
     """A job with the same unique key replaced it. The detail is the id of that job."""
+    DEADLINE_PASSED = "deadline-passed"
+    """The job did not start before its deadline."""
     NAMED = ""
     """The detail is the actor of a command, or the cause that a worker gave."""
 
@@ -66,13 +68,21 @@ class CancelCause(NamedTuple):
 
     @property
     def is_automatic(self) -> bool:
-        """Whether the engine cancelled the job because of other jobs."""
+        """Whether the engine cancelled the job: because of other jobs, or its deadline."""
         return self.kind not in (CancelKind.UNNAMED, CancelKind.NAMED)
 
     @property
     def is_revivable(self) -> bool:
         """Whether the job may wait for its parents or members again."""
         return self.kind in (CancelKind.PARENT_FAILURE, CancelKind.MEMBER_FAILURE)
+
+
+DEADLINE_PASSED: Final = CancelCause(CancelKind.DEADLINE_PASSED)
+
+
+def is_dropped(event: object) -> bool:
+    """Whether an event with the state Cancelled is that of a job whose deadline has passed."""
+    return getattr(event, "terminal_cause", None) == DEADLINE_PASSED.text
 
 
 # Errors of attempts
@@ -91,8 +101,13 @@ def too_many_expiries(expired: int, limit: int) -> str:
     return f"{LEASE_EXPIRED} {expired} times (at most {limit})."
 
 
+def no_time_for_retry(attempt: int) -> str:
+    """The terminal cause of a job whose lease expired too late for another attempt before its deadline."""
+    return f"{LEASE_EXPIRED} on attempt {attempt} (no retry before the deadline)."
+
+
 def is_lease_expiry(error: str) -> bool:
-    """Whether an error is one of the two above."""
+    """Whether an error is one of the three above."""
     return error.startswith(LEASE_EXPIRED)
 
 

@@ -41,7 +41,7 @@ from tidelog_events.fields import (
 from tidelog_events.identity import DEFAULT_QUEUE, JobId, QueueName, queue_of
 from tidelog_events.instants import SECOND, Micros
 from tidelog_events.jsontext import NULL, Json, JsonBytes, NotStorable, dumps
-from tidelog_events.specs import JobSpec, Progress, ScheduleSpec, SignalSpec
+from tidelog_events.specs import ExpiresInField, JobSpec, Progress, ScheduleSpec, SignalSpec
 from tidelog_events.states import DependencyMode, OnConflict
 from tidelog_events.steps import CursorField, StepNameField, StepValueField, WaitField
 from tidelog_events.wire import NO_TAGS, Message, typed_classes
@@ -104,6 +104,7 @@ class WaitingFields(Message):
     signal: SignalSpec | None = None
     batch: bool = False
     member_of: KnownJobId | None = None
+    expires_in: ExpiresInField | None = None
 
 
 class Enqueue(Command, JobSpec, WaitingFields):
@@ -141,6 +142,16 @@ class Enqueue(Command, JobSpec, WaitingFields):
             raise InvalidValue("waits only for its members, so it cannot have parents or a signal", ".batch")
         if self.member_of is not None:
             self._validate_member(self.member_of)
+        if self.order_key is not None:
+            self._validate_order()
+        if self.expires_in is not None and self.deadline is not None:
+            raise InvalidValue("cannot be combined with a deadline", ".expires_in")
+
+    def _validate_order(self) -> None:
+        if self.parents or self.batch or self.signal is not None:
+            raise InvalidValue("cannot be combined with parents, batch or a signal", ".order_key")
+        if self.on_conflict is OnConflict.REPLACE:
+            raise InvalidValue("cannot be combined with on_conflict Replace", ".order_key")
 
     def _validate_member(self, batch_id: JobId) -> None:
         if queue_of(batch_id) != self.target_queue:
@@ -290,6 +301,7 @@ class ReturnedOutcome(UnfinishedOutcome):
     """The worker returns the job, and the attempt does not count.
 
     It shuts down or cannot run the job now, or the handler has begun a `wait` that ends at `next_due`.
+    With `pause_queue`, its queue is paused until then.
     """
 
     TYPE = "Returned"
@@ -297,6 +309,7 @@ class ReturnedOutcome(UnfinishedOutcome):
     next_due: TimeField | None = None
     reason: TruncatedText | None = None
     wait: WaitField | None = None
+    pause_queue: bool = False
 
 
 Outcome: TypeAlias = Success | Failure | CancelledOutcome | Unroutable | ReturnedOutcome
@@ -409,7 +422,13 @@ class Purge(JobCommand, VersionGuard):
     TYPE = "purge"
 
 
-GuardedCommand: TypeAlias = Cancel | Requeue | Revive | PauseJob | ResumeJob | Reschedule | Purge
+class Skip(JobCommand, VersionGuard):
+    """Let the later jobs of an order key run, although this one has failed."""
+
+    TYPE = "skip"
+
+
+GuardedCommand: TypeAlias = Cancel | Requeue | Revive | PauseJob | ResumeJob | Reschedule | Purge | Skip
 
 
 class CloseBatch(JobCommand):
@@ -444,9 +463,14 @@ class SignalJob(JobCommand):
 
 
 class PauseQueue(QueueCommand):
-    """Stop granting jobs of a queue. Running jobs continue."""
+    """Stop granting jobs of a queue. Running jobs continue.
+
+    With `duration_seconds` the pause ends by itself. It then never shortens a pause that the queue has.
+    """
 
     TYPE = "pause_queue"
+
+    duration_seconds: Annotated[Micros, seconds(positive=True)] | None = None
 
 
 class ResumeQueue(QueueCommand):
@@ -489,6 +513,20 @@ class SetRateLimit(QueueCommand):
     burst: (
         Annotated[int, whole_number(1, bounds.MAX_RATE).described("If absent, the same as `limit`.")] | None
     ) = None
+
+
+class SetKeyRateLimit(SetRateLimit):
+    """Limit how many jobs with the same `concurrency_key` are granted in a window. null removes the limit."""
+
+    TYPE = "set_key_rate_limit"
+
+
+class SetFairness(QueueCommand):
+    """Let the concurrency keys of a queue take turns, or grant its jobs in claim order again."""
+
+    TYPE = "set_fairness"
+
+    fair: bool
 
 
 def _valid_cron(expression: str) -> str:
@@ -544,6 +582,18 @@ class RemoveSchedule(ScheduleCommand):
     """Remove a schedule. Its jobs stay."""
 
     TYPE = "remove_schedule"
+
+
+class PauseSchedule(ScheduleCommand):
+    """Skip the ticks of a schedule until it is resumed."""
+
+    TYPE = "pause_schedule"
+
+
+class ResumeSchedule(ScheduleCommand):
+    """Let the next ticks of a paused schedule create jobs again."""
+
+    TYPE = "resume_schedule"
 
 
 class TriggerSchedule(ScheduleCommand):

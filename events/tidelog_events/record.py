@@ -30,6 +30,7 @@ from tidelog_events.transitions import (
     JobPaused,
     JobResumed,
     JobSignalled,
+    JobSkipped,
     JobTransition,
     Leased,
     LeaseExpired,
@@ -60,6 +61,9 @@ class JobRecord(JobHeader, JobSpec):
         expired: the number of expired leases, if the `retry` has `max_expiries`. They do not count.
         batch: for a batch, the counts after the last event about its members.
         wait: the snooze, sleep or signal for which the last attempt ended. None once the job runs again.
+        order_position: its place among the jobs with its `order_key`: the lowest one runs first. None once it
+            has succeeded, was cancelled or was skipped.
+        deadline: no attempt starts at or after this time.
         sequence: that of the last event that changed the record.
         version: the sequence of the last state change.
     """
@@ -79,6 +83,7 @@ class JobRecord(JobHeader, JobSpec):
     signal: JobSignal | None = None
     batch: BatchCounts | None = None
     member_of: JobId | None = None
+    order_position: Sequence | None = None
     progress: Progress | None = None
     wait: JobWait | None = None
     terminal_at: Instant | None = None
@@ -104,6 +109,11 @@ class JobRecord(JobHeader, JobSpec):
     def is_revivable(self) -> bool:
         """Whether the job was cancelled because of a parent or, for a batch, a member. It may wait again."""
         return self.state is JobState.CANCELLED and CancelCause.parse(self.terminal_cause).is_revivable
+
+    @property
+    def stops_order(self) -> bool:
+        """Whether the job has failed for good, and keeps the later jobs with its `order_key` from running."""
+        return self.order_position is not None and self.state.is_terminal
 
     @classmethod
     def created(cls, event: Enqueued) -> Self:
@@ -131,7 +141,9 @@ class JobRecord(JobHeader, JobSpec):
         if event.signal is not None:
             record.signal = derive(JobSignal, event.signal)
         if event.batch:
-            record.batch = BatchCounts()
+            record.batch = BatchCounts(open=not event.state.is_terminal)
+        if event.order_key is not None and not event.state.is_terminal:
+            record.order_position = event.sequence
         return record
 
     def apply(self, event: JobEvent) -> None:
@@ -197,6 +209,7 @@ def _ended(record: JobRecord, event: Succeeded | DeadLettered | Quarantined | Ca
 def _succeeded(record: JobRecord, event: Succeeded) -> None:
     _ended(record, event)
     record.output = event.output
+    record.order_position = None
     _add_tags(record, event.add_tags)
 
 
@@ -235,8 +248,14 @@ def _ended_by_cause(record: JobRecord, event: Quarantined | Cancelled) -> None:
     record.terminal_cause = event.terminal_cause
 
 
-def _requeued(record: JobRecord, event: Requeued | Revived) -> None:
+def _cancelled(record: JobRecord, event: Cancelled) -> None:
+    _ended_by_cause(record, event)
+    record.order_position = None
+
+
+def _restarted(record: JobRecord, event: Requeued | Revived) -> None:
     record.due_time = event.due_time
+    record.deadline = None
     record.returned = 0
     record.expired = 0
     record.cancel_requested = False
@@ -244,8 +263,13 @@ def _requeued(record: JobRecord, event: Requeued | Revived) -> None:
     record.terminal_cause = None
 
 
+def _requeued(record: JobRecord, event: Requeued) -> None:
+    _restarted(record, event)
+    record.order_position = event.order_position
+
+
 def _revived(record: JobRecord, event: Revived) -> None:
-    _requeued(record, event)
+    _restarted(record, event)
     record.parents_remaining = event.parents_remaining
     if event.batch is not None:
         record.batch = event.batch
@@ -261,6 +285,10 @@ def _job_paused(record: JobRecord, event: JobPaused) -> None:  # noqa: ARG001
 
 def _job_resumed(record: JobRecord, event: JobResumed) -> None:  # noqa: ARG001
     record.paused = False
+
+
+def _job_skipped(record: JobRecord, event: JobSkipped) -> None:  # noqa: ARG001
+    record.order_position = None
 
 
 def _rescheduled(record: JobRecord, event: Rescheduled) -> None:
@@ -304,13 +332,14 @@ _FOLDS: dict[type[JobEvent], Callable[[JobRecord, Any], None]] = {
     Returned: _returned,
     DeadLettered: _dead_lettered,
     Quarantined: _ended_by_cause,
-    Cancelled: _ended_by_cause,
+    Cancelled: _cancelled,
     Requeued: _requeued,
     Revived: _revived,
     CancelRequested: _cancel_requested,
     ParentResolved: _parent_resolved,
     JobPaused: _job_paused,
     JobResumed: _job_resumed,
+    JobSkipped: _job_skipped,
     Rescheduled: _rescheduled,
     PurgeRequested: _unchanged,
     StepRecorded: _unchanged,

@@ -46,6 +46,8 @@ class Result(StrEnum):
     NOT_OPEN = "NotOpen"
     PURGED = "Purged"
     NOT_PURGEABLE = "NotPurgeable"
+    SKIPPED = "Skipped"
+    NOT_SKIPPABLE = "NotSkippable"
     TRIGGERED = "Triggered"
     SCHEDULE_NOT_FOUND = "ScheduleNotFound"
     NOT_WAITING = "NotWaiting"
@@ -133,6 +135,8 @@ class Grant(JobHeader, JobSpec):
     due_time: Instant
     returned: int | UnsetType = UNSET
     expired: int | UnsetType = UNSET
+    order_key: str | UnsetType = UNSET  # type: ignore[assignment]  # absent, not null, for most jobs
+    deadline: Instant | UnsetType = UNSET  # type: ignore[assignment]
     signal: JobSignal | None = None
     batch: BatchCounts | None = None
     member_of: JobId | None = None

@@ -15,8 +15,10 @@ from tidelog_events.specs import ScheduleHeader, ScheduleSpec
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
     ScheduleEvent,
+    SchedulePaused,
     SchedulePut,
     ScheduleRecomputed,
+    ScheduleResumed,
     ScheduleTicked,
     ScheduleTriggered,
 )
@@ -35,6 +37,8 @@ class ScheduleRecord(ScheduleHeader, ScheduleSpec):
         skipped_count: the number of ticks skipped since the schedule was created.
         put_at: when the schedule was created or last changed.
         put_by: the actor of that change.
+        paused: whether it skips its ticks.
+        resumed_at: when its last pause ended.
         sequence: that of the last event that changed the record.
     """
 
@@ -46,6 +50,8 @@ class ScheduleRecord(ScheduleHeader, ScheduleSpec):
     skipped_count: int
     put_at: Instant
     put_by: str | None
+    paused: bool = False
+    resumed_at: Instant | None = None
     partition: Partition
     sequence: Sequence
 
@@ -82,6 +88,11 @@ class ScheduleRecord(ScheduleHeader, ScheduleSpec):
             case ScheduleRecomputed():
                 self.next_due = event.next_due
                 self.error = event.error
+            case SchedulePaused():
+                self.paused = True
+            case ScheduleResumed():
+                if self.paused:
+                    self.paused, self.resumed_at = False, event.at
             case _:
                 return
         self.sequence = event.sequence

@@ -19,6 +19,7 @@ from tidelog_events.fields import (
     JsonField,
     ScheduleIdField,
     TagsField,
+    TimeField,
     seconds,
     text,
     whole_number,
@@ -36,6 +37,9 @@ PRIORITY_STEP: Final = 15 * 60 * SECOND
 
 PriorityField = Annotated[
     int, whole_number(0, MAX_PRIORITY).described(f"0 (lowest) to {MAX_PRIORITY} (critical).")
+]
+ExpiresInField = Annotated[
+    Micros, seconds(positive=True).described("Sets the deadline, so many seconds after the due time.")
 ]
 
 
@@ -62,13 +66,26 @@ class JobSpec(Message):
     priority: PriorityField = DEFAULT_PRIORITY
     concurrency_key: ControlKeyField | None = None
     unique_key: ControlKeyField | None = None
+    order_key: ControlKeyField | None = None
+    deadline: TimeField | None = None
 
 
 _REQUIRED_FIELDS: Final = ("payload", "tags", "retry", "trace_context", "workflow_id", "schedule_id")
 """The fields that every `Enqueued` has. The list is complete for good, since new fields need a default."""
 _OPTIONAL_FIELDS: Final = tuple(name for name in JobSpec.__struct_fields__ if name not in _REQUIRED_FIELDS)
 LATER_FIELDS: Final = frozenset(
-    {*_OPTIONAL_FIELDS, "signal", "batch", "member_of", "progress", "wait", "paused", "expired", "version"}
+    {
+        *_OPTIONAL_FIELDS,
+        "order_position",
+        "signal",
+        "batch",
+        "member_of",
+        "progress",
+        "wait",
+        "paused",
+        "expired",
+        "version",
+    }
 )
 """Fields that the records and grants of the first release do not have. Readers must do without them."""
 _read_optional_fields: Final = attrgetter(*_OPTIONAL_FIELDS)
@@ -87,9 +104,11 @@ def copy_job_spec(source: Any, target: Any) -> None:
     target.trace_context = source.trace_context
     target.workflow_id = source.workflow_id
     target.schedule_id = source.schedule_id
-    if _read_optional_fields(source) != _OPTIONAL_DEFAULTS:
-        for name in _OPTIONAL_FIELDS:
-            setattr(target, name, getattr(source, name))
+    values = _read_optional_fields(source)
+    if values != _OPTIONAL_DEFAULTS:
+        for name, value, default in zip(_OPTIONAL_FIELDS, values, _OPTIONAL_DEFAULTS, strict=True):
+            if value != default:
+                setattr(target, name, value)
 
 
 class SignalSpec(Message):
@@ -151,3 +170,4 @@ class ScheduleSpec(Message):
     catch_up: CatchUp = CatchUp.SKIP
     no_overlap: bool = False
     priority: PriorityField = DEFAULT_PRIORITY
+    expires_in: ExpiresInField | None = None

@@ -101,6 +101,7 @@ LEGAL_STEPS: frozenset[tuple[JobState | None, JobState]] = frozenset(
         (JobState.DEAD_LETTERED, JobState.SCHEDULED),
         (JobState.DEAD_LETTERED, JobState.AWAITING_PARENT),
         (JobState.QUARANTINED, JobState.SCHEDULED),
+        (JobState.QUARANTINED, JobState.AWAITING_PARENT),
         (JobState.CANCELLED, JobState.SCHEDULED),
         (JobState.CANCELLED, JobState.AWAITING_PARENT),
     }

@@ -90,7 +90,15 @@ ALWAYS_CHANGED: Final = ("state", "attempt", "updated_at", "sequence", "version"
 """The fields of `JobRecord` that any event of the job may change."""
 _LEASE: Final = ("lease_owner", "lease_expiry", "progress")
 _END: Final = (*_LEASE, "cancel_requested", "paused", "parents_remaining", "terminal_at", "batch", "wait")
-_RESTART: Final = ("due_time", "returned", "expired", "cancel_requested", "terminal_at", "terminal_cause")
+_RESTART: Final = (
+    "due_time",
+    "deadline",
+    "returned",
+    "expired",
+    "cancel_requested",
+    "terminal_at",
+    "terminal_cause",
+)
 
 
 class JobTransition(JobEvent):
@@ -100,7 +108,7 @@ class JobTransition(JobEvent):
 
 
 class Enqueued(JobTransition, JobSpec):
-    """A job was created. It is Scheduled, AwaitingParent, or Cancelled because of a parent.
+    """A job was created. It is Scheduled, AwaitingParent, or Cancelled because of a parent or its deadline.
 
     `worker_id` is set if it is a follow-up of a job that this worker ran.
     """
@@ -154,7 +162,7 @@ class Succeeded(JobTransition):
     """The handler finished. `follow_ups` are the ids of the jobs that it asked for, also of those skipped."""
 
     TYPE = "succeeded"
-    CHANGES = (*_END, "output", "tags")
+    CHANGES = (*_END, "output", "tags", "order_position")
 
     worker_id: WorkerId | None = None
     output: JsonBytes
@@ -231,10 +239,10 @@ class Quarantined(JobTransition):
 
 
 class Cancelled(JobTransition):
-    """The job was cancelled: by an operator, by its worker, or because of another job."""
+    """The job was cancelled: by an operator, by its worker, because of another job, or at its deadline."""
 
     TYPE = "cancelled"
-    CHANGES = (*_END, "terminal_cause")
+    CHANGES = (*_END, "terminal_cause", "order_position")
     AUDIT = AuditSpec("cancel", Result.CANCELLED_IMMEDIATELY)
 
     worker_id: WorkerId | None = None
@@ -243,16 +251,17 @@ class Cancelled(JobTransition):
 
 
 class Requeued(JobTransition):
-    """A dead-lettered or quarantined job runs again. `attempt` is 0. It may wait for its signal first.
+    """A dead-lettered or quarantined job runs again. `attempt` is 0. It may wait for its signal or turn.
 
     With `kept_steps`, it keeps only so many of its first steps, and loses its cursor.
     """
 
     TYPE = "requeued"
-    CHANGES = _RESTART
+    CHANGES = (*_RESTART, "order_position")
     AUDIT = AuditSpec("requeue", Result.REQUEUED)
 
     due_time: Instant
+    order_position: Sequence | None = None
     kept_steps: int | None = None
 
 
@@ -390,6 +399,14 @@ class Rescheduled(JobEvent):
     due_time: Instant
 
 
+class JobSkipped(JobEvent):
+    """The failed job no longer stops its order key."""
+
+    TYPE = "job_skipped"
+    CHANGES = ("order_position",)
+    AUDIT = AuditSpec("skip", Result.SKIPPED)
+
+
 class PurgeRequested(JobEvent):
     """The retention time of the job was ended. `purged` follows when no other job needs it."""
 
@@ -423,17 +440,25 @@ class QueueEvent(Transition):
 
 
 class QueuePaused(QueueEvent):
-    """Jobs of the queue are no longer granted."""
+    """Jobs of the queue are no longer granted, until `until` if the pause has an end.
+
+    `worker_id` is set if a handler has paused the queue.
+    """
 
     TYPE = "queue_paused"
-    AUDIT = AuditSpec("pause_queue")
+    AUDIT = AuditSpec("pause_queue", detail=("until",))
+
+    until: Instant | None = None
+    worker_id: WorkerId | None = None
 
 
 class QueueResumed(QueueEvent):
-    """Jobs of the queue are granted again."""
+    """Jobs of the queue are granted again. `automatic` is true if a timed pause has ended by itself."""
 
     TYPE = "queue_resumed"
     AUDIT = AuditSpec("resume_queue")
+
+    automatic: bool = False
 
 
 class ConcurrencyLimitSet(QueueEvent):
@@ -463,6 +488,26 @@ class RateLimitSet(QueueEvent):
     limit: int | None
     window_seconds: Micros | None
     burst: int | None
+
+
+class KeyRateLimitSet(QueueEvent):
+    """As `rate_limit_set`, for the jobs of each `concurrency_key`."""
+
+    TYPE = "key_rate_limit_set"
+    AUDIT = AuditSpec("set_key_rate_limit", detail=("limit", "window_seconds", "burst"))
+
+    limit: int | None
+    window_seconds: Micros | None
+    burst: int | None
+
+
+class FairnessSet(QueueEvent):
+    """Whether the concurrency keys of the queue take turns."""
+
+    TYPE = "fairness_set"
+    AUDIT = AuditSpec("set_fairness", detail=("fair",))
+
+    fair: bool
 
 
 class ScheduleEvent(Transition):
@@ -498,6 +543,20 @@ class ScheduleRemoved(ScheduleEvent):
 
     TYPE = "schedule_removed"
     AUDIT = AuditSpec("remove_schedule")
+
+
+class SchedulePaused(ScheduleEvent):
+    """The schedule skips its ticks until it is resumed."""
+
+    TYPE = "schedule_paused"
+    AUDIT = AuditSpec("pause_schedule")
+
+
+class ScheduleResumed(ScheduleEvent):
+    """The next ticks of the schedule create jobs again."""
+
+    TYPE = "schedule_resumed"
+    AUDIT = AuditSpec("resume_schedule")
 
 
 class ScheduleTicked(ScheduleEvent):

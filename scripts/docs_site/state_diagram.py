@@ -72,6 +72,9 @@ ARROWS: Final[dict[Step, _Arrow]] = {
     (_D, _A): _Arrow(
         "M918 322 H942 Q958 322 958 338 V516 Q958 532 942 532 H110 Q94 532 94 516 V142 Q94 126 110 126 H146"
     ),
+    (_Q, _A): _Arrow(
+        "M918 430 H942 Q958 430 958 446 V516 Q958 532 942 532 H110 Q94 532 94 516 V142 Q94 126 110 126 H146"
+    ),
     (_C, _A): _Arrow("M800 92 V82 Q800 66 784 66 H248 Q232 66 232 82 V88", ("revived",), (532, 62)),
     (_C, _S): _Arrow("M918 106 H966 Q982 106 982 122 V532 Q982 548 966 548 H226 Q210 548 210 532 V312"),
     (_S, _C): _Arrow("M290 254 C330 164 440 119 560 119 H750"),
@@ -95,7 +98,7 @@ ARROWS: Final[dict[Step, _Arrow]] = {
     ),
 }
 """All steps. `lease_expired` leads to DeadLettered when no attempt is left. Jobs go from AwaitingParent to
-DeadLettered and back if their signal did not come."""
+DeadLettered and back if their signal did not come. A skipped job that is requeued may wait for its turn."""
 
 _STYLE: Final = (
     "text{font-family:system-ui,sans-serif}"

@@ -55,11 +55,16 @@ class QueueView:
     paused: bool
     paused_at: Time | None
     paused_by: str | None
+    paused_until: Time | None
     concurrency_limit: int | None
     key_limit: int | None
     rate_limit: int | None
     rate_window: float | None
     rate_burst: int | None
+    key_rate_limit: int | None
+    key_rate_window: float | None
+    key_rate_burst: int | None
+    fair: bool
     updated_at: Time | None
     due: int
     oldest_due: Time | None
@@ -90,6 +95,7 @@ class ActivityView:
     dead_lettered: int
     quarantined: int
     cancelled: int
+    dropped: int
     wait_p50: float | None
     wait_p95: float | None
     run_p50: float | None

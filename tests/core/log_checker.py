@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from operator import attrgetter
 
+from tests.core import order_checker
 from tests.core.schedule_checker import ScheduleChecker
 from tests.core.step_checker import LoggedSteps
 from tests.fold import Folded
@@ -31,15 +32,18 @@ from tidelog_events.transitions import (
     BatchClosed,
     ConcurrencyLimitSet,
     Enqueued,
+    FairnessSet,
     JobEvent,
     JobTransition,
     KeyLimitSet,
+    KeyRateLimitSet,
     Leased,
     LeaseExpired,
     MemberEnded,
     ParentResolved,
     Purged,
     PurgeRequested,
+    QueueEvent,
     QueuePaused,
     QueueResumed,
     RateLimitSet,
@@ -108,6 +112,13 @@ class Bucket:
     def tokens(self, now: Instant) -> Fraction:
         return min(self.held + self.rate * (now - self.at), Fraction(self.burst))
 
+    @classmethod
+    def full(cls, event: RateLimitSet | KeyRateLimitSet) -> Bucket:
+        return cls(Fraction(event.limit, event.window_seconds), event.burst, Fraction(event.burst), event.at)
+
+    def taken(self, now: Instant) -> Bucket:
+        return replace(self, held=self.tokens(now) - 1, at=now)
+
 
 @dataclass(slots=True)
 class LogChecker:
@@ -117,6 +128,9 @@ class LogChecker:
         maybe_needed: jobs that may be kept after their retention time for a reason that is not in this log:
             a dependent in another partition, or a pending enqueue. The test adds them.
         schedules: None if schedules are not checked.
+        paused: when the pause of each paused queue ends by itself.
+        key_buckets: by queue and key. That of None is the bucket of each key that has not started a job.
+        served: for each queue with fair turns, the last lease of each key that it remembers.
     """
 
     retention: Retention
@@ -125,12 +139,18 @@ class LogChecker:
     maybe_needed: set[JobId] = field(default_factory=set)
     schedules: ScheduleChecker | None = field(default_factory=ScheduleChecker)
     jobs: dict[JobId, LoggedJob] = field(default_factory=dict)
-    paused: set[QueueName] = field(default_factory=set)
+    paused: dict[QueueName, Instant | None] = field(default_factory=dict)
     limits: dict[QueueName, int | None] = field(default_factory=dict)
     key_limits: dict[QueueName, int | None] = field(default_factory=dict)
     buckets: dict[QueueName, Bucket] = field(default_factory=dict)
+    key_buckets: dict[QueueName, dict[str | None, Bucket]] = field(default_factory=dict)
+    served: dict[QueueName, dict[str | None, int]] = field(default_factory=dict)
     sequence: int = 0
     now: Instant = Instant(0)
+
+    def rivals(self, job: Folded) -> list[Folded]:
+        """The records that a job with an order key may have to wait for."""
+        return [] if job.order_key is None else [other.record for other in self.jobs.values()]
 
     def in_state(self, state: JobState, queue: QueueName | None = None) -> list[Folded]:
         """The records of the jobs in a state, by enqueue sequence."""
@@ -153,12 +173,24 @@ class LogChecker:
         due = sorted((job for job in scheduled if job.due_time <= now and not job.paused), key=_claim_order)
         limit = self.key_limits.get(queue)
         leased = Counter(job.concurrency_key for job in self.in_state(JobState.LEASED, queue))
+        buckets, taken = self.key_buckets.get(queue), Counter()
         found = []
         for job in due:
-            leased[job.concurrency_key] += 1
-            if limit is None or job.concurrency_key is None or leased[job.concurrency_key] <= limit:
+            key = job.concurrency_key
+            taken[key] += 1
+            has_room = limit is None or leased[key] + taken[key] <= limit
+            has_token = buckets is None or taken[key] <= buckets.get(key, buckets[None]).tokens(now)
+            if key is None or (has_room and has_token):
                 found.append(job)
         return found
+
+    def next_job(self, queue: QueueName, now: Instant) -> Folded:
+        """The job that a claim gets next."""
+        due, served = self.due(queue, now), self.served.get(queue)
+        if served is None:
+            return due[0]
+        leased = Counter(job.concurrency_key for job in self.in_state(JobState.LEASED, queue))
+        return min(due, key=lambda job: (leased[job.concurrency_key], served.get(job.concurrency_key, -1)))
 
     def grantable(self, queue: QueueName, now: Instant) -> int:
         """How many jobs of a queue a claim can be granted."""
@@ -188,19 +220,39 @@ class LogChecker:
                 self._see_fact(event)
             case Purged():
                 self._see_purge(event)
+            case QueueEvent():
+                self._see_setting(event)
+        if isinstance(event, JobTransition) and event.queue in self.served:
+            self._forget_idle_keys(event.queue)
+
+    def _see_setting(self, event: QueueEvent) -> None:
+        match event:
             case QueuePaused():
-                self.paused.add(event.queue)
+                self.paused[event.queue] = event.until
             case QueueResumed():
-                self.paused.discard(event.queue)
+                until = self.paused.pop(event.queue, None)
+                assert not event.automatic or until <= event.at, "a timed pause lasts until its end"
             case ConcurrencyLimitSet():
                 self.limits[event.queue] = event.limit
             case KeyLimitSet():
                 self.key_limits[event.queue] = event.limit
             case RateLimitSet():
                 self.buckets.pop(event.queue, None)
-                if event.limit is not None and event.window_seconds is not None and event.burst is not None:
-                    rate = Fraction(event.limit, event.window_seconds)
-                    self.buckets[event.queue] = Bucket(rate, event.burst, Fraction(event.burst), event.at)
+                if event.limit is not None:
+                    self.buckets[event.queue] = Bucket.full(event)
+            case KeyRateLimitSet():
+                self.key_buckets.pop(event.queue, None)
+                if event.limit is not None:
+                    self.key_buckets[event.queue] = {None: Bucket.full(event)}
+            case FairnessSet(fair=True):
+                self.served.setdefault(event.queue, {})
+            case FairnessSet():
+                self.served.pop(event.queue, None)
+
+    def _forget_idle_keys(self, queue: QueueName) -> None:
+        active = (*self.in_state(JobState.SCHEDULED, queue), *self.in_state(JobState.LEASED, queue))
+        keys = {job.concurrency_key for job in active}
+        self.served[queue] = {key: lease for key, lease in self.served[queue].items() if key in keys}
 
     def _see_new_job(self, event: Enqueued) -> None:
         assert event.job_id not in self.jobs, "an id is free only after its job was purged"
@@ -216,6 +268,10 @@ class LogChecker:
         failed = [parent.record.state for parent in parents if _fails(parent.record, event.mode)]
         if event.state is not JobState.CANCELLED:
             assert not failed
+            assert not order_checker.is_overdue(job.record, event.at)
+        elif event.terminal_cause == "deadline-passed":
+            assert not failed
+            assert order_checker.is_overdue(job.record, event.at)
         elif event.mode is DependencyMode.ON_FAILURE:
             assert event.terminal_cause == "no-parent-failed"
             assert all(parent.record.state in (JobState.SUCCEEDED, JobState.CANCELLED) for parent in parents)
@@ -282,6 +338,7 @@ class LogChecker:
     def _see_fact(self, event: JobEvent) -> None:
         job = self.jobs[event.job_id]
         record = job.record
+        order_checker.check_event(record, event, self.rivals(record))
         if record.state is JobState.LEASED and record.lease_expiry is not None:
             assert (record.lease_expiry <= event.at) is isinstance(event, LeaseExpired), "leases expire"
         if isinstance(event, JobTransition):
@@ -335,10 +392,14 @@ class LogChecker:
         assert record.due_time <= event.at, "a job is due when it is granted"
         assert self.grantable(event.queue, event.at) > 0, "pauses and limits hold"
         assert not record.paused
-        assert self.due(event.queue, event.at)[0] is record, "jobs are granted in claim order"
+        assert self.next_job(event.queue, event.at) is record, "jobs are granted in claim order, or in turns"
         if event.queue in self.buckets:
-            bucket = self.buckets[event.queue]
-            bucket.held, bucket.at = bucket.tokens(event.at) - 1, event.at
+            self.buckets[event.queue] = self.buckets[event.queue].taken(event.at)
+        key, buckets = record.concurrency_key, self.key_buckets.get(event.queue)
+        if key is not None and buckets is not None:
+            buckets[key] = buckets.get(key, buckets[None]).taken(event.at)
+        if event.queue in self.served:
+            self.served[event.queue][key] = event.sequence
 
     def _see_resolved_parent(self, job: LoggedJob, event: ParentResolved) -> None:
         if event.parents_remaining:
@@ -365,6 +426,8 @@ class LogChecker:
         return job.record.terminal_at + kept
 
     def _is_needed(self, job: LoggedJob) -> bool:
+        if job.record.order_position is not None:
+            return True
         if any(
             job.key in other.parents and not other.record.state.is_terminal for other in self.jobs.values()
         ):
@@ -387,6 +450,7 @@ class LogChecker:
             waits = record.parents_remaining > 0 or (
                 not record.state.is_terminal and (_lacks_signal(record) or _waits_for_members(job))
             )
+            waits = waits or order_checker.awaits_turn(record, self.rivals(record))
             assert waits is (record.state is JobState.AWAITING_PARENT)
             if record.parents_remaining:
                 parents = [job_id for job_id, _ in job.parents if job_id not in job.resolved]
@@ -406,11 +470,13 @@ class LogChecker:
 
     def check_after_timers(self, now: Instant) -> None:
         """Check that no timer that was due is missing."""
+        assert all(until is None or until > now for until in self.paused.values()), "a timed pause ends"
         if self.schedules is not None:
             self.schedules.check_after_timers(now)
         for job in self.jobs.values():
             record = job.record
             assert record.lease_expiry is None or record.lease_expiry > now, "an expired lease"
+            order_checker.check_after_timers(record, now)
             assert all(at > now for at in job.steps.timeouts.values()), "a signal did not time out"
             is_kept = self._is_needed(job) or record.job_id in self.maybe_needed
             if record.terminal_at is not None and not is_kept:

@@ -13,8 +13,10 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import CatchUp
 from tidelog_events.transitions import (
     Enqueued,
+    SchedulePaused,
     SchedulePut,
     ScheduleRemoved,
+    ScheduleResumed,
     ScheduleTicked,
     ScheduleTriggered,
     Transition,
@@ -53,13 +55,15 @@ class ScheduleChecker:
 
     schedules: dict[ScheduleId, _Schedule] = field(default_factory=dict)
     announced: list[tuple[JobId, Instant]] = field(default_factory=list)
+    paused: set[ScheduleId] = field(default_factory=set)
 
     def see(self, event: Transition, jobs: Collection[Folded]) -> None:
         """Check the next event. `jobs` are those before it."""
         if self.announced:
             assert isinstance(event, Enqueued), "the jobs of a tick follow at once"
             assert (event.job_id, event.due_time) == self.announced.pop(0)
-            assert event.schedule_id in self.schedules
+            lifetime = self.schedules[event.schedule_id].put.expires_in
+            assert event.deadline == (lifetime and event.due_time + lifetime)
         match event:
             case SchedulePut():
                 before = self.schedules.get(event.schedule_id)
@@ -68,6 +72,12 @@ class ScheduleChecker:
                 self._check_next_due(event)
             case ScheduleRemoved():
                 assert not self.schedules.pop(event.schedule_id).ticks(event.at)
+                self.paused.discard(event.schedule_id)
+            case SchedulePaused():
+                self.paused.add(event.schedule_id)
+            case ScheduleResumed():
+                assert not self.schedules[event.schedule_id].ticks(event.at), "ticks of a pause are skipped"
+                self.paused.discard(event.schedule_id)
             case ScheduleTriggered():
                 assert event.schedule_id in self.schedules
                 self.announced.append((event.job_id, event.at))
@@ -90,7 +100,11 @@ class ScheduleChecker:
             expected = [tick for tick in ticks if tick < event.at - MINUTE][-1:] + expected
         job_ids = {job.job_id for job in jobs}
         expected = [tick for tick in expected if _job_id(event.schedule_id, tick) not in job_ids]
+        if event.schedule_id in self.paused:
+            expected = []
         if schedule.put.no_overlap:
+            if (lifetime := schedule.put.expires_in) is not None:
+                expected = [tick for tick in expected if tick + lifetime > event.at] or expected
             instances = [job for job in jobs if job.schedule_id == event.schedule_id]
             expected = expected[:1] if all(job.state.is_terminal for job in instances) else []
         created = [_job_id(event.schedule_id, tick) for tick in expected]

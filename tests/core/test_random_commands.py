@@ -28,6 +28,7 @@ from tidelog.core.decision import Decision, OutgoingReply
 from tidelog.core.entities import Job
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
+from tidelog.core.turns import Turns
 from tidelog_events.identity import CommandId, JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant, Micros, format_instant
 from tidelog_events.parsing import Invalid, parse_command
@@ -93,6 +94,9 @@ class TwinMachine(RuleBasedStateMachine):
         for queue in list(state.parking.queues.values()):
             for parked in list(queue.parked.values()):
                 state.parking.unpark(queue, parked)  # parked claims do not survive a restart
+        for name, served in self.log.served.items():  # and neither do turns
+            served.clear()
+            state.queue(name).switch_to(Turns(state.settings[name], state.jobs, state.key_buckets))
         self.stored.commit(self.position, self.now)
         assert self.restarted.restart().positions == InputPositions(self.position, 0)
         assert durable_parts(self.restarted.state) == durable_parts(state)
@@ -171,7 +175,7 @@ def durable_parts(state: PartitionState) -> object:
         {job_id: of_job(job) for job_id, job in state.jobs.items()},
         {name: (queue.leased, queue.granted) for name, queue in state.queues.items() if queue.leased},
         {name: keys for name, queue in state.queues.items() if (keys := listed(queue.unique))},
-        (state.settings, state.schedules),
+        (state.settings, state.schedules, state.key_buckets),
         {parent_id: set(children) for parent_id, children in state.waiting_by_parent.items()},
         state.retained.references,
         (state.sequence, state.now),
@@ -189,6 +193,7 @@ SIGNALS: st.SearchStrategy[WireObject | None] = st.sampled_from(
     [None, None, None, {"key": "a"}, {"key": "a", "timeout_seconds": 10}, {"timeout_seconds": 3}]
 )
 PRIORITIES = st.sampled_from([0, 2, 2, 2, 3, 4])
+LIFETIMES = st.sampled_from([None, None, None, 1, 4, 40])
 ERRORS = st.sampled_from([None] * 9 + ["attempt", "lease", "worker"])
 WORKERS = st.sampled_from(["v", "w"])
 COMMAND_IDS = st.sampled_from(["c", "d", None])
@@ -208,6 +213,7 @@ OUTCOMES: st.SearchStrategy[WireObject] = st.sampled_from(
         {"outcome": "Failure", "error": "e", "next_due": "1970-01-01T00:01:00Z"},
         {"outcome": "Cancelled"},
         {"outcome": "Unroutable", "reason": "r"},
+        {"outcome": "Returned", "next_due": "1970-01-01T00:00:09Z", "pause_queue": True},
         {"outcome": "Returned"},
         {"outcome": "Returned", "next_due": "1970-01-01T00:00:30Z", "reason": "not now"},
         {"outcome": "Returned", "wait": {"kind": "Snooze"}, "cursor": None},
@@ -234,6 +240,7 @@ class JobMachine(TwinMachine):
                     mode=data.draw(MODES),
                     due_time=data.draw(DUE_TIMES),
                     priority=data.draw(PRIORITIES),
+                    expires_in=data.draw(LIFETIMES),
                     signal=data.draw(SIGNALS),
                     concurrency_key=data.draw(UNIQUE_KEYS),
                     unique_key=data.draw(UNIQUE_KEYS),
@@ -242,6 +249,36 @@ class JobMachine(TwinMachine):
                     command_id=command_id,
                 )
             )
+
+    @rule(data=st.data(), queue=QUEUES, count=st.integers(1, 4), retry=RETRIES)
+    def enqueue_in_order(self, data: st.DataObject, queue: str, count: int, retry: WireObject | None) -> None:
+        free = [f"{queue}/{number}" for number in range(8) if f"{queue}/{number}" not in self.log.jobs]
+        for job_id in free[:count]:
+            seconds = data.draw(st.sampled_from([None, None, None, 0, 2, 30]))
+            fields = {
+                "order_key": data.draw(st.sampled_from("aab")),
+                "deadline": None if seconds is None else format_instant(Instant(self.now + seconds * SECOND)),
+                "unique_key": data.draw(UNIQUE_KEYS),
+                "priority": data.draw(PRIORITIES),
+            }
+            self.command(playing.enqueue(job_id, retry=retry, **fields))
+
+    @rule(
+        queue=QUEUES, is_restarted=st.booleans(), then=st.lists(st.sampled_from(["skip", "requeue", "purge"]))
+    )
+    def stop_keys(self, queue: str, is_restarted: bool, then: list[str]) -> None:
+        """The first jobs of their keys fail, and an operator acts on them."""
+        self.command(playing.claim(queue, "w", max_jobs=4, reply_to="inbox-w"))
+        held = [job for job in self.log.in_state(JobState.LEASED) if job.lease_owner == "w" and job.order_key]
+        self.report_rows("w", [playing.dead(job.job_id, job.attempt) for job in held])
+        for kind in then[:2]:
+            if is_restarted:
+                self.restart()
+            for job in held:
+                self.timers()
+                stops = job.state.is_terminal and job.order_position is not None
+                result = result_of(self.command({"type": kind, "job_id": job.job_id}))
+                assert kind != "skip" or result is (Result.SKIPPED if stops else Result.NOT_SKIPPABLE)
 
     @rule(data=st.data(), queue=QUEUES, mode=MODES, members=st.integers(0, 4), close=st.booleans())
     def enqueue_batch(self, data: st.DataObject, queue: str, mode: str, members: int, close: bool) -> None:
@@ -401,7 +438,7 @@ class JobMachine(TwinMachine):
 
     @rule(
         data=st.data(),
-        kind=st.sampled_from(["pause_job", "resume_job", "reschedule", "purge"]),
+        kind=st.sampled_from(["pause_job", "resume_job", "reschedule", "purge", "skip"]),
         due_time=DUE_TIMES,
         is_guarded=st.booleans(),
     )
@@ -427,9 +464,23 @@ class JobMachine(TwinMachine):
         reached = [output.job_id for output in decision.outputs if isinstance(output, Signalled)]
         assert reached == [job.job_id for job in lacking]
 
-    @rule(queue=QUEUES, paused=st.booleans())
-    def pause_or_resume(self, queue: str, paused: bool) -> None:
-        self.command(playing.pause(queue, actor="ann") if paused else playing.resume(queue))
+    @rule(queue=QUEUES, paused=st.booleans(), seconds=st.sampled_from([None, 1, 5]))
+    def pause_or_resume(self, queue: str, paused: bool, seconds: int | None) -> None:
+        pause = playing.pause(queue, actor="ann", duration_seconds=seconds)
+        self.command(pause if paused else playing.resume(queue))
+
+    @rule(data=st.data(), queue=QUEUES, fair=st.booleans(), rate=st.sampled_from([None, None, 1, 2]))
+    def serve_tenants(self, data: st.DataObject, queue: str, fair: bool, rate: int | None) -> None:
+        """Change the settings for keys, while jobs of several keys wait and run."""
+        for job_id in [f"{queue}/{number}" for number in range(8)]:
+            if job_id not in self.log.jobs:
+                self.command(
+                    playing.enqueue(job_id, concurrency_key=data.draw(st.sampled_from([None, *"aab"])))
+                )
+        self.command({"type": "set_fairness", "queue": queue, "fair": fair})
+        self.claim(queue, "v", 2, None)
+        self.command({"type": "set_key_rate_limit", "queue": queue, "limit": rate, "window_seconds": 3})
+        self.work(data, queue, "w", 3)
 
     @rule(queue=QUEUES, bound=st.sampled_from([None, 1, 2]))
     def limit(self, queue: str, bound: int | None) -> None:
@@ -589,9 +640,14 @@ class ScheduleMachine(TwinMachine):
         cron=st.sampled_from(list(EVERY)),
         catch_up=st.sampled_from(["Skip", "Coalesce"]),
         no_overlap=st.booleans(),
+        expires_in=LIFETIMES,
     )
-    def put(self, schedule_id: str, cron: str, catch_up: str, no_overlap: bool) -> None:
-        self.command(playing.put_schedule(schedule_id, cron, catch_up=catch_up, no_overlap=no_overlap))
+    def put(self, schedule_id: str, cron: str, **fields: object) -> None:
+        self.command(playing.put_schedule(schedule_id, cron, **fields))
+
+    @rule(schedule_id=SCHEDULE_IDS, kind=st.sampled_from(["pause_schedule", "resume_schedule"]))
+    def pause_or_resume(self, schedule_id: str, kind: str) -> None:
+        self.command({"type": kind, "schedule_id": schedule_id})
 
     @rule(schedule_id=SCHEDULE_IDS)
     def remove(self, schedule_id: str) -> None:

@@ -43,6 +43,8 @@ JOB_FIELDS = {
     "priority": 4,
     "concurrency_key": "tenant",
     "unique_key": "report",
+    "order_key": "account",
+    "deadline": "2036-01-01T00:00:00Z",
 }
 """A value other than the default for each field of `JobSpec`. A new field needs one."""
 
@@ -61,7 +63,7 @@ def test_each_job_field_reaches_the_event_the_record_and_the_grant(field):
 def test_each_job_field_is_an_option_of_the_client(field):
     assert field in inspect.signature(NewJob).parameters
     assert field in get_type_hints(JobOptions)
-    if field not in ("tags", "retry"):  # these have Python types of their own
+    if field not in ("tags", "retry", "deadline"):  # these have Python types of their own
         value = JOB_FIELDS[field]
         assert to_wire(NewJob("work", **{field: value}).command())[field] == value
 
@@ -92,7 +94,7 @@ def test_each_command_of_an_operator_has_an_event_for_the_audit():
 @pytest.mark.parametrize("kind", OF_OPERATORS)
 def test_each_command_of_an_operator_is_in_the_api_and_the_client(kind):
     assert COMMANDS_BY_TYPE[kind] in OPERATIONS
-    assert hasattr(Client, kind)
+    assert hasattr(Client, {"set_key_rate_limit": "set_rate_limit"}.get(kind, kind))
 
 
 @pytest.mark.parametrize("name", [name for name, event in EVENTS.items() if isinstance(event, QueueEvent)])
@@ -100,8 +102,11 @@ def test_each_queue_event_reaches_the_row_of_its_queue_and_the_audit(name):
     event, changes = EVENTS[name], Changes({})
     changes.add(event)
     assert changes.queues[event.queue].sequence == event.sequence
+    own_fields = TRANSITIONS[name].keys() - {"type", *QueueEvent.__struct_fields__}
+    if own_fields & {"worker_id", "automatic"}:
+        assert not changes.audit  # no operator has sent a command
+        return
     (row,) = changes.audit
-    own_fields = {*event.__struct_fields__} - {*QueueEvent.__struct_fields__}
     assert json.loads(row.detail or "{}") == {field: TRANSITIONS[name][field] for field in own_fields}
 
 
@@ -113,6 +118,7 @@ def test_no_event_changes_a_field_that_is_the_key_of_an_index():
         "enqueue_sequence",
         "unique_key",
         "concurrency_key",
+        "order_key",
         "schedule_id",
         "member_of",
     }
@@ -131,6 +137,7 @@ STORED_CAUSES = {
     "member-failure:Cancelled": CancelCause(CancelKind.MEMBER_FAILURE, "Cancelled"),
     "no-member-failed": CancelCause(CancelKind.NO_MEMBER_FAILED),
     "replaced-by:q/a:1": CancelCause(CancelKind.REPLACED, "q/a:1"),
+    "deadline-passed": CancelCause(CancelKind.DEADLINE_PASSED),
     "no-parent-failed, said ann": CancelCause(CancelKind.NAMED, "no-parent-failed, said ann"),
 }
 

@@ -61,6 +61,7 @@ async def test_a_misspelt_filter_is_refused(tmp_path: Path) -> None:
         *("cancel", "cancel_jobs", "cancel_workflow", "purge", "purge_jobs", "remove_schedule"),
         *("change_queue", "enqueue", "put_schedule", "reschedule"),  # they may replace something
         *("rerun", "rerun_jobs"),  # they repeat work that was done
+        *("skip", "pause_schedule", "resume_schedule"),  # they leave work out, or start it again
     }
     assert refused.startswith("error: There is no parameter 'states'. `purge_jobs` takes after, bulk_id, ")
 

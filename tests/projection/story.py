@@ -144,11 +144,14 @@ def _job_id(choose: random.Random) -> str:
 
 def _enqueue(story: Story, choose: random.Random) -> None:
     known = sorted(story.state.jobs)
+    parents = choose.sample(known, min(len(known), choose.choice([0, 0, 1, 3])))
     story.enqueue(
         _job_id(choose),
+        order_key=None if parents else choose.choice([None, None, "a"]),
+        expires_in=choose.choice([None, None, None, 30]),
         wire_name=choose.choice(["work", "nul\0name"]),
         payload={"text": "x\0y", "big": 10**30},
-        parents=choose.sample(known, min(len(known), choose.choice([0, 0, 1, 3]))),
+        parents=parents,
         mode=choose.choice(["OnSuccess", "OnAnyTerminal"]),
         tags=choose.sample(_TAGS, choose.choice([0, 1, 3])),
         retry={"max_attempts": choose.choice([1, 3]), "delays": [1]},
@@ -182,7 +185,7 @@ def _report(story: Story, choose: random.Random) -> None:
 
 
 def _on_a_job(story: Story, choose: random.Random) -> None:
-    command = choose.choice(["cancel", "requeue", "requeue", "revive"])
+    command = choose.choice(["cancel", "requeue", "requeue", "revive", "skip"])
     known: list[str] = [*sorted(story.state.jobs)] or [_job_id(choose)]
     story.do(command, job_id=choose.choice(known), actor=choose.choice([None, "ann\0"]))
 
@@ -207,7 +210,11 @@ def _on_steps(story: Story, choose: random.Random) -> None:
 
 def _on_a_queue(story: Story, choose: random.Random) -> None:
     queue = choose.choice(_QUEUES)
-    match choose.choice(["pause_queue", "resume_queue", "resume_queue", "set_concurrency_limit"]):
+    match choose.choice(["pause_queue", "resume_queue", "resume_queue", "set_concurrency_limit", "keys"]):
+        case "keys":
+            story.do("set_fairness", queue=queue, fair=choose.choice([True, False]))
+            story.do("set_key_rate_limit", queue=queue, limit=choose.choice([None, 3]), window_seconds=0.5)
+            story.do("pause_queue", queue=queue, duration_seconds=3)
         case "set_concurrency_limit":
             story.do("set_concurrency_limit", queue=queue, limit=choose.choice([None, 3, 5]), actor="bob")
         case control:
@@ -216,8 +223,9 @@ def _on_a_queue(story: Story, choose: random.Random) -> None:
 
 def _on_a_schedule(story: Story, choose: random.Random) -> None:
     schedule_id = f"{choose.choice(_QUEUES)}/every-{choose.choice('ab')}"
+    pause = choose.choice(["pause_schedule", "resume_schedule"])
     match choose.choice(
-        ["put_schedule", "put_schedule", "put_schedule", "trigger_schedule", "remove_schedule"]
+        ["put_schedule", "put_schedule", "put_schedule", "trigger_schedule", "remove_schedule", pause]
     ):
         case "put_schedule":
             story.do(
@@ -230,6 +238,7 @@ def _on_a_schedule(story: Story, choose: random.Random) -> None:
                 tags=choose.sample(_TAGS, 2),
                 catch_up=choose.choice(["Skip", "Coalesce"]),
                 no_overlap=choose.choice([True, False]),
+                expires_in=choose.choice([None, 0.5]),
                 actor=choose.choice([None, "ann\0"]),
             )
         case other:

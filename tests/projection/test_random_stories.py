@@ -9,7 +9,7 @@ from dataclasses import astuple
 import pytest
 from tests.fold import Folded, folded
 from tests.projection.log import TOPICS, ExpiringStore, log_of, project, until, write
-from tests.projection.story import PARTITION, at_start, batch_of, random_story
+from tests.projection.story import DAY, PARTITION, at_start, batch_of, random_story
 from tests.projection.tables import Tables
 
 from tidelog.projector import Projector, rebuild
@@ -30,6 +30,7 @@ async def test_batches_redelivery_and_rebuilds_lead_to_the_same_rows(
     projection = Projection(projection.postgres, archive=archive)
     story = random_story(seed, steps=300)
     snapshot = story.changelog(TOPICS, story.state.now)
+    story.pass_time(15 * DAY)  # so that jobs are purged, whatever the seed
     events = random_story(seed, steps=100, story=story).events
     choose = random.Random(seed)  # noqa: S311
     other = Projection(projection.postgres, archive=archive)

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 from tests.torture.history import History, check_handlers, check_parents
 from tests.torture.jobs import OBSERVED_STATES, expected_state
 from tests.torture.journal import Journal, Line, runs_of
+from tests.torture.limits import Limits
 from tests.torture.tables import Tables
 
 from tidelog.log.port import Isolation, Log, LogUnavailable, Reader, TopicPartition
@@ -57,12 +58,14 @@ class Audit:
         counts: jobs, leases, outcomes and events.
         unended: the jobs that have not ended.
         ends: the last event of each partition.
+        limits: follows order keys, deadlines, limits and pauses.
     """
 
     def __init__(self, partitions: int, retention: Micros, handlers: Journal, observers: Journal) -> None:
         self.problems: list[str] = []
         self.counts: Counter[str] = Counter()
         self.unended: set[JobId] = set()
+        self.limits = Limits()
         numbers = [Partition(number) for number in range(partitions)]
         self.ends = dict.fromkeys(numbers, Number(-1))
         self._times = dict.fromkeys(numbers, Instant(0))
@@ -131,6 +134,7 @@ class Audit:
             self._handler_lines[JobId(line["job_id"])].append(line)
         for event in events:
             self._report(self._check_position(event))
+            self._report(self.limits.check(event))
             self.counts["events"] += 1
             self._unprojected[event.partition].append((event.sequence, event.at))
             match event:
@@ -208,7 +212,7 @@ class Audit:
             isinstance(event, Leased)
             and event.attempt == 1
             and isinstance(first, Enqueued)
-            and not (first.parents or first.batch)
+            and not (first.parents or first.batch or first.order_key or first.concurrency_key)
         ):
             self._pickup_seconds.append((event.at - max(first.at, first.due_time)) / SECOND)
         if isinstance(event, JobTransition) and event.state in OBSERVED_STATES:
@@ -231,7 +235,7 @@ class Audit:
         history = History(job_id, self._events[job_id])
         self._report(history.check())
         expected = expected_state(job_id)
-        if history.state is not expected:
+        if history.state is not expected and not (expected is None and history.state.is_terminal):
             self._report([f"{job_id} ended as {history.state}, not as {expected}"])
         self._report(check_parents(history, self._members.pop(job_id, ()), self._last_events))
         self._report(check_handlers(history, runs_of(self._handler_lines.pop(job_id, ()))))

@@ -48,6 +48,8 @@ class Kind(StrEnum):
     AFTER_FAILURE = "after-failure"
     ORPHANED = "orphaned"
     """It requires the success of a failing parent."""
+    HURRIED = "hurried"
+    """Its deadline is so near that it may be dropped, or have no time for a retry."""
     BATCH = "batch"
     SPREADING = "spreading"
     """The first member of a batch. Its success starts the jobs in `follow_ups_of`."""
@@ -57,11 +59,12 @@ _END_STATES: Final = {
     Kind.FAILING: JobState.DEAD_LETTERED,
     Kind.CANCELLED: JobState.CANCELLED,
     Kind.ORPHANED: JobState.CANCELLED,
+    Kind.HURRIED: None,
 }
 
 
-def expected_state(job_id: JobId) -> JobState:
-    """The state in which a job must end."""
+def expected_state(job_id: JobId) -> JobState | None:
+    """The state in which a job must end. None if it may end in any."""
     kind = Kind(job_id.partition("/")[2].partition(".")[0])
     return _END_STATES.get(kind, JobState.SUCCEEDED)
 

@@ -1,11 +1,12 @@
-"""Clients that enqueue and cancel jobs, and repeat what was not acknowledged."""
+"""Clients that enqueue and cancel jobs, and repeat what was not acknowledged. And an operator."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,7 +15,14 @@ from tests.torture.jobs import QUEUES, RETRY, Kind, follow_ups_of
 
 from tidelog import Retry
 from tidelog.client.client import Client
-from tidelog.client.errors import BatchIncomplete, CommandRefused, NotCancellable, NotOpen, ReplyTimeout
+from tidelog.client.errors import (
+    BatchIncomplete,
+    CommandRefused,
+    NotCancellable,
+    NotOpen,
+    NotSkippable,
+    ReplyTimeout,
+)
 from tidelog.client.newjob import NewJob
 from tidelog.clock import pause
 from tidelog.log.port import LogUnavailable
@@ -26,6 +34,7 @@ _REPLY_SECONDS: Final = 4.0
 _RETRY_SECONDS: Final = 0.1
 _MUCH_LATER: Final = 24 * 3_600.0
 _CATCH_UP_SECONDS: Final = 5.0
+_PAUSE_EVERY_SECONDS: Final = 10.0
 _OWN_HANDLERS: Final = {Kind.THREAD, Kind.FLAKY, Kind.FAILING, Kind.SPREADING}
 
 
@@ -139,13 +148,22 @@ class LoadClient:
         if self._rng.random() < 0.3:
             waiting = self._job(queue, Kind.BATCH)
             batch += [waiting, self._job(queue, Kind.SPREADING, batch=waiting)]
+        if self._rng.random() < 0.2:
+            kinds = self._rng.choices((Kind.ASYNC, Kind.FLAKY, Kind.FAILING, Kind.HURRIED), (4, 2, 1, 1), k=3)
+            key = f"{self._name}-{self._jobs}"
+            batch += [self._job(queue, kind, order_key=key) for kind in kinds]
+        if self._rng.random() < 0.2:
+            key = f"{self._name}-{self._jobs}"
+            batch += [
+                self._job(queue, kind, concurrency_key=key) for kind in (*[Kind.ASYNC] * 3, Kind.HURRIED)
+            ]
         return batch
 
     def _queue_of_child(self, queue: str) -> str:
         return queue if self._rng.random() < 0.5 else self._rng.choice(QUEUES)
 
     def _job(
-        self, queue: str, kind: Kind, parents: Sequence[NewJob] = (), batch: NewJob | None = None
+        self, queue: str, kind: Kind, parents: Sequence[NewJob] = (), batch: NewJob | None = None, **keys: str
     ) -> NewJob:
         self._jobs += 1
         is_long = self._rng.random() < self._mix.long
@@ -161,11 +179,46 @@ class LoadClient:
             key=f"{kind}.{self._name}-{self._jobs}",
             delay=delay,
             parents=[parent.job_id for parent in parents],
+            expires_in=self._rng.uniform(0.01, 1) if kind is Kind.HURRIED else None,
             batch=kind is Kind.BATCH,
             member_of=None if batch is None else batch.job_id,
             mode=DependencyMode.ON_ANY_TERMINAL if kind is Kind.AFTER_FAILURE else DependencyMode.ON_SUCCESS,
             retry=Retry(max_attempts=1) if kind is Kind.FAILING else RETRY,
+            **keys,
         )
+
+
+@asynccontextmanager
+async def operator(client: Client, audit: Audit) -> AsyncIterator[None]:
+    """Set limits for keys. During the block, skip jobs that stop a key, and pause a queue now and then."""
+    for queue in QUEUES[::2]:
+        await client.set_fairness(queue, True)
+    for queue in QUEUES[:3]:
+        await client.set_key_limit(queue, 2)
+    for queue in QUEUES[2:5]:
+        await client.set_rate_limit(queue, 4, burst=2, per_key=True)
+    stop = asyncio.Event()
+
+    async def skip(job_id: str) -> None:
+        with suppress(LogUnavailable, ReplyTimeout, NotSkippable):  # the audit may be behind
+            await client.skip(job_id, timeout=_REPLY_SECONDS)
+
+    async def operate() -> None:
+        next_pause = time.monotonic()
+        while not stop.is_set():
+            await asyncio.gather(*map(skip, sorted(audit.limits.stopping)))
+            if time.monotonic() >= next_pause:
+                next_pause += _PAUSE_EVERY_SECONDS
+                with suppress(LogUnavailable, ReplyTimeout):
+                    await client.pause_queue(QUEUES[-1], duration=0.3, timeout=_REPLY_SECONDS)
+            await pause(stop, 0.5)
+
+    task = asyncio.create_task(operate())
+    try:
+        yield
+    finally:
+        stop.set()
+        await task
 
 
 def _with_follow_ups(job_ids: Iterable[str]) -> list[JobId]:

@@ -26,7 +26,7 @@ from tests.torture.cleaners import repacking, unchanged
 from tests.torture.faults import Action, FaultKind, Target, inject, plan
 from tests.torture.jobs import HANDLER_JOURNAL, OBSERVER_JOURNAL, QUEUES, SCHEDULES, Kind
 from tests.torture.journal import Journal
-from tests.torture.load import LoadClient, Mix
+from tests.torture.load import LoadClient, Mix, operator
 from tests.torture.tables import Tables
 from tests.torture.targets import Kafka, Postgres, Role, running, running_postgres
 
@@ -223,18 +223,19 @@ async def run_audited(
         async with running([role for role in every_role if role not in roles["engine"]]):
             async with running(roles["engine"]), App(settings).client() as client:
                 await _run_first_job(client, audit)
-                rate = options.rate or await _measure_half_of_capacity(deployment, options)
-                say(f"{rate:,.0f} jobs/s")
-                for schedule in SCHEDULES:
-                    await client.put_schedule(schedule, timeout=_FIRST_SECONDS)
-                monitoring = None if monitor is None else group.create_task(monitor(deployment))
-                async with _load(deployment, options, rate, options.mix):
-                    injected = await disturb(deployment)
-                if monitoring is not None:
-                    monitoring.cancel()
-                for schedule in SCHEDULES:
-                    await client.remove_schedule(schedule.schedule_id, timeout=_FIRST_SECONDS)
-                await _settle(deployment, options.settle_seconds)
+                async with operator(client, audit):
+                    rate = options.rate or await _measure_half_of_capacity(deployment, options)
+                    say(f"{rate:,.0f} jobs/s")
+                    for schedule in SCHEDULES:
+                        await client.put_schedule(schedule, timeout=_FIRST_SECONDS)
+                    monitoring = None if monitor is None else group.create_task(monitor(deployment))
+                    async with _load(deployment, options, rate, options.mix):
+                        injected = await disturb(deployment)
+                    if monitoring is not None:
+                        monitoring.cancel()
+                    for schedule in SCHEDULES:
+                        await client.remove_schedule(schedule.schedule_id, timeout=_FIRST_SECONDS)
+                    await _settle(deployment, options.settle_seconds)
             # Without engines nothing is purged any more, so the tables can be compared with the log.
             log_ends.set()
             await following

@@ -16,6 +16,7 @@ from tidelog_projections.postgres.statements import names
 from tidelog_projections.read import archive, queries
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.batches import MembersLeft, members_left
+from tidelog_projections.read.order import OrderLine, order_line
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
 from tidelog_projections.read.upcoming import CLAIM_STEP
 from tidelog_projections.tables import workers
@@ -93,6 +94,7 @@ class JobDiagnostics:
         leased_with_key: how many running jobs of the queue have the same `concurrency_key`.
         holders: the running jobs whose leases expire first, at most `MAX_HOLDERS`.
         members: for a batch that waits, the members that have not ended.
+        line: the jobs with its order key. None if it has none, or is resolved.
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
         hanging: those of the queue, if the job is scheduled.
     """
@@ -111,6 +113,7 @@ class JobDiagnostics:
     leased_with_key: int = 0
     holders: tuple[Holder, ...] = ()
     members: MembersLeft | None = None
+    line: OrderLine | None = None
     ahead: int = 0
     hanging: tuple[HangingHandler, ...] = ()
 
@@ -210,6 +213,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagn
         members=None
         if job.batch is None or job.state is not JobState.AWAITING_PARENT
         else await members_left(connection, job),
+        line=await order_line(connection, job),
         ahead=ahead,
         hanging=hanging,
     )

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from tidelog_events.identity import Partition, ScheduleId
+from tidelog_events.identity import Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.postgres.connection import Postgres
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
@@ -16,7 +16,8 @@ from tidelog_projections.postgres.migration import SCHEMA_VERSION, find_version
 from tidelog_projections.read import queries
 from tidelog_projections.read.batches import IdleBatch, idle_batches
 from tidelog_projections.read.diagnostics import HangingHandler, hanging_handlers
-from tidelog_projections.read.queues import QueueLoad, listed, loads_of
+from tidelog_projections.read.order import StoppedKey, stopped_keys
+from tidelog_projections.read.queues import QueueLoad, ignoring_keys, listed, loads_of
 from tidelog_projections.tables.failures import FailureReason, frequent_reasons
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.schedules import broken, skipping
@@ -60,6 +61,9 @@ class Inspection:
         skipping_schedules: those that skip runs, with the time of the newest job.
         hanging: of all queues.
         idle_batches: those that have been open for a day without a new member.
+        stopped_keys: the order keys whose first job has failed for good.
+        dropped: how many jobs of each queue missed their deadline in the last hour, if any did.
+        ignoring_keys: the queues whose jobs have concurrency keys to no effect.
     """
 
     address: str
@@ -78,6 +82,9 @@ class Inspection:
     skipping_schedules: dict[ScheduleId, Instant | None] = field(default_factory=dict)
     hanging: tuple[HangingHandler, ...] = ()
     idle_batches: tuple[IdleBatch, ...] = ()
+    stopped_keys: tuple[StoppedKey, ...] = ()
+    dropped: dict[QueueName, int] = field(default_factory=dict)
+    ignoring_keys: tuple[QueueName, ...] = ()
 
 
 def count_failures(activities: Iterable[Activity]) -> Counter[str | None]:
@@ -148,6 +155,7 @@ async def _inspect(connection: Connection, address: str) -> Inspection:
             histograms=True,
         )
         failing = await frequent_reasons(connection, Instant(server_time - RECENT_SECONDS * SECOND))
+    hour = await activity(connection, since=Instant(server_time - _HOUR), until=server_time, by=["queue"])
     return replace(
         inspection,
         positions=await queries.positions(connection),
@@ -163,4 +171,7 @@ async def _inspect(connection: Connection, address: str) -> Inspection:
         skipping_schedules=await skipping(connection),
         hanging=await hanging_handlers(connection, server_time),
         idle_batches=await idle_batches(connection, server_time),
+        stopped_keys=await stopped_keys(connection),
+        dropped={each.queue: each.dropped for each in hour if each.queue is not None and each.dropped},
+        ignoring_keys=await ignoring_keys(connection),
     )

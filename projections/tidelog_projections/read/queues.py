@@ -90,7 +90,10 @@ SELECT queue, sum(enqueued)::bigint, sum(succeeded + dead_lettered + quarantined
 FROM tidelog.queue_activity WHERE window_start > $2 AND {_IS_NAMED} GROUP BY queue
 """
 # A queue without jobs and settings keeps its row, so that an autoscaler that asks for it gets zeros.
-_HAS_SETTINGS: Final = "(q.paused OR num_nonnulls(q.concurrency_limit, q.key_limit, q.rate_limit) > 0)"
+_HAS_SETTINGS: Final = (
+    "(q.paused OR q.fair"
+    " OR num_nonnulls(q.concurrency_limit, q.key_limit, q.rate_limit, q.key_rate_limit) > 0)"
+)
 _LISTED: Final = f"""
 SELECT queue FROM (
     SELECT queue FROM tidelog.queue_depths UNION SELECT queue FROM tidelog.queues q WHERE {_HAS_SETTINGS}
@@ -207,27 +210,62 @@ _DUE: Final = (
     "SELECT j.job_id, j.concurrency_key, j.paused"
     f" {_QUEUE} {STATE_ORDINALS[JobState.SCHEDULED]} AND j.at <= $2"
 )
+_SAMPLE: Final = (
+    f"({_DUE} ORDER BY j.at LIMIT {MAX_COUNTED}) UNION ({_DUE} ORDER BY j.at DESC LIMIT {MAX_COUNTED})"
+)
 _STARTABLE: Final = f"""
-WITH due AS (
-    ({_DUE} ORDER BY j.at LIMIT {MAX_COUNTED}) UNION ({_DUE} ORDER BY j.at DESC LIMIT {MAX_COUNTED})
-), running AS (
+WITH due AS ({_SAMPLE}), running AS (
     SELECT j.concurrency_key, count(*) {_QUEUE} {STATE_ORDINALS[JobState.LEASED]}
     AND j.concurrency_key IS NOT NULL GROUP BY 1
 )
 SELECT coalesce(sum(
-    CASE WHEN concurrency_key IS NULL OR $3::bigint IS NULL THEN due.count
-    ELSE least(due.count, greatest($3 - coalesce(running.count, 0), 0)) END
+    CASE WHEN concurrency_key IS NULL THEN due.count
+    ELSE greatest(least(due.count, $3::bigint - coalesce(running.count, 0), $4::bigint), 0) END
 ), 0)::bigint
 FROM (SELECT concurrency_key, count(*) FROM due WHERE NOT paused GROUP BY 1) AS due
 LEFT JOIN running USING (concurrency_key)
 """
 
 
-async def startable(connection: Connection, queue: QueueName, now: Instant, key_limit: int | None) -> int:
-    """How many due jobs of a queue could start now if each had a worker: within the limit for each key.
+async def startable(
+    connection: Connection,
+    queue: QueueName,
+    now: Instant,
+    key_limit: int | None,
+    key_tokens: int | None = None,
+) -> int:
+    """How many due jobs of a queue could start now if each had a worker: within the limits for each key.
 
     Looks at the 5,000 jobs that have been due for longest, and at as many that fell due last. So many jobs
     of one key do not hide those of others.
     """
-    found: int = await connection.fetchval(_STARTABLE, storable(queue), now, key_limit)
+    found: int = await connection.fetchval(_STARTABLE, storable(queue), now, key_limit, key_tokens)
     return found
+
+
+_BUSIEST_KEYS: Final = f"""
+SELECT concurrency_key, count(*) FROM ({_SAMPLE}) AS due WHERE concurrency_key IS NOT NULL
+GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10
+"""
+
+
+async def busiest_keys(connection: Connection, queue: QueueName, now: Instant) -> dict[str, int]:
+    """The ten concurrency keys with most due jobs, and their numbers, among the jobs of `startable`."""
+    return {key: count for key, count in await connection.fetch(_BUSIEST_KEYS, storable(queue), now)}  # noqa: C416
+
+
+_RECENT_JOBS: Final = " UNION ALL ".join(
+    f"(SELECT queue, concurrency_key FROM tidelog.jobs WHERE state_ordinal = {STATE_ORDINALS[state]}"
+    " ORDER BY at DESC LIMIT 500)"
+    for state in (JobState.SCHEDULED, JobState.LEASED, JobState.SUCCEEDED)
+)
+_IGNORING_KEYS: Final = f"""
+SELECT queue FROM tidelog.queues WHERE NOT fair AND key_limit IS NULL AND key_rate_limit IS NULL
+    AND queue IN (SELECT queue FROM ({_RECENT_JOBS}) AS recent WHERE concurrency_key IS NOT NULL)
+ORDER BY queue
+"""
+
+
+async def ignoring_keys(connection: Connection) -> tuple[QueueName, ...]:
+    """The queues without a setting for keys, although one of the latest jobs has a `concurrency_key`."""
+    return tuple(row["queue"] for row in await connection.fetch(_IGNORING_KEYS))

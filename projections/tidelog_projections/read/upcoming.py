@@ -87,7 +87,8 @@ _DUE: Final = (
 )
 _SCHEDULES: Final = (
     "SELECT schedule_id, queue, wire_name, cron, time_zone, next_due FROM tidelog.schedules"
-    " WHERE next_due < $3 AND ($1::text IS NULL OR queue = $1) ORDER BY next_due, schedule_id LIMIT $2"
+    " WHERE next_due < $3 AND NOT paused AND ($1::text IS NULL OR queue = $1)"
+    " ORDER BY next_due, schedule_id LIMIT $2"
 )
 
 

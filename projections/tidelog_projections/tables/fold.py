@@ -39,10 +39,12 @@ from tidelog_events.transitions import (
     Cancelled,
     ConcurrencyLimitSet,
     Enqueued,
+    FairnessSet,
     JobEvent,
     JobSignalled,
     JobTransition,
     KeyLimitSet,
+    KeyRateLimitSet,
     Leased,
     Purged,
     QueueEvent,
@@ -54,7 +56,7 @@ from tidelog_events.transitions import (
     Succeeded,
     Transition,
 )
-from tidelog_events.wire import NO_TAGS, Tags, encode
+from tidelog_events.wire import NO_TAGS, Tags, encode, to_wire
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 from tidelog_projections.postgres.statements import storable, storable_tags
 from tidelog_projections.tables.failures import FailureChanges, JobFailure
@@ -75,11 +77,16 @@ class QueueRow:
     paused: bool = False
     paused_at: Instant | None = None
     paused_by: str | None = None
+    paused_until: Instant | None = None
     concurrency_limit: int | None = None
     key_limit: int | None = None
     rate_limit: int | None = None
     rate_window: float | None = None
     rate_burst: int | None = None
+    key_rate_limit: int | None = None
+    key_rate_window: float | None = None
+    key_rate_burst: int | None = None
+    fair: bool = False
     updated_at: Instant | None = None
     sequence: Sequence = NO_SEQUENCE
 
@@ -257,7 +264,7 @@ class Changes:
                 event.at,
                 audit.result.value,
                 event.cause_command_id,
-                encode({name: getattr(event, name) for name in audit.detail}) if audit.detail else None,
+                _detail(event, audit) if audit.detail else None,
             )
         )
 
@@ -366,11 +373,19 @@ def _began(jobs: Mapping[JobId, JobChange]) -> dict[JobId, Instant]:
     return {job_id: time for job_id, time in times.items() if time is not None}
 
 
+def _detail(event: Transition, audit: AuditSpec) -> bytes | None:
+    """The fields of an event for the audit, without optional ones that it lacks."""
+    detail = {name: value for name, value in to_wire(event).items() if name in audit.detail}
+    return encode(detail) if detail else None
+
+
 def _is_automatic(event: Transition) -> bool:
-    """Whether a worker or another job cancelled the job or closed the batch, not a command."""
+    """Whether a worker, a timer or another job caused the event, not an operator's command."""
     match event:
-        case BatchClosed():
+        case BatchClosed() | QueuePaused():
             return event.worker_id is not None
+        case QueueResumed():
+            return event.automatic
         case Cancelled():
             # Released engines stored an actor as the cause even if it looks like one of their own.
             is_cascade = event.actor is None and CancelCause.parse(event.terminal_cause).is_automatic
@@ -389,9 +404,10 @@ def _with_setting(settings: QueueRow, event: QueueEvent) -> QueueRow:
     settings = replace(settings, updated_at=event.at, sequence=event.sequence)
     match event:
         case QueuePaused():
-            return replace(settings, paused=True, paused_at=event.at, paused_by=event.actor)
+            by = event.actor or event.worker_id
+            return replace(settings, paused=True, paused_at=event.at, paused_by=by, paused_until=event.until)
         case QueueResumed():
-            return replace(settings, paused=False, paused_at=None, paused_by=None)
+            return replace(settings, paused=False, paused_at=None, paused_by=None, paused_until=None)
         case ConcurrencyLimitSet():
             return replace(settings, concurrency_limit=event.limit)
         case KeyLimitSet():
@@ -399,5 +415,12 @@ def _with_setting(settings: QueueRow, event: QueueEvent) -> QueueRow:
         case RateLimitSet():
             window = None if event.window_seconds is None else to_seconds(event.window_seconds)
             return replace(settings, rate_limit=event.limit, rate_window=window, rate_burst=event.burst)
+        case KeyRateLimitSet():
+            window = None if event.window_seconds is None else to_seconds(event.window_seconds)
+            return replace(
+                settings, key_rate_limit=event.limit, key_rate_window=window, key_rate_burst=event.burst
+            )
+        case FairnessSet():
+            return replace(settings, fair=event.fair)
         case _:
             raise NotImplementedError(f"no column of `queues` is set by {event.TYPE}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import copy
+from dataclasses import replace
 from enum import StrEnum
 from functools import partial
 from operator import attrgetter
@@ -173,11 +174,16 @@ QUEUE_COLUMNS: Final = (
     ("paused", "boolean"),
     ("paused_at", "timestamptz"),
     ("paused_by", "text"),
+    ("paused_until", "timestamptz"),
     ("concurrency_limit", "bigint"),
     ("key_limit", "bigint"),
     ("rate_limit", "integer"),
     ("rate_window", "double precision"),
     ("rate_burst", "integer"),
+    ("key_rate_limit", "integer"),
+    ("key_rate_window", "double precision"),
+    ("key_rate_burst", "integer"),
+    ("fair", "boolean"),
     ("updated_at", "timestamptz"),
     ("sequence", "bigint"),
 )
@@ -185,20 +191,8 @@ QUEUE_COLUMNS: Final = (
 
 def queue_row(settings: QueueRow) -> Row:
     """Settings as a row of `QUEUE_COLUMNS`."""
-    return (
-        settings.queue,
-        settings.partition,
-        settings.paused,
-        settings.paused_at,
-        storable(settings.paused_by),
-        settings.concurrency_limit,
-        settings.key_limit,
-        settings.rate_limit,
-        settings.rate_window,
-        settings.rate_burst,
-        settings.updated_at,
-        settings.sequence,
-    )
+    stored = replace(settings, paused_by=storable(settings.paused_by))
+    return tuple(getattr(stored, name) for name, _ in QUEUE_COLUMNS)
 
 
 POSITION_COLUMNS: Final = "partition, sequence, next_offset, unread, last_offset, last_digest, last_event_at"

@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 
 from tidelog_events.bounds import MAX_SCHEDULE_SKIPS
 from tidelog_events.identity import JobId, QueueName, ScheduleId, Sequence
-from tidelog_events.instants import Instant
+from tidelog_events.instants import Instant, from_seconds, to_seconds
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.schedule_record import ScheduleRecord, ScheduleSkip, ScheduleView
 from tidelog_events.states import CatchUp, JobState
@@ -129,9 +129,11 @@ _CHANGING_COLUMNS: Final = (
     ("last_job_id", "text"),
     ("last_minted_at", "timestamptz"),
     ("skipped_count", "bigint"),
+    ("paused", "boolean"),
+    ("resumed_at", "timestamptz"),
     ("sequence", "bigint"),
 )
-"""The id, and what ticks and triggers change."""
+"""The id, and what ticks, triggers and pauses change."""
 _DEFINED_COLUMNS: Final = (
     ("queue", "text"),
     ("cron", "text"),
@@ -143,6 +145,7 @@ _DEFINED_COLUMNS: Final = (
     ("catch_up", "text"),
     ("no_overlap", "boolean"),
     ("priority", "integer"),
+    ("expires_in", "double precision"),
     ("put_at", "timestamptz"),
     ("put_by", "text"),
     ("partition", "integer"),
@@ -243,6 +246,8 @@ def _changing_row(record: ScheduleRecord) -> Row:
         record.last_job_id,
         record.last_minted_at,
         record.skipped_count,
+        record.paused,
+        record.resumed_at,
         record.sequence,
     )
 
@@ -259,6 +264,7 @@ def _defined_row(record: ScheduleRecord) -> Row:
         record.catch_up.value,
         record.no_overlap,
         record.priority,
+        None if record.expires_in is None else to_seconds(record.expires_in),
         record.put_at,
         storable(record.put_by),
         record.partition,
@@ -298,6 +304,8 @@ def _read(row: asyncpg.Record) -> ScheduleView:
     columns["tags"] = Tags(map(read_tag, orjson.loads(bytes(columns["tags"]))))
     columns["retry"] = decode(RetryPolicy, columns["retry"])
     columns["catch_up"] = CatchUp(columns["catch_up"])
+    if columns["expires_in"] is not None:
+        columns["expires_in"] = from_seconds(columns["expires_in"])
     state = columns["last_job_state"]
     columns["last_job_state"] = None if state is None else JobState(state)
     return ScheduleView(**columns)
@@ -326,6 +334,7 @@ class ScheduleSummary(Message):
     time_zone: str
     next_due: Instant | None
     error: str | None
+    paused: bool
     last_job_id: JobId | None
     last_job_state: JobState | None
     skips_runs: bool
@@ -352,7 +361,8 @@ MAX_RUNS: Final = 20
 """The most runs of each schedule in a list."""
 # A tick that creates a job also sets `last_minted_at`. `no_overlap` skips some by design, not for an hour.
 _SKIPS_RUNS: Final = (
-    "(skipped_count > 0 AND settled_until > greatest(put_at, last_minted_at) + interval '1 hour')"
+    "(skipped_count > 0 AND NOT paused"
+    " AND settled_until > greatest(put_at, last_minted_at, resumed_at) + interval '1 hour')"
 )
 _IS_WELL: Final = (
     "(error IS NULL AND coalesce(last_job_state, '') NOT IN ('DeadLettered', 'Quarantined')"

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
+from tidelog_events.causes import is_dropped
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
@@ -52,6 +53,7 @@ _COUNTS: Final = (
     "dead_lettered",
     "quarantined",
     "cancelled",
+    "dropped",
 )
 _COUNTS_OF_TYPE: Final[dict[type[JobTransition], tuple[str, ...]]] = {
     Enqueued: ("enqueued",),
@@ -168,6 +170,7 @@ class Activity:
     dead_lettered: int
     quarantined: int
     cancelled: int
+    dropped: int = 0
     wait: Histogram | None = None
     run: Histogram | None = None
 
@@ -259,6 +262,8 @@ class ActivityChanges:
         ending = _COUNT_OF_STATE.get(event.state)
         if ending is not None:
             window.counts[ending] += 1
+            if ending == "cancelled" and is_dropped(event):
+                window.counts["dropped"] += 1
         # Up to this event, the job has either waited since its due time or run since its lease.
         since = self._due_or_leased_at.pop(event.job_id, None)
         if type(event) is DeadLettered and event.worker_id is None:

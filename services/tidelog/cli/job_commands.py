@@ -118,6 +118,18 @@ async def enqueue(
             help="Delays before the 2nd, 3rd … attempt; the last one repeats. Default: 2, 4, 8 … up to 300.",
         ),
     ] = None,
+    concurrency_key: Annotated[
+        str | None, typer.Option(metavar="KEY", help="Tenant or the like, for fair turns and limits by key.")
+    ] = None,
+    order_key: Annotated[
+        str | None, typer.Option(metavar="KEY", help="Run after the earlier jobs of the queue with this key.")
+    ] = None,
+    expires_in: Annotated[
+        float | None, duration_option(help="Cancel the job if it has not started so long after it is due.")
+    ] = None,
+    deadline: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Cancel the job if it has not started by this time.")
+    ] = None,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
@@ -149,6 +161,10 @@ async def enqueue(
                 tags=[parse_tag(text) for text in tag or ()],
                 retry=retry,
                 priority=parse_priority(priority),
+                concurrency_key=concurrency_key,
+                order_key=order_key,
+                expires_in=expires_in,
+                deadline=None if deadline is None else parse_time("--deadline", deadline),
                 actor=actor,
                 on_duplicate="raise",
                 timeout=timeout,
@@ -249,6 +265,15 @@ async def revive(
     async with open_client(read_settings()) as client:
         await client.revive(job_id, actor=actor, timeout=timeout)
     print_result("Revived", {"job_id": job_id}, as_json=as_json)
+
+
+async def skip(
+    job_id: JobIdArgument, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
+) -> None:
+    """Let the later jobs with the same order key run, although this one has failed for good."""
+    async with open_client(read_settings()) as client:
+        await client.skip(job_id, actor=actor, timeout=timeout)
+    print_result("Skipped", {"job_id": job_id}, as_json=as_json)
 
 
 async def reschedule(

@@ -1,15 +1,22 @@
-"""`queues`, `pause`, `resume` and `limit`."""
+"""The commands that list, pause and limit queues."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from tidelog.cli.console import print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
-from tidelog.cli.options import ActorOption, JsonOption, QueueArgument, QueueOrJobArgument, TimeoutOption
+from tidelog.cli.options import (
+    ActorOption,
+    JsonOption,
+    QueueArgument,
+    QueueOrJobArgument,
+    TimeoutOption,
+    duration_option,
+)
 from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog_events.errors import TidelogError
@@ -17,6 +24,9 @@ from tidelog_events.spellings import parse_duration
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
+    from tidelog.views import QueueView
+
+_SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 
 
 async def queues(as_json: JsonOption = False) -> None:
@@ -39,7 +49,7 @@ async def queues(as_json: JsonOption = False) -> None:
             (
                 queue.queue,
                 str(queue.partition),
-                f"by {queue.paused_by or 'unknown'}" if queue.paused else "",
+                _pause_of(queue) if queue.paused else "",
                 "" if queue.concurrency_limit is None else str(queue.concurrency_limit),
                 *(str(queue.depths[state]) for state in states),
             )
@@ -47,6 +57,10 @@ async def queues(as_json: JsonOption = False) -> None:
         ],
         right=("partition", "limit", *states),
     )
+
+
+def _pause_of(queue: QueueView) -> str:
+    return f"by {queue.paused_by or 'unknown'}{f' until {queue.paused_until}' if queue.paused_until else ''}"
 
 
 async def check_queue(settings: Settings, queue: str) -> None:
@@ -68,16 +82,24 @@ async def check_queue(settings: Settings, queue: str) -> None:
 
 
 async def pause(
-    target: QueueOrJobArgument, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
+    target: QueueOrJobArgument,
+    actor: ActorOption,
+    duration: Annotated[
+        float | None, duration_option("--for", help="Resume the queue after so long: 90, 5m, 1h30m.")
+    ] = None,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
 ) -> None:
     """Do not start a job, or any job of a queue, until it is resumed. Running jobs continue."""
+    if duration is not None and "/" in target:
+        raise UsageError("--for applies to queues. To delay a job, use `tidelog reschedule`.")
     settings = read_settings()
     async with open_client(settings) as client:
         if "/" in target:
             await client.pause_job(target, actor=actor, timeout=timeout)
             print_result("Paused", {"job_id": target}, as_json=as_json)
         else:
-            await client.pause_queue(target, actor=actor, timeout=timeout)
+            await client.pause_queue(target, duration=duration, actor=actor, timeout=timeout)
             print_result("Ok", {"queue": target}, as_json=as_json)
             await check_queue(settings, target)
 
@@ -141,6 +163,9 @@ async def rate(
     burst: Annotated[
         int | None, typer.Option(metavar="N", help="How many jobs may start at once. Default: the limit.")
     ] = None,
+    per_key: Annotated[
+        bool, typer.Option("--per-key", help="Limit the jobs with the same concurrency key instead.")
+    ] = False,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
@@ -148,6 +173,26 @@ async def rate(
     limit, per = (None, 1.0) if maximum.lower() == "none" else _parse_rate(maximum)
     settings = read_settings()
     async with open_client(settings) as client:
-        await client.set_rate_limit(queue, limit, per=per, burst=burst, actor=actor, timeout=timeout)
+        await client.set_rate_limit(
+            queue, limit, per=per, burst=burst, per_key=per_key, actor=actor, timeout=timeout
+        )
     print_result("Ok", {"queue": queue, "limit": limit}, as_json=as_json)
+    await check_queue(settings, queue)
+
+
+async def fair(
+    queue: QueueArgument,
+    switch: Annotated[str, typer.Argument(metavar="on|off", help="Whether the keys take turns.")],
+    actor: ActorOption,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
+) -> None:
+    """Let the concurrency keys of a queue take turns, so that no tenant makes the others wait."""
+    is_fair = _SWITCH.get(switch.lower())
+    if is_fair is None:
+        raise UsageError(f"Fair turns cannot be {switch!r}; write on or off.")
+    settings = read_settings()
+    async with open_client(settings) as client:
+        await client.set_fairness(queue, is_fair, actor=actor, timeout=timeout)
+    print_result("Ok", {"queue": queue, "fair": is_fair}, as_json=as_json)
     await check_queue(settings, queue)

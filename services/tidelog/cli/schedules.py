@@ -1,4 +1,4 @@
-"""`schedules`, `schedule`, `trigger` and `unschedule`."""
+"""The commands that list, trigger, pause and remove schedules."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ def _row(schedule: ScheduleView) -> tuple[str, ...]:
         schedule.schedule_id,
         schedule.cron,
         schedule.time_zone,
-        _due_in_its_zone(schedule),
-        format_time(schedule.next_due),
+        "paused" if schedule.paused else _due_in_its_zone(schedule),
+        "" if schedule.paused else format_time(schedule.next_due),
         schedule.last_job_id or "",
         state,
         str(schedule.skipped_count),
@@ -132,6 +132,30 @@ async def trigger(
         print_json({"result": "Triggered", "schedule_id": schedule_id, "job_id": job_id})
     else:
         print_line(job_id)
+
+
+async def pause_schedule(
+    schedule_id: ScheduleIdArgument,
+    actor: ActorOption,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
+) -> None:
+    """Skip the ticks of a schedule until it is resumed. It can still be triggered."""
+    async with open_client(read_settings()) as client:
+        await client.pause_schedule(schedule_id, actor=actor, timeout=timeout)
+    print_result("Ok", {"schedule_id": schedule_id}, as_json=as_json)
+
+
+async def resume_schedule(
+    schedule_id: ScheduleIdArgument,
+    actor: ActorOption,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
+) -> None:
+    """Resume a paused schedule. The skipped ticks are not made up for."""
+    async with open_client(read_settings()) as client:
+        await client.resume_schedule(schedule_id, actor=actor, timeout=timeout)
+    print_result("Ok", {"schedule_id": schedule_id}, as_json=as_json)
 
 
 async def unschedule(

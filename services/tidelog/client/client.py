@@ -62,6 +62,7 @@ from tidelog_events.commands import (
     Enqueue,
     PauseJob,
     PauseQueue,
+    PauseSchedule,
     Purge,
     RecordStep,
     RemoveSchedule,
@@ -69,12 +70,16 @@ from tidelog_events.commands import (
     Reschedule,
     ResumeJob,
     ResumeQueue,
+    ResumeSchedule,
     Revive,
     SendSignal,
     SetConcurrencyLimit,
+    SetFairness,
     SetKeyLimit,
+    SetKeyRateLimit,
     SetRateLimit,
     SignalJob,
+    Skip,
     TriggerSchedule,
 )
 from tidelog_events.identity import (
@@ -239,7 +244,7 @@ class Client:
             timeout: seconds to wait for the reply.
             options: those of `NewJob`: queue, key, delay, due, parents, mode, tags, retry, trace_context,
                 workflow_id, priority, signal, concurrency_key, unique_key, on_conflict, batch, member_of,
-                data_key, actor, command_id.
+                order_key, expires_in, deadline, data_key, actor, command_id.
 
         Raises:
             InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job was rejected, in most
@@ -613,7 +618,8 @@ class Client:
         """Change when a job is due. Takes `delay` and `due` as `enqueue` does, and the arguments of `cancel`.
 
         Raises:
-            NotReschedulable: the job is running, has ended or does not exist.
+            NotReschedulable: the job is running, has ended or does not exist, or the time is not before its
+                deadline.
             JobChanged: as for `cancel`.
         """
         timeout = in_seconds(timeout)
@@ -627,6 +633,28 @@ class Client:
             command_id=command_id,
             due_time=None if due_time is None else format_instant(due_time),
             if_version=if_version,
+        )
+
+    async def skip(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Let the later jobs with the same `order_key` run, although this one has failed for good.
+
+        The job keeps its state. If it is requeued later, it goes to the end. Takes the arguments of `cancel`.
+
+        Raises:
+            NotSkippable: the job does not stop its order key, or does not exist.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            Skip, job_id, timeout, Result.SKIPPED, actor=actor, command_id=command_id, if_version=if_version
         )
 
     async def purge(
@@ -760,13 +788,20 @@ class Client:
         self,
         queue: str,
         *,
+        duration: float | timedelta | None = None,
         actor: str | None = None,
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
-        """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`."""
+        """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`.
+
+        With a `duration`, the pause ends by itself after so many seconds, unless the queue is paused for
+        longer or without an end.
+        """
         timeout = in_seconds(timeout)
-        command = check_command(PauseQueue, actor=actor, command_id=command_id, queue=queue)
+        command = check_command(
+            PauseQueue, actor=actor, command_id=command_id, queue=queue, duration_seconds=in_seconds(duration)
+        )
         await self._dispatcher.expect(command, f"pause of {queue}", timeout, Result.OK)
 
     async def resume_queue(
@@ -819,6 +854,7 @@ class Client:
         *,
         per: float | timedelta = 1.0,
         burst: int | None = None,
+        per_key: bool = False,
         actor: str | None = None,
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
@@ -826,11 +862,12 @@ class Client:
         """Limit how many jobs of a queue start within `per` seconds. None removes the limit.
 
         `burst` is how many may start at once after a pause; by default the same as `limit`.
+        With `per_key`, this sets or removes a second limit, for the jobs of each `concurrency_key`.
         """
         per = in_seconds(per)
         timeout = in_seconds(timeout)
         command = check_command(
-            SetRateLimit,
+            SetKeyRateLimit if per_key else SetRateLimit,
             actor=actor,
             command_id=command_id,
             queue=queue,
@@ -839,6 +876,23 @@ class Client:
             burst=burst,
         )
         await self._dispatcher.expect(command, f"rate limit of {queue}", timeout, Result.OK)
+
+    async def set_fairness(
+        self,
+        queue: str,
+        fair: bool,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Let the concurrency keys of a queue take turns: a free slot goes to the key that runs fewest jobs.
+
+        With False, jobs start in the order of their due times and priorities again.
+        """
+        timeout = in_seconds(timeout)
+        command = check_command(SetFairness, actor=actor, command_id=command_id, queue=queue, fair=fair)
+        await self._dispatcher.expect(command, f"fairness of {queue}", timeout, Result.OK)
 
     async def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
         """Send any command, and return the reply of the engine, also if that rejects it.
@@ -899,6 +953,42 @@ class Client:
         timeout = in_seconds(timeout)
         command = check_command(RemoveSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
         await self._dispatcher.expect(command, f"removal of schedule {schedule_id}", timeout, Result.OK)
+
+    async def pause_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Skip the ticks of a schedule until it is resumed. Takes the options of `cancel`.
+
+        It can still be triggered, and stays paused when it is put again.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist.
+        """
+        timeout = in_seconds(timeout)
+        command = check_command(PauseSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
+        await self._dispatcher.expect(command, f"pause of schedule {schedule_id}", timeout, Result.OK)
+
+    async def resume_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """End the pause of a schedule. Skipped ticks are not made up for. Takes the options of `cancel`.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist.
+        """
+        timeout = in_seconds(timeout)
+        command = check_command(ResumeSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
+        await self._dispatcher.expect(command, f"resume of schedule {schedule_id}", timeout, Result.OK)
 
     async def trigger_schedule(
         self,

@@ -208,7 +208,9 @@ class Dispatcher:
             return self._record(replace(command, reply_to=reply_to), _queue_of(command))
 
         if not atomic:
-            return await self.channel.request(Request(what, by_id, encode, timeout, repeat=repeat))
+            in_order = len(commands) > 1 and any(getattr(each, "order_key", None) for each in commands)
+            request = Request(what, by_id, encode, timeout, repeat=repeat, in_order=in_order)
+            return await self.channel.request(request)
         if (jobs := sum(not isinstance(command, CloseBatch) for command in commands)) > MAX_ATOMIC_JOBS:
             raise BatchTooLarge(jobs)
         records = {command_id: encode(command_id) async for command_id in without_blocking(by_id)}

@@ -161,10 +161,23 @@ class NotPaused(_WithoutEffect):
 
 
 class NotReschedulable(_WithoutEffect):
-    """The job is running, has ended or does not exist."""
+    """The job is running, has ended or does not exist, or it would not be due before its deadline."""
 
     result = Result.NOT_RESCHEDULABLE
-    reason = "cannot be rescheduled: it is running or has ended, or there is no such job."
+    reason = (
+        "cannot be rescheduled: it is running or has ended, the new time is not before its deadline, or "
+        "there is no such job."
+    )
+
+
+class NotSkippable(_WithoutEffect):
+    """The job does not stop an order key, or does not exist."""
+
+    result = Result.NOT_SKIPPABLE
+    reason = (
+        "cannot be skipped: it is neither DeadLettered nor Quarantined, it has no order key, it was skipped "
+        "before, or there is no such job. To take a job that waits out of its order, cancel it."
+    )
 
 
 class NotPurgeable(_WithoutEffect):
@@ -191,6 +204,7 @@ WITHOUT_EFFECT: Final = {
         NotPausable,
         NotPaused,
         NotReschedulable,
+        NotSkippable,
         NotPurgeable,
         NotOpen,
     )

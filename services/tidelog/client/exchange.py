@@ -54,6 +54,8 @@ class Request:
         atomic: whether to send all commands in one transaction.
         repeat: whether commands may be sent twice: after an append with an unknown outcome, and once when
             half of the remaining time has passed without a reply. Only for idempotent commands.
+        in_order: whether no command may overtake an earlier one. Then each chunk is durable before the next
+            one is sent. Otherwise a crash of Postgres could lose it, and its repeat would come last.
     """
 
     what: str
@@ -62,6 +64,7 @@ class Request:
     timeout: float
     atomic: bool = False
     repeat: bool = True
+    in_order: bool = False
 
     def records(self, command_ids: Iterable[CommandId]) -> Iterator[tuple[CommandId, NewRecord]]:
         """Encode some of the commands lazily."""
@@ -101,7 +104,10 @@ class _Call:
         replies: the replies so far.
     """
 
-    def __init__(self, what: str, command_ids: Iterable[CommandId], timeout: float) -> None:
+    def __init__(
+        self, what: str, command_ids: Iterable[CommandId], timeout: float, *, in_order: bool
+    ) -> None:
+        self._in_order = in_order
         self.what = what
         self.missing = dict.fromkeys(command_ids)
         self.replies: dict[CommandId, Reply] = {}
@@ -151,7 +157,7 @@ class _Call:
                 list(records.values()),
                 timeout=self.seconds_left,
                 repeat=lambda: repeat and self.replies.keys().isdisjoint(records),
-                is_durable=not repeat,
+                is_durable=self._in_order or not repeat,
             )
         except LogUnavailable:
             if not self._is_sent:
@@ -239,7 +245,7 @@ class Exchange:
             raise ClientClosed(f"{self._closed}: {what} was not sent.")
         for command_id in filter(self._calls.__contains__, command_ids):
             raise ValueError(f"command_id {command_id!r} is in use by another call that is still waiting")
-        call = _Call(what, command_ids, request.timeout)
+        call = _Call(what, command_ids, request.timeout, in_order=request.in_order)
         self._calls.update(dict.fromkeys(command_ids, call))
         try:
             records = request.records(command_ids)

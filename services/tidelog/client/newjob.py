@@ -83,6 +83,9 @@ class _SharedOptions(TypedDict, total=False):
     on_conflict: OnConflictName
     batch: bool
     member_of: str | None
+    order_key: str | None
+    expires_in: float | timedelta | None
+    deadline: datetime | None
     data_key: str | None
 
 
@@ -130,13 +133,18 @@ class NewJob:
         priority: `"lowest"`, `"low"`, `"normal"`, `"high"` or `"critical"`, or 0 to 4. For each step, the job
             overtakes those that became due up to 15 minutes before it.
         signal: the job waits until `Client.signal` sends it.
-        concurrency_key: such as a tenant, 1 to 255 characters. `Client.set_key_limit` limits how many jobs
-            with the same key run at once.
+        concurrency_key: such as a tenant, 1 to 255 characters. `Client.set_key_limit`, `set_fairness` and
+            `set_rate_limit` with `per_key` go by it.
         unique_key: at most one job of the queue waits with this key, 1 to 255 characters.
         on_conflict: what happens if another job that has not ended has the `unique_key`. `"reject"` raises
             `Conflict`. `"replace"` cancels it if it waits, and lets it continue if it is running.
         batch: whether the job waits for members, until `Client.close_batch`. `Client.batch` does it for you.
         member_of: the id of an open batch in the same queue.
+        order_key: the jobs of a queue with this key run one after another, in the order of their enqueues.
+            1 to 255 characters. Not with `parents`, `batch`, `signal` or `on_conflict="replace"`.
+        expires_in: seconds, or a timedelta, from the due time to the deadline. Not together with `deadline`.
+        deadline: no attempt starts at or after this time, which needs a time zone. A job that still waits
+            then is cancelled.
         data_key: encrypts the job with the data key of this name, such as `user-42`, which `Client.erase`
             deletes. 1 to 200 characters, which stay readable. It needs `App(encryption=...)`.
         actor: who enqueues the job, at most 200 characters.
@@ -193,6 +201,9 @@ class NewJob:
         on_conflict: OnConflictName = "reject",
         batch: bool = False,
         member_of: str | None = None,
+        order_key: str | None = None,
+        expires_in: float | timedelta | None = None,
+        deadline: datetime | None = None,
         data_key: str | None = None,
         actor: str | None = None,
         command_id: str | None = None,
@@ -225,6 +236,10 @@ class NewJob:
             options["signal"] = {"key": signal.key, "timeout_seconds": in_seconds(signal.timeout)}
         if batch or member_of is not None:
             options |= {"batch": batch, "member_of": member_of, "job_id": self.job_id}
+        if order_key is not None or expires_in is not None:
+            options |= {"order_key": order_key, "expires_in": in_seconds(expires_in)}
+        if deadline is not None:
+            options["deadline"] = format_instant(_instant("deadline", deadline))
         due_time = due_instant(delay, due)
         if due_time is not None:
             options["due_time"] = format_instant(due_time)
@@ -235,6 +250,11 @@ class NewJob:
         )
         self.parents: Sequence[str] = self._command.parents
         self._payload = _check_limits(self, request.payload)
+
+    @property
+    def order_key(self) -> str | None:
+        """The jobs of its queue with this key run one after another."""
+        return self._command.order_key
 
     def command(self, reply_to: ClientId | None = None) -> Enqueue:
         """The command that enqueues the job. Without `reply_to` engines send no reply."""
@@ -372,16 +392,22 @@ def due_instant(delay: float | timedelta | None, due: datetime | None) -> Instan
     if delay is not None and due is not None:
         raise ValueError(f"both delay ({delay}) and due ({due}) are given; only one is possible")
     if due is not None:
-        try:
-            return from_datetime(due)
-        except NotAnInstant as error:
-            raise ValueError(f"due: {error}") from None
+        return _instant("due", due)
     if delay is None:
         return None
     seconds = in_seconds(delay)
     if not 0 <= seconds <= MAX_SECONDS:  # false for NaN too
         raise ValueError(f"delay is {seconds} s; it must be 0 to {MAX_SECONDS} s")
     return later(now(), from_seconds(seconds))
+
+
+def _instant(option: str, moment: object) -> Instant:
+    if not isinstance(moment, datetime):
+        raise TypeError(f"{option} is {moment!r}; it must be a datetime with a time zone")
+    try:
+        return from_datetime(moment)
+    except NotAnInstant as error:
+        raise ValueError(f"{option}: {error}") from None
 
 
 def encoded_tags(tags: Sequence[TagLike]) -> list[Json]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 from tidelog.client.checking import check_command
 from tidelog.client.errors import InvalidCommand, shown
@@ -15,7 +16,7 @@ from tidelog_events.cron import read_cron
 from tidelog_events.identity import QueueName, ScheduleId, queue_of
 from tidelog_events.jsontext import Json, loads
 from tidelog_events.specs import DEFAULT_PRIORITY
-from tidelog_events.spellings import expand_cron
+from tidelog_events.spellings import expand_cron, in_seconds
 from tidelog_events.states import CatchUp
 from tidelog_events.wire import to_wire
 
@@ -38,6 +39,7 @@ class Schedule:
         tags: labels and key-value pairs of the jobs, at most 32.
         retry: overrides the handler's retry policy.
         priority: that of the jobs, as in `NewJob`.
+        expires_in: seconds, or a timedelta, from a tick or trigger to the deadline of its job.
 
     Raises:
         InvalidCommand: a field is malformed, or the handler has another queue.
@@ -59,6 +61,7 @@ class Schedule:
         tags: Sequence[TagLike] = (),
         retry: Retry | None = None,
         priority: PriorityName | int = DEFAULT_PRIORITY,
+        expires_in: float | timedelta | None = None,
     ) -> None:
         request = request_of(job, payload)
         self.has_secrets = request.has_secrets
@@ -74,6 +77,7 @@ class Schedule:
             "catch_up": catch_up,
             "no_overlap": no_overlap,
             "priority": priority_number(priority),
+            "expires_in": in_seconds(expires_in),
         }
         self._checked = self.command()
         if read_cron(cron, time_zone).next_after(now()) is None:

@@ -71,7 +71,7 @@ class SyncClient(BlockingClient):
             timeout: seconds to wait for the reply.
             options: those of `NewJob`: queue, key, delay, due, parents, mode, tags, retry, trace_context,
                 workflow_id, priority, signal, concurrency_key, unique_key, on_conflict, batch, member_of,
-                data_key, actor, command_id.
+                order_key, expires_in, deadline, data_key, actor, command_id.
 
         Raises:
             InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job was rejected, in most
@@ -399,13 +399,39 @@ class SyncClient(BlockingClient):
         """Change when a job is due. Takes `delay` and `due` as `enqueue` does, and the arguments of `cancel`.
 
         Raises:
-            NotReschedulable: the job is running, has ended or does not exist.
+            NotReschedulable: the job is running, has ended or does not exist, or the time is not before its
+                deadline.
             JobChanged: as for `cancel`."""
         self._call(
             Client.reschedule,
             job_id=job_id,
             delay=delay,
             due=due,
+            if_version=if_version,
+            actor=actor,
+            command_id=command_id,
+            timeout=timeout,
+        )
+
+    def skip(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Let the later jobs with the same `order_key` run, although this one has failed for good.
+
+        The job keeps its state. If it is requeued later, it goes to the end. Takes the arguments of `cancel`.
+
+        Raises:
+            NotSkippable: the job does not stop its order key, or does not exist.
+            JobChanged: as for `cancel`."""
+        self._call(
+            Client.skip,
+            job_id=job_id,
             if_version=if_version,
             actor=actor,
             command_id=command_id,
@@ -527,12 +553,23 @@ class SyncClient(BlockingClient):
         self,
         queue: str,
         *,
+        duration: float | timedelta | None = None,
         actor: str | None = None,
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
-        """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`."""
-        self._call(Client.pause_queue, queue=queue, actor=actor, command_id=command_id, timeout=timeout)
+        """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`.
+
+        With a `duration`, the pause ends by itself after so many seconds, unless the queue is paused for
+        longer or without an end."""
+        self._call(
+            Client.pause_queue,
+            queue=queue,
+            duration=duration,
+            actor=actor,
+            command_id=command_id,
+            timeout=timeout,
+        )
 
     def resume_queue(
         self,
@@ -590,22 +627,41 @@ class SyncClient(BlockingClient):
         *,
         per: float | timedelta = 1.0,
         burst: int | None = None,
+        per_key: bool = False,
         actor: str | None = None,
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs of a queue start within `per` seconds. None removes the limit.
 
-        `burst` is how many may start at once after a pause; by default the same as `limit`."""
+        `burst` is how many may start at once after a pause; by default the same as `limit`.
+        With `per_key`, this sets or removes a second limit, for the jobs of each `concurrency_key`."""
         self._call(
             Client.set_rate_limit,
             queue=queue,
             limit=limit,
             per=per,
             burst=burst,
+            per_key=per_key,
             actor=actor,
             command_id=command_id,
             timeout=timeout,
+        )
+
+    def set_fairness(
+        self,
+        queue: str,
+        fair: bool,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Let the concurrency keys of a queue take turns: a free slot goes to the key that runs fewest jobs.
+
+        With False, jobs start in the order of their due times and priorities again."""
+        self._call(
+            Client.set_fairness, queue=queue, fair=fair, actor=actor, command_id=command_id, timeout=timeout
         )
 
     def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
@@ -656,6 +712,48 @@ class SyncClient(BlockingClient):
             ScheduleNotFound: the schedule does not exist."""
         self._call(
             Client.remove_schedule,
+            schedule_id=schedule_id,
+            actor=actor,
+            command_id=command_id,
+            timeout=timeout,
+        )
+
+    def pause_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Skip the ticks of a schedule until it is resumed. Takes the options of `cancel`.
+
+        It can still be triggered, and stays paused when it is put again.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist."""
+        self._call(
+            Client.pause_schedule,
+            schedule_id=schedule_id,
+            actor=actor,
+            command_id=command_id,
+            timeout=timeout,
+        )
+
+    def resume_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """End the pause of a schedule. Skipped ticks are not made up for. Takes the options of `cancel`.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist."""
+        self._call(
+            Client.resume_schedule,
             schedule_id=schedule_id,
             actor=actor,
             command_id=command_id,

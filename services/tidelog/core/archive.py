@@ -1,7 +1,8 @@
 """The jobs of a partition, wherever they are: in memory, in the archive, or purged (docs/adr/0012).
 
-A job that has not ended is always in memory, and so are its parents. An engine evicts the other jobs once its
-`Archive` has their newest entry, and loads them again on demand. No decision depends on where a job is.
+A job that has not ended is always in memory, and so are its parents and the jobs that stop an order key. An
+engine evicts the other jobs once its `Archive` has their newest entry, and loads them again on demand. No
+decision depends on where a job is.
 """
 
 from __future__ import annotations
@@ -172,7 +173,7 @@ class JobTable(Table[JobId, Job]):
 
         Args:
             saved: the jobs that the archive got since the last call.
-            is_needed: whether a job must stay as a parent.
+            is_needed: whether a job must stay for other jobs.
         """
         archive = self.archive
         if archive is None:

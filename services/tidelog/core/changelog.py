@@ -71,8 +71,14 @@ class JobIndex(Message, tag_field="version", tag=Job.__struct_config__.tag):
     state: JobState
     terminal_at: Instant | None = None
     purge_requested: bool = False
+    order_position: Sequence | None = None
     member_of: JobId | None = None
     last_end: Sequence = NO_SEQUENCE
+
+    @property
+    def stays_in_memory(self) -> bool:
+        """Whether a takeover must load the job although it has ended. Its retention time does not apply."""
+        return self.purge_requested or self.order_position is not None
 
 
 class Change(NamedTuple):
@@ -260,6 +266,7 @@ def _decode(cls: type[MessageT], what: str, raw: bytes) -> MessageT:
 def _rebuild_indexes(state: PartitionState) -> None:
     state.jobs.purged.reindex()
     jobs = sorted(state.jobs.values(), key=lambda job: job.enqueue_sequence)
+    state.order_lines.restore(jobs)
     for job in jobs:
         index_job(state, job)
         if not job.state.is_terminal:
@@ -269,6 +276,9 @@ def _rebuild_indexes(state: PartitionState) -> None:
             state.jobs.evictable.add(job.job_id)
         if job.schedule_id is not None:
             state.schedule_index.job_changed(job.schedule_id, was_ended=True, is_ended=job.state.is_terminal)
+    for settings in state.settings.values():
+        state.pause_timers.set(settings.name, settings.paused_until)
+    state.key_buckets.reindex()
     for schedule in state.schedules.values():
         state.schedule_index.set_timer(schedule.schedule_id, schedule.next_due)
     for pending in sorted(state.pending.values(), key=lambda pending: pending.number):

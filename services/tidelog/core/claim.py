@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import UNSET
 
+from tidelog.core.deadlines import is_too_late
 from tidelog.core.decision import Decision
 from tidelog.core.entities import Job
 from tidelog.core.lease import renew
@@ -25,6 +26,9 @@ _new_grant: Final = constructor(Grant)
 
 _MAX_STEP_BYTES: Final = 8 * 1024 * 1024
 """A claim gets no more jobs once their steps are this large, so that its transaction stays short."""
+
+_MAX_OVERDUE: Final = 1_000
+"""How many jobs past their deadline a claim passes over for each job that it gets."""
 
 
 def claim(decision: Decision, command: Claim) -> None:
@@ -119,6 +123,8 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
     step_bytes = 0
     for _ in range(min(command.max_jobs, MAX_CLAIMED_JOBS, queue.room_at(decision.now))):
         job = queue.take_due(decision.now)
+        if job is not None and job.deadline is not None:
+            job = _first_in_time(decision, queue, job)
         if job is None:
             break
         fields = decision.transition_fields(job)
@@ -139,6 +145,18 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
         if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
             break
     return grants
+
+
+def _first_in_time(decision: Decision, queue: Queue, job: Job) -> Job | None:
+    """This job, or the next one in claim order whose deadline has not passed. Timers cancel the others."""
+    for _ in range(_MAX_OVERDUE):
+        if not is_too_late(job, decision.now):
+            return job
+        following = queue.take_due(decision.now)
+        if following is None:
+            return None
+        job = following
+    return None if is_too_late(job, decision.now) else job
 
 
 def _grant_of(job: Job) -> Grant:

@@ -5,26 +5,29 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Any, Final
 
+from tidelog.core.deadlines import is_too_late
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.enqueue import revive_job
 from tidelog.core.entities import Job
 from tidelog.core.gates import SIGNAL
+from tidelog.core.order import has_line, leave_line
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import (
     Cancel,
     GuardedCommand,
     PauseJob,
-    PauseQueue,
     Purge,
     Requeue,
     Reschedule,
     ResumeJob,
-    ResumeQueue,
     Revive,
     SetConcurrencyLimit,
+    SetFairness,
     SetKeyLimit,
+    SetKeyRateLimit,
     SetRateLimit,
+    Skip,
 )
 from tidelog_events.identity import NO_SEQUENCE
 from tidelog_events.replies import CancelRequestedPush, Result
@@ -32,12 +35,12 @@ from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STAT
 from tidelog_events.transitions import (
     CancelRequested,
     ConcurrencyLimitSet,
+    FairnessSet,
     JobPaused,
     JobResumed,
     KeyLimitSet,
+    KeyRateLimitSet,
     PurgeRequested,
-    QueuePaused,
-    QueueResumed,
     RateLimitSet,
     Requeued,
     Rescheduled,
@@ -115,11 +118,15 @@ def requeue(decision: Decision, command: Requeue) -> None:
     kept_steps = 0 if command.fresh else None
     if command.from_step is not None:
         kept_steps = steps.index(command.from_step)
+    position, is_waiting = job.order_position, SIGNAL.is_closed(job)
+    if job.order_key is not None and position is None:  # it was skipped, and goes to the end
+        position, is_waiting = decision.state.sequence, has_line(decision.state, job.queue, job.order_key)
     decision.emit(
         Requeued(
             **decision.transition_fields(job),
             actor=command.actor,
-            state=JobState.AWAITING_PARENT if SIGNAL.is_closed(job) else JobState.SCHEDULED,
+            state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
+            order_position=position,
             attempt=0,
             due_time=decision.now,
             kept_steps=kept_steps,
@@ -173,11 +180,27 @@ def resume_job(decision: Decision, command: ResumeJob) -> None:
 def reschedule(decision: Decision, command: Reschedule) -> None:
     """Change when a job is due that has not started."""
     job = _find(decision, command, WAITING_STATES, Result.NOT_RESCHEDULABLE)
-    if job is not None:
-        due_time = decision.now if command.due_time is None else command.due_time
-        decision.emit(Rescheduled(**_fact_fields(decision, command, job), due_time=due_time))
-        decision.wake_claims(job.queue)
-        decision.reply(command, Result.RESCHEDULED)
+    if job is None:
+        return
+    due_time = decision.now if command.due_time is None else command.due_time
+    if is_too_late(job, due_time):
+        decision.reply(command, Result.NOT_RESCHEDULABLE)
+        return
+    decision.emit(Rescheduled(**_fact_fields(decision, command, job), due_time=due_time))
+    decision.wake_claims(job.queue)
+    decision.reply(command, Result.RESCHEDULED)
+
+
+def skip(decision: Decision, command: Skip) -> None:
+    """Let the later jobs of an order key run, although this one has failed."""
+    job = _find(decision, command, REQUEUEABLE_STATES, Result.NOT_SKIPPABLE)
+    if job is None:
+        return
+    if job.stops_order:
+        leave_line(decision, job, command.actor)
+        decision.reply(command, Result.SKIPPED)
+    else:
+        decision.reply(command, Result.NOT_SKIPPABLE)
 
 
 def purge(decision: Decision, command: Purge) -> None:
@@ -185,23 +208,12 @@ def purge(decision: Decision, command: Purge) -> None:
     job = _find(decision, command, TERMINAL_STATES, Result.NOT_PURGEABLE)
     if job is None:
         return
+    if job.stops_order:
+        leave_line(decision, job, command.actor)
     decision.emit(PurgeRequested(**_fact_fields(decision, command, job)))
     if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:
         decision.purge(job)
     decision.reply(command, Result.PURGED)
-
-
-def pause_queue(decision: Decision, command: PauseQueue) -> None:
-    """Stop starting jobs from the queue. Running jobs continue."""
-    decision.emit(QueuePaused(**decision.event_fields(), actor=command.actor, queue=command.queue))
-    decision.reply(command, Result.OK)
-
-
-def resume_queue(decision: Decision, command: ResumeQueue) -> None:
-    """Start jobs from the queue again."""
-    decision.emit(QueueResumed(**decision.event_fields(), actor=command.actor, queue=command.queue))
-    decision.wake_claims(command.queue)
-    decision.reply(command, Result.OK)
 
 
 def set_concurrency_limit(decision: Decision, command: SetConcurrencyLimit) -> None:
@@ -224,10 +236,11 @@ def set_key_limit(decision: Decision, command: SetKeyLimit) -> None:
 
 
 def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
-    """Limit how many jobs of a queue start in a window of time."""
+    """Limit how many jobs of a queue, or of each of its concurrency keys, start in a window of time."""
     limit = command.limit
+    cls = KeyRateLimitSet if isinstance(command, SetKeyRateLimit) else RateLimitSet
     decision.emit(
-        RateLimitSet(
+        cls(
             **decision.event_fields(),
             actor=command.actor,
             queue=command.queue,
@@ -240,6 +253,13 @@ def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
     decision.reply(command, Result.OK)
 
 
+def set_fairness(decision: Decision, command: SetFairness) -> None:
+    """Let the concurrency keys of a queue take turns, or not."""
+    fields = decision.event_fields()
+    decision.emit(FairnessSet(**fields, actor=command.actor, queue=command.queue, fair=command.fair))
+    decision.reply(command, Result.OK)
+
+
 RULES: Final[Rules] = {
     Cancel: cancel,
     Requeue: requeue,
@@ -248,9 +268,10 @@ RULES: Final[Rules] = {
     ResumeJob: resume_job,
     Reschedule: reschedule,
     Purge: purge,
-    PauseQueue: pause_queue,
-    ResumeQueue: resume_queue,
+    Skip: skip,
     SetConcurrencyLimit: set_concurrency_limit,
     SetKeyLimit: set_key_limit,
     SetRateLimit: set_rate_limit,
+    SetKeyRateLimit: set_rate_limit,
+    SetFairness: set_fairness,
 }

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidelog.core import batches, control, schedules, signals, steps
+from tidelog.core import batches, control, pauses, schedules, signals, steps
 from tidelog.core.claim import claim, end_waits, serve_parked, wake_due_queues
+from tidelog.core.deadlines import drop_overdue_jobs
 from tidelog.core.decision import Decision, Position, Rules
 from tidelog.core.dependencies import (
     dependent_ended,
@@ -17,7 +18,7 @@ from tidelog.core.dependencies import (
     link_parent,
     reply_to_deferred_links,
 )
-from tidelog.core.enqueue import enqueue, expire_deadlines, parent_ended, parent_linked
+from tidelog.core.enqueue import enqueue, expire_pending_enqueues, parent_ended, parent_linked
 from tidelog.core.followups import follow_up, follow_ups_sent
 from tidelog.core.lease import expire_leases, heartbeat
 from tidelog.core.messages import (
@@ -45,6 +46,7 @@ RULES: Final[Rules] = {
     Heartbeat: heartbeat,
     Report: report,
     **control.RULES,
+    **pauses.RULES,
     **signals.RULES,
     **steps.RULES,
     **batches.RULES,
@@ -113,11 +115,14 @@ def fire_timers(state: PartitionState, now: Instant, limit: int = _NO_LIMIT) -> 
     expire_leases(decision, limit)
     if not state.has_backlog:
         expire_signals(decision, limit)
+    drop_overdue_jobs(decision, limit)
     if state.schedules:
         tick_schedules(decision, limit)
     for job in state.retained.take_due(state.now, limit):
         decision.purge(job)
-    expire_deadlines(decision)
+    expire_pending_enqueues(decision)
+    pauses.end_pauses(decision, limit)
+    state.key_buckets.forget_full(state.now, limit)
     wake_due_queues(decision)
     return _finish(decision)
 

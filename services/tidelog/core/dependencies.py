@@ -23,6 +23,7 @@ from tidelog.core.messages import (
     ParentEnded,
     ParentLinked,
 )
+from tidelog.core.order import release_next
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Micros, later
@@ -49,9 +50,11 @@ _COUNTS: Final = {
 def resolve_dependents(decision: Decision, ended: Job) -> None:
     """Resolve the jobs that wait for a job that has just ended, and the whole cascade.
 
-    Breadth first: the batch of a job, then its dependents in the order in which they were enqueued. Not
-    recursive: a chain may have 10,000 jobs.
+    The next job of its order key comes first. Then breadth first: the batch of a job, then its dependents in
+    the order in which they were enqueued. Not recursive: a chain may have 10,000 jobs.
     """
+    if ended.order_key is not None:  # no job of the cascade has one
+        release_next(decision, ended)
     state = decision.state
     parents = deque([ended])
     while parents:

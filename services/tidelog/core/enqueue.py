@@ -21,11 +21,13 @@ from tidelog.core.dependencies import (
 from tidelog.core.entities import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
 from tidelog.core.gates import GATES, PARENTS, SIGNAL, ParentStates
 from tidelog.core.messages import DependentEnded, LinkParent, ParentEnded, ParentLinked
+from tidelog.core.order import has_line
 from tidelog.core.unique import replace_waiting
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
-from tidelog_events.causes import CancelCause
+from tidelog_events.causes import DEADLINE_PASSED, CancelCause
 from tidelog_events.commands import Enqueue, Revive
 from tidelog_events.identity import JobId, WorkerId, derived_key
+from tidelog_events.instants import later
 from tidelog_events.replies import EnqueueReply, Result
 from tidelog_events.specs import SignalSpec, copy_job_spec
 from tidelog_events.states import SCHEDULED, JobState, OnConflict
@@ -120,6 +122,10 @@ def create_job(
         return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
     has_gates = bool(parents) or command.signal is not None or command.batch
     cause = _failure(command, parents) if has_gates else None
+    due_time = decision.now if command.due_time is None else command.due_time
+    deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
+    if deadline is not None and deadline <= decision.now and cause is None:
+        cause = DEADLINE_PASSED
     if command.unique_key is not None and cause is None:
         holders = decision.state.queue(command.target_queue).holders(command.unique_key)
         holders = [holder for holder in holders if holder is not reporter]
@@ -131,6 +137,8 @@ def create_job(
         parents = {id_: jobs[id_].state if id_ in jobs else state for id_, state in parents.items()}
         cause = _failure(command, parents)
     is_waiting = has_gates and any(gate.closes(command, parents) for gate in GATES)
+    if command.order_key is not None:
+        is_waiting = has_line(decision.state, command.target_queue, command.order_key)
     state = JobState.AWAITING_PARENT if is_waiting else SCHEDULED
     if cause is not None:
         state, is_waiting = JobState.CANCELLED, False
@@ -146,7 +154,7 @@ def create_job(
         state=state,
         attempt=0,
         ordinal=0,
-        due_time=decision.now if command.due_time is None else command.due_time,
+        due_time=due_time,
         parents_remaining=sum(not parent.is_terminal for parent in parents.values())
         if is_waiting and PARENTS.closes(command, parents)
         else 0,
@@ -157,6 +165,7 @@ def create_job(
     event.parents, event.mode = command.parents, command.mode
     event.batch, event.member_of = command.batch, command.member_of
     copy_job_spec(command, event)
+    event.deadline = deadline
     if command.signal is not None:
         event.signal = SignalSpec(
             key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds
@@ -325,7 +334,7 @@ def parent_ended(decision: Decision, message: ParentEnded) -> None:
         resolve_remote_parent(decision, child, message.parent_id, message.state)
 
 
-def expire_deadlines(decision: Decision) -> None:
+def expire_pending_enqueues(decision: Decision) -> None:
     """After the deadline of a pending enqueue, tell its dependents that there is no such parent."""
     state = decision.state
     for job_id, deadline in list(state.deadlines.items()):

@@ -146,20 +146,33 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
 
 
 class QueueSettings(Message, tag_field="version", tag=1):
-    """What operators have set on a queue."""
+    """What operators have set on a queue.
+
+    Attributes:
+        paused_until: when the pause ends by itself.
+        key_rate: the bucket of each concurrency key that has none of its own. It is always full.
+    """
 
     name: QueueName
     paused: bool = False
     paused_at: Instant | None = None
     paused_by: str | None = None
+    paused_until: Instant | None = None
     limit: int | None = None
     key_limit: int | None = None
     rate: TokenBucket | None = None
+    key_rate: TokenBucket | None = None
+    fair: bool = False
+
+    @property
+    def needs_turns(self) -> bool:
+        """Whether claims choose a concurrency key first, and then its job."""
+        return self.fair or self.key_rate is not None
 
     @property
     def is_default(self) -> bool:
         """Whether nothing is set."""
-        return not self.paused and self.limit is None and self.key_limit is None and self.rate is None
+        return self == QueueSettings(name=self.name)
 
 
 class ParentState(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -12,21 +12,25 @@ from typing import Final
 from tidelog.core.checkpoint import outlasts_checkpoint
 from tidelog.core.entities import Job
 from tidelog.core.gates import GATES, PARENTS, SIGNAL
-from tidelog.core.queue import ORDER_FIELDS
+from tidelog.core.queue import ORDER_FIELDS, Queue
 from tidelog.core.rate import TokenBucket
 from tidelog.core.schedule_index import ScheduleEntry
 from tidelog.core.state import PartitionState
+from tidelog.core.turns import Turns
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated
-from tidelog_events.states import LEASED, REQUEUEABLE_STATES, SCHEDULED, JobState
+from tidelog_events.states import LEASED, REQUEUEABLE_STATES, SCHEDULED, WAITING_STATES, JobState
 from tidelog_events.transitions import (
     JOB_EVENT_CLASSES,
     ConcurrencyLimitSet,
     CursorSaved,
     Enqueued,
+    FairnessSet,
     JobEvent,
     JobSignalled,
+    JobSkipped,
     JobTransition,
     KeyLimitSet,
+    KeyRateLimitSet,
     Leased,
     LeaseRenewed,
     MemberEnded,
@@ -77,8 +81,14 @@ def evolve(state: PartitionState, event: Transition) -> None:
         _set_schedule(state, event)
 
 
-def index_job(state: PartitionState, job: Job) -> None:
-    """Add a job to the indexes that its state needs."""
+def index_job(state: PartitionState, job: Job, before: JobState | None = None) -> None:
+    """Add a job to the indexes that its state needs. `before` is its state before a transition."""
+    if job.queue in state.settings and (turns := state.queue(job.queue).turns) is not None:
+        turns.count(job, before)
+    if job.order_key is not None:
+        state.order_lines.update(job)
+    if job.deadline is not None:
+        state.deadline_timers.set(job.timer_key, job.deadline if job.state in WAITING_STATES else None)
     if job.state is SCHEDULED:
         state.queue(job.queue).add_ready(job)
     elif job.state is LEASED:
@@ -173,10 +183,10 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
         if type(event) is Leased:
             job.set_lease(event)
             if event.queue in state.settings:
-                _take_token(state, event)
+                _take_tokens(state, job, event)
         elif before.is_terminal and isinstance(event, Requeued | Revived):
             _restart(state, job, event)
-        index_job(state, job)
+        index_job(state, job, before)
         if job.concurrency_key is not None:
             state.queue(job.queue).unblock_next(job.concurrency_key)
         if job.state.is_terminal:
@@ -212,6 +222,9 @@ def _apply_fact(state: PartitionState, job: Job, event: JobEvent) -> None:
             SIGNAL.watch(state, job)
     elif isinstance(event, Signalled):
         SIGNAL.unwatch(state, job)
+    elif isinstance(event, JobSkipped):
+        state.order_lines.update(job)
+        state.retained.purge_if_due(job, event.at)
     elif isinstance(event, PurgeRequested):
         job.purge_requested = True
         state.retained.add_timer(job, event.at)
@@ -221,11 +234,13 @@ def _apply_fact(state: PartitionState, job: Job, event: JobEvent) -> None:
         state.queue(job.queue).reorder(job)
 
 
-def _take_token(state: PartitionState, event: Leased) -> None:
-    rate = state.queue(event.queue).settings.rate
-    if rate is not None:
-        rate.take(event.at)
+def _take_tokens(state: PartitionState, job: Job, event: Leased) -> None:
+    settings = state.settings[event.queue]
+    if settings.rate is not None:
+        settings.rate.take(event.at)
         state.settings.changed[event.queue] = None
+    if settings.key_rate is not None and job.concurrency_key is not None:
+        state.key_buckets.take(event.queue, job.concurrency_key, settings.key_rate, event.at)
 
 
 def _unindex_job(state: PartitionState, job: Job, before: JobState, owner: WorkerId | None) -> None:
@@ -273,21 +288,31 @@ def _set_schedule(state: PartitionState, event: ScheduleEvent) -> None:
 
 
 def _set_queue(state: PartitionState, event: QueueEvent) -> None:
-    settings = state.queue(event.queue).settings
+    queue = state.queue(event.queue)
+    settings = queue.settings
     match event:
         case QueuePaused():
-            settings.paused, settings.paused_at, settings.paused_by = True, event.at, event.actor
+            settings.paused, settings.paused_by = True, event.actor or event.worker_id
+            settings.paused_at, settings.paused_until = event.at, event.until
+            state.pause_timers.set(event.queue, event.until)
         case QueueResumed():
-            settings.paused, settings.paused_at, settings.paused_by = False, None, None
+            settings.paused, settings.paused_by = False, None
+            settings.paused_at = settings.paused_until = None
+            state.pause_timers.set(event.queue, None)
         case ConcurrencyLimitSet():
             settings.limit = event.limit
         case KeyLimitSet():
             settings.key_limit = event.limit
-            state.queue(event.queue).unblock_all_keys()
+            _apply_key_settings(state, queue)
         case RateLimitSet():
-            settings.rate = None
-            if event.limit is not None and event.window_seconds is not None and event.burst is not None:
-                settings.rate = TokenBucket.full(event.limit, event.window_seconds, event.burst, event.at)
+            settings.rate = _full_bucket(event)
+        case KeyRateLimitSet():
+            settings.key_rate = _full_bucket(event)
+            state.key_buckets.refill(event.queue)
+            _apply_key_settings(state, queue)
+        case FairnessSet():
+            settings.fair = event.fair
+            _apply_key_settings(state, queue)
         case _:
             raise ImpossibleEvent(f"no setting of a queue is changed by {event.TYPE}")
     state.settings.changed[event.queue] = None
@@ -295,3 +320,20 @@ def _set_queue(state: PartitionState, event: QueueEvent) -> None:
         state.settings.pop(event.queue, None)
     else:
         state.settings[event.queue] = settings
+
+
+def _full_bucket(event: RateLimitSet | KeyRateLimitSet) -> TokenBucket | None:
+    if event.limit is None or event.window_seconds is None or event.burst is None:
+        return None
+    return TokenBucket.full(event.limit, event.window_seconds, event.burst, event.at)
+
+
+def _apply_key_settings(state: PartitionState, queue: Queue) -> None:
+    """Update the claim order after a setting for concurrency keys has changed."""
+    settings = queue.settings
+    if settings.needs_turns != (queue.turns is not None):
+        queue.switch_to(Turns(settings, state.jobs, state.key_buckets) if settings.needs_turns else None)
+    elif queue.turns is None:
+        queue.unblock_all_keys()
+    else:
+        queue.turns.reconsider()

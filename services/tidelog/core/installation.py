@@ -63,7 +63,7 @@ class Installation:
         return self._state_of(queue_of(job_id)).jobs.get(job_id)
 
     def next_due(self, queue: QueueName) -> Instant | None:
-        """When a claim can be granted a job; None if the queue is paused, full or has no scheduled job."""
+        """When a claim can be granted a job; None if that needs another command first."""
         state = self._state_of(queue)
         found = state.queues.get(queue)
         return None if found is None else found.next_grant(state.now)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from msgspec import UNSET
 
+from tidelog.core.deadlines import is_too_late
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.entities import Job
 from tidelog.core.unique import yield_to_newer
-from tidelog_events.causes import lease_expired, too_many_expiries
+from tidelog_events.causes import lease_expired, no_time_for_retry, too_many_expiries
 from tidelog_events.commands import Claim, Heartbeat, LeaseRow, Report
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, later
@@ -104,9 +105,8 @@ def expire_leases(decision: Decision, limit: int) -> None:
         else:
             expired = job.expired + 1
             is_exhausted = expired > limit_of_expiries
-        due_time = terminal_at = terminal_cause = None
+        due_time = terminal_cause = None
         if is_exhausted:
-            terminal_at = decision.now
             terminal_cause = (
                 lease_expired(job.attempt, is_last=True)
                 if limit_of_expiries is UNSET
@@ -116,14 +116,16 @@ def expire_leases(decision: Decision, limit: int) -> None:
             due_time = decision.now
         else:
             due_time = later(decision.now, job.retry.delay_after(job.charged))
+        if due_time is not None and is_too_late(job, due_time):
+            due_time, terminal_cause = None, no_time_for_retry(job.attempt)
         decision.emit(
             LeaseExpired(
                 **decision.transition_fields(job),
-                state=JobState.DEAD_LETTERED if is_exhausted else JobState.SCHEDULED,
+                state=JobState.DEAD_LETTERED if due_time is None else JobState.SCHEDULED,
                 attempt=job.attempt,
                 worker_id=job.lease_owner,
                 due_time=due_time,
-                terminal_at=terminal_at,
+                terminal_at=decision.now if due_time is None else None,
                 terminal_cause=terminal_cause,
                 failure_detail=None,
                 expired=expired,

@@ -6,11 +6,13 @@ from typing import Any, assert_never
 
 from msgspec import UNSET
 
+from tidelog.core.deadlines import drop_if_overdue, is_too_late
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.entities import Job
 from tidelog.core.followups import start_follow_ups
 from tidelog.core.lease import leased_job, save_cursor
+from tidelog.core.pauses import pause_for_worker
 from tidelog.core.steps import begin_wait
 from tidelog.core.unique import yield_to_newer
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
@@ -68,10 +70,13 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
                 return RowResult.WAIT_REFUSED
         else:
             row = CancelledOutcome(job_id=row.job_id, attempt=row.attempt)
+    if type(row) is ReturnedOutcome and row.pause_queue and row.next_due is not None:
+        pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
     if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:
         save_cursor(decision, job, command, row.cursor)
     decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
-    if job.unique_key is not None:
+    if not job.state.is_terminal:
+        drop_if_overdue(decision, job)
         yield_to_newer(decision, job)
     decision.wake_claims(job.queue)
     if job.state.is_terminal:
@@ -98,7 +103,7 @@ def _event_of(
         case Failure():
             fields |= {"error": row.error, "failure_detail": row.failure_detail, "add_tags": row.add_tags}
             due = _retry_at(decision, job, row)
-            if due is not None:
+            if due is not None and not is_too_late(job, max(due, now)):
                 event = RetryScheduled(state=JobState.SCHEDULED, due_time=due, **fields)
             else:
                 fields |= {"terminal_at": now, "terminal_cause": row.error}

@@ -18,6 +18,7 @@ from tidelog.core.entities import (
     QueueSettings,
 )
 from tidelog.core.timers import Timers
+from tidelog.core.turns import DueJobs, Turns, first_due
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
 from tidelog_events.identity import (
@@ -62,13 +63,15 @@ class Queue:
     """Its jobs that wait for a signal, by the signal's key."""
     unique: dict[str, dict[JobId, None]] = field(default_factory=dict)
     """Its jobs that have not ended, by unique key and in the order of their enqueues."""
+    turns: Turns | None = None
+    """Has its due jobs instead of `_ready` and `_blocked`, if its settings need that."""
     is_used: bool = True
     """Whether a rule has asked for it since the last sweep of idle queues."""
     _ready: dict[int, list[HeapEntry]] = field(default_factory=dict)
     """A heap of the Scheduled jobs of each priority, due or not."""
     _stale: int = 0
     """About how many entries of `_ready` are stale."""
-    _blocked: dict[str, list[tuple[int, Sequence, JobId]]] = field(default_factory=dict)
+    _blocked: dict[str, DueJobs] = field(default_factory=dict)
     """Due jobs whose concurrency key was at its limit when a claim came to them: a heap in claim order for
     each key. So a claim does not pass over the same jobs again and again."""
 
@@ -158,8 +161,21 @@ class Queue:
         """Give a Scheduled job its new place, after one of `ORDER_FIELDS` has changed."""
         self.count_stale()
         self.add_ready(job)
+        if self.turns is not None:
+            self.turns.count(job, job.state)
         if job.concurrency_key is not None:
             self.unblock_next(job.concurrency_key)
+
+    def switch_to(self, turns: Turns | None) -> None:
+        """Build the claim order again, with or without turns. Visits every job in memory."""
+        self.turns, self._ready, self._blocked, self._stale = turns, {}, {}, 0
+        name = self.name
+        for job in self._jobs.values():
+            if job.queue == name:
+                if turns is not None:
+                    turns.count(job, None)
+                if job.state is SCHEDULED:
+                    self.add_ready(job)
 
     def count_stale(self) -> None:
         """Count a stale entry, after a Scheduled job has ended or changed without being claimed."""
@@ -186,33 +202,36 @@ class Queue:
 
     def take_due(self, now: Instant) -> Job | None:
         """Remove the next job in claim order, which the caller leases. None if no job is due."""
+        if self.turns is not None:
+            return self.turns.take() if self._has_due_job(now) else None
         ready = self._find_due(now)
         return None if ready is None else self._jobs[heappop(ready)[2]]
 
     def has_due_work(self, now: Instant) -> bool:
         """Whether a claim would be granted a job now."""
-        return self.room_at(now) > 0 and self._find_due(now) is not None
+        return self.room_at(now) > 0 and self._has_due_job(now)
 
     def next_grant(self, now: Instant) -> Instant | None:
         """When a claim may be granted a job. None if that needs another command first."""
-        if self.room <= 0:
+        paused_until, rate = self.settings.paused_until, self.settings.rate
+        if self.room <= 0 and paused_until is None:
             return None
-        ready = self._find_due(now)
-        due = self._first_due_time() if ready is None else ready[0][0]
-        rate = self.settings.rate
-        return due if due is None or rate is None else max(due, rate.next_token(now))
+        due = now if self._has_due_job(now) else self._next_due_time()
+        if due is None:
+            return None
+        return max(due, paused_until or due, due if rate is None else rate.next_token(now))
 
     def next_due(self, now: Instant) -> tuple[Instant | None, bool]:
         """The `next_due` and `more_due` of the reply to a claim (contract section 3)."""
         if self.settings.paused:
             return None, False
-        if self._find_due(now) is not None:
+        if self._has_due_job(now):
             rate, has_room = self.settings.rate, self.room > 0
             due = now if rate is None or not has_room else rate.next_token(now)
             return due, has_room and due <= now
-        if self._blocked and self._has_blocked_jobs():
+        if self._has_blocked_jobs():
             return now, False
-        first = self._first_due_time()
+        first = self._next_due_time()
         return None if first is None else max(first, now), False
 
     def unblock_next(self, key: str) -> None:
@@ -223,7 +242,7 @@ class Queue:
         blocked = self._blocked.get(key)
         if blocked is None or self.is_full(key):
             return
-        job = self._first_blocked(blocked)
+        job = first_due(blocked, self._jobs)
         if job is not None:
             heappop(blocked)
             self.add_ready(job)
@@ -261,6 +280,23 @@ class Queue:
                 earliest = ready[0][0]
         return earliest
 
+    def _next_due_time(self) -> Instant | None:
+        """When the next job is due, or gets a token of its key. Call `_has_due_job` first."""
+        first, token = self._first_due_time(), None if self.turns is None else self.turns.next_token
+        return first if token is None or (first is not None and first < token) else token
+
+    def _has_due_job(self, now: Instant) -> bool:
+        """Whether a job is due whose key may start one."""
+        turns = self.turns
+        if turns is None:
+            return self._find_due(now) is not None
+        for priority, ready in self._ready.items():
+            while ready and ready[0][0] <= now:
+                entry = heappop(ready)
+                if self._is_current(priority, entry):
+                    turns.add_due(self._jobs[entry[2]])
+        return turns.has_next(now)
+
     def _find_due(self, now: Instant) -> list[HeapEntry] | None:
         """The heap whose first job comes next in claim order. None if no job is due.
 
@@ -288,25 +324,13 @@ class Queue:
                 return ready
             heappush(self._blocked.setdefault(key, []), (rank, sequence, heappop(ready)[2]))
 
-    def _first_blocked(self, blocked: list[tuple[int, Sequence, JobId]]) -> Job | None:
-        """The first job of a heap in `_blocked`. Drops the stale entries before it."""
-        while blocked:
-            rank, sequence, job_id = blocked[0]
-            job = self._jobs.get(job_id)
-            if (
-                job is not None
-                and self._is_current(job.priority, (job.due_time, sequence, job_id))
-                and job.due_time - job.priority * PRIORITY_STEP == rank
-            ):
-                return job
-            heappop(blocked)
-        return None
-
     def _has_blocked_jobs(self) -> bool:
         """Whether a key limit keeps a due job from being granted."""
+        if self.turns is not None:
+            return self.turns.has_full_key
         while self._blocked:
             key, blocked = next(iter(self._blocked.items()))
-            if self._first_blocked(blocked) is not None:
+            if first_due(blocked, self._jobs) is not None:
                 return True
             del self._blocked[key]
         return False

@@ -1,4 +1,4 @@
-"""The rate limit of a queue: an exact token bucket (contract section 3, Limits)."""
+"""The rate limit of a queue or a key: an exact token bucket (contract section 3, Limits)."""
 
 from __future__ import annotations
 
@@ -39,6 +39,11 @@ class TokenBucket(Message):
         """When the next job may be granted."""
         missing = max(self.window - self._units_at(now), 0)
         return Instant(now - (-missing // self.limit))
+
+    @property
+    def full_at(self) -> Instant:
+        """When it holds `burst` tokens again."""
+        return Instant(self.at - (self.units - self.burst * self.window) // self.limit)
 
     def take(self, now: Instant) -> None:
         """Take a token for a job that was granted."""

@@ -101,8 +101,12 @@ class RetainedJobs:
             self.purge_if_due(job, now)
 
     def is_needed(self, job: Job) -> bool:
-        """Whether a job that has not ended names this one as a parent, in any partition."""
-        return job.job_id in self.references or job.job_id in self._remote_parents
+        """Whether a job that has not ended names this one as a parent, or this one stops its order key."""
+        return (
+            job.job_id in self.references
+            or job.job_id in self._remote_parents
+            or job.order_position is not None
+        )
 
     def keeping_batch(self, job: Job) -> Job | None:
         """The batch that keeps a job after its retention time: until it ends, unless it was requeued."""

@@ -1,4 +1,4 @@
-"""Puts, removes and triggers schedules, and handles their ticks (contract section 3, Schedules).
+"""Puts, pauses, removes and triggers schedules, and handles their ticks (contract section 3, Schedules).
 
 One decision handles all ticks that a schedule has missed. This is fast after any outage, because missed ticks
 are counted without computing each one.
@@ -15,10 +15,17 @@ from tidelog.core.decision import Decision, Rules
 from tidelog.core.schedule_index import trigger_job_id
 from tidelog.core.state import PartitionState
 from tidelog_events.bounds import MAX_LISTED_SKIPS
-from tidelog_events.commands import PutSchedule, RemoveSchedule, TriggerSchedule
+from tidelog_events.causes import DEADLINE_PASSED
+from tidelog_events.commands import (
+    PauseSchedule,
+    PutSchedule,
+    RemoveSchedule,
+    ResumeSchedule,
+    TriggerSchedule,
+)
 from tidelog_events.cron import Cron, NotACron, UnknownZone, read_cron
 from tidelog_events.identity import CommandId, JobId, ScheduleId, is_key, queue_of
-from tidelog_events.instants import SECOND, Instant, format_basic
+from tidelog_events.instants import SECOND, Instant, format_basic, later
 from tidelog_events.parsing import invalid
 from tidelog_events.replies import Result, TriggerReply
 from tidelog_events.schedule_record import ScheduleRecord
@@ -26,9 +33,11 @@ from tidelog_events.specs import ScheduleSpec
 from tidelog_events.states import CatchUp, DependencyMode, JobState
 from tidelog_events.transitions import (
     Enqueued,
+    SchedulePaused,
     SchedulePut,
     ScheduleRecomputed,
     ScheduleRemoved,
+    ScheduleResumed,
     ScheduleTicked,
     ScheduleTriggered,
 )
@@ -77,14 +86,21 @@ def _is_same(schedule: ScheduleRecord, command: PutSchedule) -> bool:
     return all(getattr(schedule, name) == getattr(command, name) for name in ScheduleSpec.__struct_fields__)
 
 
-def remove_schedule(decision: Decision, command: RemoveSchedule) -> None:
-    """Remove a schedule. Its due ticks are handled first, and its jobs stay."""
+_EVENTS: Final[dict[type, type[ScheduleRemoved | SchedulePaused | ScheduleResumed]]] = {
+    RemoveSchedule: ScheduleRemoved,
+    PauseSchedule: SchedulePaused,
+    ResumeSchedule: ScheduleResumed,
+}
+
+
+def change_schedule(decision: Decision, command: RemoveSchedule | PauseSchedule | ResumeSchedule) -> None:
+    """Remove, pause or resume a schedule. Its due ticks are handled first, and its jobs stay."""
     if command.schedule_id not in decision.state.schedules:
         decision.reply(command, Result.SCHEDULE_NOT_FOUND)
         return
     _tick_if_due(decision, command.schedule_id)
     decision.emit(
-        ScheduleRemoved(
+        _EVENTS[type(command)](
             **decision.event_fields(),
             actor=command.actor,
             schedule_id=command.schedule_id,
@@ -142,6 +158,8 @@ def _trigger(decision: Decision, command: TriggerSchedule, schedule: ScheduleRec
 def _create_job(
     decision: Decision, schedule: ScheduleRecord, job_id: JobId, due_time: Instant, actor: str | None = None
 ) -> None:
+    deadline = None if schedule.expires_in is None else later(due_time, schedule.expires_in)
+    is_overdue = deadline is not None and deadline <= decision.now
     decision.emit(
         derive(
             Enqueued,
@@ -150,7 +168,8 @@ def _create_job(
             actor=actor,
             job_id=job_id,
             ordinal=0,
-            state=JobState.SCHEDULED,
+            state=JobState.CANCELLED if is_overdue else JobState.SCHEDULED,
+            deadline=deadline,
             attempt=0,
             due_time=due_time,
             parents=(),
@@ -158,8 +177,8 @@ def _create_job(
             parents_remaining=0,
             trace_context=None,
             workflow_id=None,
-            terminal_at=None,
-            terminal_cause=None,
+            terminal_at=decision.now if is_overdue else None,
+            terminal_cause=DEADLINE_PASSED.text if is_overdue else None,
         )
     )
     decision.wake_claims(schedule.queue)
@@ -234,6 +253,8 @@ def _tick(decision: Decision, schedule: ScheduleRecord) -> int:
 
 def _jobs_to_create(decision: Decision, schedule: ScheduleRecord, cron: Cron) -> dict[Instant, JobId]:
     """The ids of the jobs to create, by tick and in order of time."""
+    if schedule.paused:
+        return {}
     settled, now = schedule.settled_until, decision.now
     missed_until = Instant(max(now - _MISSED_AFTER - 1, settled))
     ticks = cron.last_ticks(missed_until, now, _MAX_TICKS_IN_TIME)
@@ -245,7 +266,10 @@ def _jobs_to_create(decision: Decision, schedule: ScheduleRecord, cron: Cron) ->
         return free
     if schedule.schedule_id in decision.state.schedule_index.live:
         return {}
-    return dict(list(free.items())[:1])
+    lifetime = schedule.expires_in
+    # A job that is cancelled at once must not take the place of one that can run.
+    in_time = [tick for tick in free if lifetime is None or tick + lifetime > now]
+    return {tick: free[tick] for tick in (in_time or list(free))[:1]}
 
 
 def _recompute_all(decision: Decision) -> None:
@@ -283,6 +307,8 @@ def _recompute(
 
 RULES: Final[Rules] = {
     PutSchedule: put_schedule,
-    RemoveSchedule: remove_schedule,
+    RemoveSchedule: change_schedule,
+    PauseSchedule: change_schedule,
+    ResumeSchedule: change_schedule,
     TriggerSchedule: trigger_schedule,
 }

@@ -25,11 +25,14 @@ from tidelog.core.entities import (
     Table,
     id_digest,
 )
+from tidelog.core.key_rates import KeyBuckets
 from tidelog.core.messages import DependencyKey
+from tidelog.core.order_lines import OrderLines
 from tidelog.core.queue import Parking, Queue
 from tidelog.core.retention import RetainedJobs, Retention
 from tidelog.core.schedule_index import ScheduleEntry, ScheduleIndex
 from tidelog.core.timers import Timers
+from tidelog.core.turns import Turns
 from tidelog_events.identity import (
     JobId,
     Partition,
@@ -89,6 +92,7 @@ class PartitionState:
         self.schedules: Table[ScheduleId, ScheduleEntry] = Table(
             ScheduleEntry, "%", attrgetter("schedule_id")
         )
+        self.key_buckets = KeyBuckets()
 
         # Dependencies
         self.waiting_by_parent: dict[JobId, dict[JobId, None]] = {}
@@ -113,6 +117,10 @@ class PartitionState:
         self.schedule_index = ScheduleIndex()
         self.lease_timers: Timers[tuple[Sequence, JobId]] = Timers()
         self.signal_timers: Timers[tuple[Sequence, JobId]] = Timers()
+        self.deadline_timers: Timers[tuple[Sequence, JobId]] = Timers()
+        """The deadlines of the jobs that wait."""
+        self.order_lines = OrderLines()
+        self.pause_timers: Timers[QueueName] = Timers()
         self.has_backlog = False
         """Whether the log has commands from before a takeover. A signal may be among them, so none times out
         before they are decided."""
@@ -128,6 +136,7 @@ class PartitionState:
             self.pending,
             self.remote_dependents,
             self.schedules,
+            self.key_buckets,
             self.jobs.purged,
         )
 
@@ -142,6 +151,8 @@ class PartitionState:
         if queue is None:
             settings = self.settings.get(name) or QueueSettings(name=name)
             queue = self.queues[name] = Queue(settings, self.jobs)
+            if settings.needs_turns:
+                queue.turns = Turns(settings, self.jobs, self.key_buckets)
         queue.is_used = True
         return queue
 
@@ -186,9 +197,17 @@ class PartitionState:
                 yield tick
         # Sorted, since every deadline is the same time ahead when it is set.
         yield from islice(self.deadlines.values(), 1)
-        for timers in (self.lease_timers, self.parking.wait_timers, self.parking.queue_timers):
+        for timers in (
+            self.lease_timers,
+            self.deadline_timers,
+            self.parking.wait_timers,
+            self.parking.queue_timers,
+        ):
             first = timers.first()
             if first is not None:
                 yield first
+        if self.settings:
+            firsts = self.pause_timers.first(), self.key_buckets.timers.first()
+            yield from (first for first in firsts if first is not None)
         if not self.has_backlog and (first := self.signal_timers.first()) is not None:
             yield first

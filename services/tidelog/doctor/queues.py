@@ -9,13 +9,14 @@ from typing import Final
 from tidelog.doctor.findings import CheckContext, Finding, Health, worst
 from tidelog.formatting import ago, first_few, plural, seconds, span
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
-from tidelog.shell import suggest
+from tidelog.shell import plain, suggest
 from tidelog_events.identity import Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read.batches import IdleBatch
 from tidelog_projections.read.diagnostics import HangingHandler
 from tidelog_projections.read.inspection import MIN_FAILURES, RECENT_SECONDS, USUAL_SECONDS, count_failures
+from tidelog_projections.read.order import MAX_IN_LINE, StoppedKey
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables.failures import FailureReason
 from tidelog_projections.tables.statistics import Activity, Histogram
@@ -53,6 +54,9 @@ async def check_queues(context: CheckContext) -> list[Finding]:
             "handlers did not stop after their timeout",
         ),
         *judge_batches(context.postgres.idle_batches, now),
+        *judge_stopped_keys(context.postgres.stopped_keys),
+        *judge_dropped(context.postgres.dropped),
+        *judge_ignored_keys(context.postgres.ignoring_keys),
     ]
 
 
@@ -88,7 +92,12 @@ def judge_queues(
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),
     ]
-    paused = [load for load in loads if load.settings.paused and load.due.number]
+    # A timed pause is planned, and ends by itself.
+    paused = [
+        load
+        for load in loads
+        if load.settings.paused and load.settings.paused_until is None and load.due.number
+    ]
     if paused:
         waiting = [f"{load.settings.queue} ({load.due})" for load in paused]
         findings.append(
@@ -214,6 +223,64 @@ def judge_batches(batches: Sequence[IdleBatch], now: Instant) -> list[Finding]:
     ]
 
 
+def judge_stopped_keys(keys: Sequence[StoppedKey]) -> list[Finding]:
+    """Order keys whose first job has failed for good: one finding for each queue."""
+    by_queue: dict[QueueName, list[StoppedKey]] = {}
+    for key in keys:
+        by_queue.setdefault(key.queue, []).append(key)
+    findings = []
+    for queue, stopped in by_queue.items():
+        named = [
+            f"{plain(key.order_key)!r} by {key.job_id} "
+            f"({key.waiting:,}{' or more' if key.waiting == MAX_IN_LINE else ''} waiting)"
+            for key in stopped
+        ]
+        first = stopped[0].job_id
+        findings.append(
+            Finding(
+                QUEUES,
+                Health.WARNING,
+                f"queue {queue}: order keys are stopped by a failed job: {first_few(named)}",
+                f"Fix the cause and run {suggest('requeue', first)}, or continue without the job: "
+                f"{suggest('skip', first)}.",
+                queue=queue,
+            )
+        )
+    return _summarise(findings, "queues have stopped order keys")
+
+
+def judge_dropped(dropped: Mapping[QueueName, int]) -> list[Finding]:
+    """Jobs that were cancelled at their deadline, by queue."""
+    findings = [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"queue {queue}: {plural(count, 'job')} did not start before the deadline in the last hour",
+            f"See them: {suggest('jobs', queue=queue, state=JobState.CANCELLED.value)}. Start more workers, "
+            "or allow the jobs more time.",
+            queue=queue,
+        )
+        for queue, count in Counter(dropped).most_common()
+    ]
+    return _summarise(findings, "queues have dropped jobs at their deadline")
+
+
+def judge_ignored_keys(queues: Sequence[QueueName]) -> list[Finding]:
+    """Queues whose jobs have a concurrency key, although no setting uses it."""
+    findings = [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"queue {queue}: jobs have a concurrency key, but it has no effect",
+            f"Let the keys take turns: {suggest('fair', queue, 'on')}. Or limit each: "
+            f"{suggest('limit', queue, 'N', per_key=True)}.",
+            queue=queue,
+        )
+        for queue in queues
+    ]
+    return _summarise(findings, "queues ignore the concurrency keys of their jobs")
+
+
 async def check_schedules(context: CheckContext) -> list[Finding]:
     """Look for schedules that do not run. Returns nothing without Postgres."""
     found = context.postgres
@@ -303,6 +370,8 @@ def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Acti
     if limit is not None and running >= limit:
         message += f". It runs {plural(limit, 'job')} at once, which is its limit"
         advice = f"Raise the limit: {suggest('limit', settings.queue, 'N')}."
+    elif settings.key_rate_limit is not None:
+        advice = f"Check its rate for each key: {suggest('rate', settings.queue, 'N/min', per_key=True)}."
     elif settings.rate_limit is not None:
         advice = f"Check its rate limit: {suggest('rate', settings.queue, 'N/min')}. Or start more workers."
     else:

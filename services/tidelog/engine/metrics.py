@@ -14,6 +14,7 @@ from tidelog.core.decision import OutgoingReply
 from tidelog.core.demand import demand
 from tidelog.metrics import definitions
 from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES, Durations
+from tidelog_events.causes import is_dropped
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.replies import ReportReply, RowResult
 from tidelog_events.states import JobState
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from tidelog.metrics.serving import Reading
     from tidelog_events.identity import QueueName
 
+_CANCELLED: Final = JobState.CANCELLED
 _YIELD_INTERVAL: Final = 1_000
 """After this many jobs the thread that counts them lets others run."""
 _IDLE: Final = 3_600 * SECOND
@@ -60,6 +62,7 @@ class EngineMetrics:
     def __init__(self, engine: Measured) -> None:
         self.transitions: Counter[tuple[str, str]] = Counter()
         self.waits: dict[str, Durations] = {}
+        self.dropped: Counter[str] = Counter()
         self.ticks: Counter[str] = Counter()
         self.schedule_delays = Durations()
         self.takeovers = Durations()
@@ -115,6 +118,8 @@ class EngineMetrics:
             yield definitions.TRANSITIONS, labels, count
         for queue, waits in tuple(self.waits.items()):
             yield definitions.WAIT, (queue,), waits
+        for queue, count in tuple(self.dropped.items()):
+            yield definitions.DROPPED, (queue,), count
         for outcome, count in tuple(self.ticks.items()):
             yield definitions.TICKS, (outcome,), count
         yield definitions.SCHEDULE_DELAY, (), self.schedule_delays
@@ -148,6 +153,7 @@ class EngineMetrics:
         """Give the label of a queue to others. If it is used again, its counters begin at 0."""
         del self._queues[queue]
         self.waits.pop(queue, None)
+        self.dropped.pop(queue, None)
         for labels in tuple(self.transitions):
             if labels[0] == queue:
                 del self.transitions[labels]
@@ -202,7 +208,7 @@ def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
         queue.name: _Load(
             due=len(due[queue.name]),
             oldest=max((now - job.due_time for job in due[queue.name]), default=0),
-            demand=_demand(queue, due[queue.name], now),
+            demand=_demand(state, queue, due[queue.name], now),
             paused=int(queue.settings.paused),
             limit=queue.settings.limit,
         )
@@ -213,15 +219,19 @@ def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
     return loads
 
 
-def _demand(queue: Queue, due: list[Job], now: Instant) -> int:
+def _demand(state: PartitionState, queue: Queue, due: list[Job], now: Instant) -> int:
     """How many jobs of a queue run, or could run now."""
     settings = queue.settings
-    startable, key_limit, rate = len(due), settings.key_limit, settings.rate
-    if key_limit is not None:
+    startable, key_limit, key_rate, rate = len(due), settings.key_limit, settings.key_rate, settings.rate
+    if key_limit is not None or key_rate is not None:
         by_key = Counter(job.concurrency_key or "" for job in due)  # a key is never empty
-        startable = by_key.pop("", 0) + sum(
-            min(count, max(key_limit - queue.leased_by_key[key], 0)) for key, count in by_key.items()
-        )
+        startable = by_key.pop("", 0)
+        for key, count in by_key.items():
+            room = count if key_limit is None else min(count, key_limit - queue.leased_by_key[key])
+            if key_rate is not None:
+                bucket = state.key_buckets.bucket(queue.name, key, key_rate)
+                room = min(room, bucket.tokens(max(now, bucket.at)))
+            startable += max(room, 0)
     tokens = None if rate is None else rate.tokens(max(now, rate.at))  # the engine may have moved on
     return demand(queue.leased, startable, paused=settings.paused, limit=settings.limit, tokens=tokens)
 
@@ -235,6 +245,8 @@ class Tally:
         default_factory=lambda: defaultdict(int)
     )
     waits: defaultdict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
+    dropped: list[str] = field(default_factory=list)
+    """The queue of each job that was cancelled at its deadline."""
     ticks: list[tuple[int, int]] = field(default_factory=list)
     delays: list[int] = field(default_factory=list)
     stale_reports: int = 0
@@ -249,6 +261,8 @@ class Tally:
                 self.transitions[queue, kind] += 1
                 if kind is Leased and (job := jobs.get(output.job_id)) is not None:
                     self.waits[queue].append(output.at - job.due_time)
+                elif output.state is _CANCELLED and is_dropped(output):
+                    self.dropped.append(queue)
             elif isinstance(output, OutgoingReply):
                 if isinstance(output.answer, ReportReply):
                     self.stale_reports += output.answer.results.count(RowResult.STALE_LEASE)
@@ -278,6 +292,7 @@ class Tally:
             total = metrics.waits.setdefault(label, Durations())
             for wait in waits:
                 total.add(wait)
+        metrics.dropped.update(map(metrics.name, self.dropped))
         for created, skipped in self.ticks:
             metrics.ticks["created"] += created
             metrics.ticks["skipped"] += skipped

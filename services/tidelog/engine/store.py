@@ -8,7 +8,7 @@ Keys, where D is the digest of a job id:
 
 | key | value |
 |---|---|
-| `l` D | the entry of a job that has not ended, or whose purge was requested |
+| `l` D | the entry of a job that has not ended, stops its order key, or whose purge was requested |
 | `j` D | the entry of an ended job. After its purge: `#`, and `at` and `first` of its `PurgedJobs` |
 | `e` state, time, D | the id of a job that ended in this state at this time |
 | `m` D of the batch, D | the id of an ended member that did not succeed at once |
@@ -448,7 +448,7 @@ def _write_jobs(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Chan
         if job is None or job.terminal_at is None:
             batch.put(b"l" + digest, value)
             continue
-        if job.purge_requested:
+        if job.stays_in_memory:
             batch.put(b"l" + digest, value)
         else:
             batch.delete(b"l" + digest)
@@ -465,7 +465,7 @@ def _ended_entries(db: Rdict, digests: Sequence[bytes]) -> list[bytes | None]:
 def _index(digest: bytes, job: JobIndex) -> list[bytes]:
     """The keys that lead to an ended job, besides its own."""
     keys = []
-    if job.terminal_at is not None and not job.purge_requested:
+    if job.terminal_at is not None and not job.stays_in_memory:
         keys.append(_end_key(digest, job.state, job.terminal_at))
     if job.member_of is not None and (job.state is not JobState.SUCCEEDED or job.last_end != NO_SEQUENCE):
         keys.append(b"m" + id_digest(job.member_of) + digest)

@@ -230,6 +230,15 @@ class JobContext(Generic[StateT_co]):
         return self._grant.trace_context
 
     @property
+    def lease(self) -> int:
+        """The number of this attempt's lease. Each later lease in the queue has a higher one.
+
+        Store it with your writes and refuse lower ones, so that a worker that has lost its lease cannot
+        overwrite newer data.
+        """
+        return self._grant.lease
+
+    @property
     def lease_expiry(self) -> datetime:
         """When the lease expires, in UTC and by the engine's clock. Heartbeats renew it."""
         return to_datetime(self._lease_expiry)

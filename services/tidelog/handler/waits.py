@@ -16,10 +16,11 @@ from tidelog_events.steps import WaitKind, WaitSpec
 class Waiting(BaseException):
     """Ends an attempt because the job waits. `ctx.sleep` and `ctx.wait_for` raise it."""
 
-    def __init__(self, wait: WaitSpec, end: DueTime) -> None:
+    def __init__(self, wait: WaitSpec, end: DueTime, *, pause_queue: bool = False) -> None:
         super().__init__()
         self.wait = wait
         self.end = end
+        self.pause_queue = pause_queue
 
 
 class Snooze(Waiting):
@@ -33,6 +34,7 @@ class Snooze(Waiting):
     Args:
         delay: seconds, or a timedelta. Not together with `at`.
         at: a time with a time zone. A time in the past means now.
+        pause_queue: no worker starts a job of the queue until then, for example after an HTTP 429.
 
     Raises:
         ValueError: as for `TryAgain`.
@@ -40,8 +42,12 @@ class Snooze(Waiting):
 
     __module__ = "tidelog"
 
-    def __init__(self, delay: float | timedelta | None = None, *, at: datetime | None = None) -> None:
-        super().__init__(WaitSpec(kind=WaitKind.SNOOZE), DueTime.of("Snooze", delay, at))
+    def __init__(
+        self, delay: float | timedelta | None = None, *, at: datetime | None = None, pause_queue: bool = False
+    ) -> None:
+        super().__init__(
+            WaitSpec(kind=WaitKind.SNOOZE), DueTime.of("Snooze", delay, at), pause_queue=bool(pause_queue)
+        )
 
 
 class SignalTimeout(TidelogError):

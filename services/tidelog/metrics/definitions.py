@@ -78,6 +78,7 @@ BUILD_INFO = _define(
 TRANSITIONS = _define(
     "counter", "transitions_total", "Events that changed the state of a job, by their type.", "queue", "type"
 )
+DROPPED = _define("counter", "jobs_dropped_total", "Jobs that were cancelled at their deadline.", "queue")
 WAIT = _define("histogram", "job_wait_seconds", "How long jobs were due before a worker got them.", "queue")
 JOBS = _define("gauge", "queue_jobs", "Jobs that have not ended, or have failed for good.", "queue", "state")
 DUE = _define("gauge", "queue_due_jobs", "Jobs that are due and wait for a worker.", "queue")

@@ -49,6 +49,7 @@ OPERATIONS: Final[dict[type[Command], Operation]] = {
     commands.ResumeJob: Operation(Scope.REQUEUE, f"{_JOB}resume"),
     commands.Reschedule: Operation(Scope.REQUEUE, f"{_JOB}reschedule"),
     commands.Purge: Operation(Scope.CANCEL, f"{_JOB}purge"),
+    commands.Skip: Operation(Scope.CANCEL, f"{_JOB}skip"),
     commands.SendSignal: Operation(Scope.ENQUEUE, "POST /queues/{queue}/signal"),
     commands.SignalJob: Operation(Scope.ENQUEUE, f"{_JOB}signal"),
     commands.CloseBatch: Operation(Scope.ENQUEUE, f"{_JOB}close"),
@@ -57,8 +58,12 @@ OPERATIONS: Final[dict[type[Command], Operation]] = {
     commands.SetConcurrencyLimit: Operation(Scope.QUEUES),
     commands.SetKeyLimit: Operation(Scope.QUEUES),
     commands.SetRateLimit: Operation(Scope.QUEUES),
+    commands.SetKeyRateLimit: Operation(Scope.QUEUES),
+    commands.SetFairness: Operation(Scope.QUEUES),
     commands.PutSchedule: Operation(Scope.SCHEDULES, f"PUT {_SCHEDULE}"),
     commands.RemoveSchedule: Operation(Scope.SCHEDULES, f"DELETE {_SCHEDULE}"),
+    commands.PauseSchedule: Operation(Scope.SCHEDULES, f"POST {_SCHEDULE}/pause"),
+    commands.ResumeSchedule: Operation(Scope.SCHEDULES, f"POST {_SCHEDULE}/resume"),
     commands.TriggerSchedule: Operation(Scope.SCHEDULES, f"POST {_SCHEDULE}/trigger"),
 }
 

@@ -92,8 +92,12 @@ def _short_id(job_id: str) -> str:
 
 
 def _limit(detail: bytes) -> str:
-    """What a limit was set to, as the audit has it."""
+    """What a setting of a queue was set to, as the audit has it."""
     match loads(detail):
+        case {"fair": bool(fair)}:
+            return "on" if fair else "off"
+        case {"until": str(until)}:
+            return until
         case {"limit": int(limit), "window_seconds": int() | float() as window}:
             return f"{limit:,} in {seconds(window)}"
         case {"limit": int(limit)}:

@@ -161,11 +161,16 @@ async def _restore(
             paused=settings.paused,
             paused_at=settings.paused_at,
             paused_by=settings.paused_by,
+            paused_until=settings.paused_until,
             concurrency_limit=settings.limit,
             key_limit=settings.key_limit,
             rate_limit=None if settings.rate is None else settings.rate.limit,
             rate_window=None if settings.rate is None else to_seconds(settings.rate.window),
             rate_burst=None if settings.rate is None else settings.rate.burst,
+            key_rate_limit=None if settings.key_rate is None else settings.key_rate.limit,
+            key_rate_window=None if settings.key_rate is None else to_seconds(settings.key_rate.window),
+            key_rate_burst=None if settings.key_rate is None else settings.key_rate.burst,
+            fair=settings.fair,
         )
         for settings in state.settings.values()
     ]

@@ -12,6 +12,7 @@ from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
+from tidelog.why.order import order_reason
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND, Instant, to_seconds
@@ -80,6 +81,8 @@ def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
                 yield _awaiting_signal(job, job.signal)
             if job.batch is not None and snapshot.diagnostics.members is not None:
                 yield _awaiting_members(job, job.batch, snapshot.diagnostics.members)
+            if snapshot.diagnostics.line is not None:
+                yield order_reason(job, snapshot.diagnostics.line)
             yield from _paused(snapshot, job)
         case JobState.SCHEDULED:
             yield from _scheduled(snapshot, job)
@@ -90,6 +93,8 @@ def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
                 yield _cancel_requested(snapshot, "The handler has not stopped yet.")
         case JobState.SUCCEEDED | JobState.CANCELLED | JobState.DEAD_LETTERED | JobState.QUARANTINED:
             yield _ended(snapshot, job)
+            if snapshot.diagnostics.line is not None:
+                yield order_reason(job, snapshot.diagnostics.line)
         case _:
             assert_never(job.state)
 
@@ -227,17 +232,25 @@ def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     queue = snapshot.diagnostics.queue
     if queue is not None and queue.paused:
         by = "" if queue.paused_by is None else f" by {queue.paused_by}"
+        until = "" if queue.paused_until is None else f", until {at(queue.paused_until)}"
         yield Reason(
             ReasonCode.QUEUE_PAUSED,
-            f"Queue {job.queue} was paused{by}{when(queue.paused_at)}. To resume it: "
+            f"Queue {job.queue} was paused{by}{when(queue.paused_at)}{until}. To resume it: "
             f"{suggest('resume', job.queue)}.",
-            {"queue": job.queue, "paused_by": queue.paused_by, "paused_at": optional(queue.paused_at)},
+            {
+                "queue": job.queue,
+                "paused_by": queue.paused_by,
+                "paused_at": optional(queue.paused_at),
+                "paused_until": optional(queue.paused_until),
+            },
         )
 
 
 def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
     details: dict[str, Json] = {"due_time": at(job.due_time), "attempt": job.attempt}
     due = f"due at {at(job.due_time)}, in {span(snapshot.now, job.due_time)}"
+    if job.deadline is not None and job.deadline <= job.due_time:
+        due += f", but the job will be cancelled at its deadline, {at(job.deadline)}"
     error = snapshot.diagnostics.last_error
     if job.attempt == 0 or error is None or job.wait is not None:
         subject = "The job" if job.attempt == 0 else f"Attempt {job.attempt + 1}"
@@ -275,7 +288,7 @@ def _limit_reached(snapshot: Evidence, queue: QueueRow) -> Reason:
 
 
 def _limited(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> Iterator[Reason]:
-    """Whether the limit of the job's key keeps it from running, or the rate limit of its queue may."""
+    """Whether the limit of the job's key keeps it from running, or a rate limit may."""
     running = snapshot.diagnostics.leased_with_key
     if queue.key_limit is not None and running >= queue.key_limit:
         yield Reason(
@@ -291,6 +304,19 @@ def _limited(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> Iterator[Re
             f"Queue {queue.queue} starts at most {plural(queue.rate_limit, 'job')} in "
             f"{queue.rate_window:g} s. To change that: {suggest('rate', queue.queue, 'N/min')}.",
             {"queue": queue.queue, "limit": queue.rate_limit, "window_seconds": queue.rate_window},
+        )
+    if queue.key_rate_limit is not None and job.concurrency_key is not None:
+        yield Reason(
+            ReasonCode.KEY_RATE_LIMITED,
+            f"Queue {queue.queue} starts at most {plural(queue.key_rate_limit, 'job')} with the concurrency "
+            f"key {job.concurrency_key!r} in {queue.key_rate_window:g} s. To change that: "
+            f"{suggest('rate', queue.queue, 'N/min', per_key=True)}.",
+            {
+                "queue": queue.queue,
+                "key": job.concurrency_key,
+                "limit": queue.key_rate_limit,
+                "window_seconds": queue.key_rate_window,
+            },
         )
 
 
@@ -332,11 +358,13 @@ def _without_worker(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
 def _soon(snapshot: Evidence, job: JobRecord) -> Reason:
     ahead = snapshot.diagnostics.ahead
     before = f"{MAX_COUNTED:,} or more due jobs" if ahead >= MAX_COUNTED else plural(ahead, "due job")
+    queue = snapshot.diagnostics.queue
+    turns = " Its concurrency keys take turns, which changes that order." if queue and queue.fair else ""
     return Reason(
         ReasonCode.SOON,
         f"The job has been due for {span(job.due_time, snapshot.now)} and waits for a free worker, with "
-        f"{before} before it in queue {job.queue}. If this does not change, start more workers, or run "
-        "`tidelog doctor`.",
+        f"{before} before it in queue {job.queue}.{turns} If this does not change, start more workers, or "
+        "run `tidelog doctor`.",
         {"queue": job.queue, "ahead": ahead, "due_time": at(job.due_time)},
     )
 
@@ -466,11 +494,12 @@ _BECAUSE: Final = {
     CancelKind.MEMBER_FAILURE: "a member ended as {}",
     CancelKind.NO_MEMBER_FAILED: "no member failed, and the batch was to run after a failure",
     CancelKind.REPLACED: "a job with the same unique key replaced it: {}",
+    CancelKind.DEADLINE_PASSED: "its deadline passed before it could start",
 }
 
 
 def cancelled_because(text: str) -> str | None:
-    """A terminal cause in words, if the job was cancelled because of other jobs."""
+    """A terminal cause in words, if the engine itself cancelled the job."""
     cause = CancelCause.parse(text)
     return _BECAUSE[cause.kind].format(cause.detail) if cause.is_automatic else None
 

@@ -9,6 +9,7 @@ import logging
 from contextlib import suppress
 from typing import Final, assert_never
 
+from tidelog.client.ids import now
 from tidelog.formatting import escape
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.failure import FailureText
@@ -50,8 +51,13 @@ def job_fields(job: Grant | Outcome) -> dict[str, object]:
 
 
 def is_last(grant: Grant, due: NextDue) -> bool:
-    """Whether a job that has failed is not retried."""
-    return due is None or (due is BY_POLICY and grant.charged >= grant.retry.max_attempts)
+    """Whether a job that has failed is not retried. For a deadline, this goes by the worker's clock."""
+    if due is None or (due is BY_POLICY and grant.charged >= grant.retry.max_attempts):
+        return True
+    if not grant.deadline:
+        return False
+    start = now() + grant.retry.delay_after(grant.charged) if due is BY_POLICY else max(due, now())
+    return start >= grant.deadline
 
 
 def log_failure(
@@ -188,7 +194,7 @@ def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = N
 def waiting(grant: Grant, wait: Waiting, now: Instant) -> ReturnedOutcome:
     """The handler has begun a snooze, a sleep or a wait for a signal."""
     row = returned(grant, due=wait.end.from_now(now))
-    row.wait = wait.wait
+    row.wait, row.pause_queue = wait.wait, wait.pause_queue
     return row
 
 

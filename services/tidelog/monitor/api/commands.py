@@ -272,12 +272,25 @@ async def rerun(
     return reply_response(await submit(connections, copy), 201)
 
 
-_LIMITS: Final = {
-    "concurrency_limit": commands.SetConcurrencyLimit,
-    "key_limit": commands.SetKeyLimit,
-    "rate_limit": commands.SetRateLimit,
+_SETTINGS: Final[dict[type[Command], dict[str, str]]] = {
+    commands.PauseQueue: {"paused": "", "pause_seconds": "duration_seconds"},
+    commands.SetConcurrencyLimit: {"concurrency_limit": "limit"},
+    commands.SetKeyLimit: {"key_limit": "limit"},
+    commands.SetRateLimit: {"rate_limit": "limit", "rate_window": "window_seconds", "rate_burst": "burst"},
+    commands.SetKeyRateLimit: {
+        "key_rate_limit": "limit",
+        "key_rate_window": "window_seconds",
+        "key_rate_burst": "burst",
+    },
+    commands.SetFairness: {"fair": "fair"},
 }
-_RATE: Final = {"rate_window": "window_seconds", "rate_burst": "burst"}
+"""The fields of a body that each command takes, and their names there. The others need the first one."""
+_SCHEMAS: Final = {
+    name: field_schema(cls, field) if field else {"type": "boolean"}
+    for cls, fields in _SETTINGS.items()
+    for name, field in fields.items()
+}
+_NEEDS: Final = {name: [first] for first, *others in _SETTINGS.values() for name in others}
 
 
 @V1.patch(
@@ -294,15 +307,8 @@ _RATE: Final = {"rate_window": "window_seconds", "rate_burst": "burst"}
                         "type": "object",
                         "additionalProperties": False,
                         "minProperties": 1,
-                        "dependentRequired": {name: ["rate_limit"] for name in _RATE},
-                        "properties": {
-                            "paused": {"type": "boolean"},
-                            **{name: field_schema(cls, "limit") for name, cls in _LIMITS.items()},
-                            **{
-                                name: field_schema(commands.SetRateLimit, field)
-                                for name, field in _RATE.items()
-                            },
-                        },
+                        "dependentRequired": _NEEDS,
+                        "properties": _SCHEMAS,
                     }
                 }
             },
@@ -310,21 +316,25 @@ _RATE: Final = {"rate_window": "window_seconds", "rate_burst": "burst"}
     },
 )
 async def change_queue(queue: Queue, request: Request, access: Access = permitted(Scope.QUEUES)) -> Response:
-    """Takes the fields of a queue that shall change. null removes a limit."""
+    """Takes the fields of a queue that shall change. null removes a limit. `pause_seconds` times a pause."""
     body = await json_body(request)
-    known = {"paused", *_LIMITS, *_RATE}
-    if not isinstance(body, dict) or not body or not body.keys() <= known:
-        raise Problem(422, f"The body must be an object with some of {', '.join(sorted(known))}.")
+    if not isinstance(body, dict) or not body or not body.keys() <= _SCHEMAS.keys():
+        raise Problem(422, f"The body must be an object with some of {', '.join(sorted(_SCHEMAS))}.")
+    for name, (needed,) in _NEEDS.items():
+        if name in body and needed not in body:
+            raise InvalidCommand(needed, f"{needed} is required with {name}")
+    if not isinstance(body.get("paused", True), bool):
+        raise InvalidCommand("paused", "paused must be true or false")
     changes: list[tuple[type[Command], dict[str, Json]]] = []
-    if "paused" in body:
-        if not isinstance(body["paused"], bool):
-            raise InvalidCommand("paused", "paused must be true or false")
-        changes.append((commands.PauseQueue if body["paused"] else commands.ResumeQueue, {}))
-    changes += [(cls, {"limit": body[name]}) for name, cls in _LIMITS.items() if name in body]
-    if rate := {field: body[name] for name, field in _RATE.items() if name in body}:
-        if "rate_limit" not in body:
-            raise InvalidCommand("rate_limit", "rate_limit is required with rate_window and rate_burst")
-        changes[-1][1].update(rate)
+    for cls, names in _SETTINGS.items():
+        if not names.keys().isdisjoint(body):
+            changes.append(
+                (cls, {field: body[name] for name, field in names.items() if field and name in body})
+            )
+    if body.get("paused") is False:
+        if body.get("pause_seconds") is not None:
+            raise InvalidCommand("pause_seconds", "pause_seconds needs paused to be true")
+        changes[0] = commands.ResumeQueue, {}
     for cls, fields in changes:  # all of them, before the first one has an effect
         check_command(cls, queue=queue, **fields)
     replies = [

@@ -360,9 +360,10 @@ async def load(queue: Queue, request: Request, _access: Viewer) -> Response:
     found, now = await _load_of(request, queue), wall_clock()
     settings, running = found.settings, found.depths[JobState.LEASED]
     projection = await connections_of(request).projection()
+    key_tokens = estimate_tokens(settings.key_rate_limit, settings.key_rate_window, settings.key_rate_burst)
     slots = demand(
         running,
-        await projection.read(queues.startable, settings.queue, now, settings.key_limit),
+        await projection.read(queues.startable, settings.queue, now, settings.key_limit, key_tokens),
         paused=settings.paused,
         limit=settings.concurrency_limit,
         tokens=estimate_tokens(settings.rate_limit, settings.rate_window, settings.rate_burst),

@@ -202,7 +202,9 @@ async def next_ticks(
 
 
 def next_runs(schedule: ScheduleView, number: int) -> list[Instant]:
-    """The next times at which a schedule is due."""
+    """The next times at which a schedule is due. There are none while it is paused."""
+    if schedule.paused:
+        return []
     return list(islice(ticks_from(schedule.cron, schedule.time_zone, schedule.next_due), number))
 
 

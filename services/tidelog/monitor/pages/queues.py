@@ -96,5 +96,6 @@ async def queue(page: Page) -> Variables:
         "queue": found[0],
         "chart": chart_of(page, now, name),
         "running_now": projection.read(jobs.page, running, limit=20),
+        "keys": projection.read(queues.busiest_keys, name, now),
         "changes": projection.read(audit.page, AuditFilter(target=name), limit=5),
     }

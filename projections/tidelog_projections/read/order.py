@@ -1,0 +1,78 @@
+"""Order keys: whose turn it is, and which keys are stopped."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from tidelog_events.identity import JobId, QueueName
+from tidelog_events.record import JobRecord
+from tidelog_events.states import JobState
+
+if TYPE_CHECKING:
+    from tidelog_projections.postgres.connection import Connection
+
+MAX_IN_LINE: Final = 1_000
+"""The most jobs of a key to count."""
+MAX_STOPPED: Final = 100
+"""The most stopped keys to list."""
+
+
+@dataclass(frozen=True, slots=True)
+class OrderLine:
+    """The unresolved jobs with an order key, as one of them sees it.
+
+    Attributes:
+        first_id, first_state: the job whose turn it is, or that stops the key.
+        ahead: how many come before that one of them, at most `MAX_IN_LINE`.
+    """
+
+    first_id: JobId
+    first_state: JobState
+    ahead: int
+
+
+@dataclass(frozen=True, slots=True)
+class StoppedKey:
+    """An order key, the failed job that stops it, and how many jobs wait, at most `MAX_IN_LINE`."""
+
+    queue: QueueName
+    order_key: str
+    job_id: JobId
+    waiting: int
+
+
+# ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
+
+_LINE: Final = f"""
+SELECT job_id, state, count(*) OVER () - 1 FROM (
+    SELECT job_id, state, order_position FROM tidelog.jobs
+    WHERE queue = $1 AND order_key = $2 AND order_position <= $3
+    ORDER BY order_position LIMIT {MAX_IN_LINE + 1}
+) AS line ORDER BY order_position LIMIT 1
+"""
+# Must have the condition of the partial index `jobs_stopping`.
+_STOPPED: Final = f"""
+SELECT queue, order_key, job_id, (
+    SELECT count(*) FROM (
+        SELECT FROM tidelog.jobs w
+        WHERE w.queue = j.queue AND w.order_key = j.order_key AND w.order_position > j.order_position
+        LIMIT {MAX_IN_LINE}
+    ) AS counted
+) AS waiting
+FROM tidelog.jobs j WHERE order_position IS NOT NULL AND state_ordinal > 2
+ORDER BY terminal_at LIMIT {MAX_STOPPED}
+"""
+
+
+async def order_line(connection: Connection, job: JobRecord) -> OrderLine | None:
+    """The line of a job, from the snapshot that has its record. None if it is in none."""
+    if job.order_position is None:
+        return None
+    row = await connection.fetchrow(_LINE, job.queue, job.order_key, job.order_position)
+    return None if row is None else OrderLine(row[0], JobState(row[1]), row[2])
+
+
+async def stopped_keys(connection: Connection) -> tuple[StoppedKey, ...]:
+    """The keys that have been stopped for longest, at most `MAX_STOPPED`."""
+    return tuple(StoppedKey(**dict(row)) for row in await connection.fetch(_STOPPED))

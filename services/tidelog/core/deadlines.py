@@ -1,0 +1,34 @@
+"""Deadlines: no attempt of a job starts at or after its deadline (contract section 3, Deadlines).
+
+Each Scheduled or AwaitingParent job with a deadline has a timer. An engine fires only so many timers at once,
+so claims also pass over jobs that are overdue.
+"""
+
+from __future__ import annotations
+
+from tidelog.core.decision import Decision
+from tidelog.core.dependencies import resolve_dependents
+from tidelog.core.entities import Job
+from tidelog_events.causes import DEADLINE_PASSED
+from tidelog_events.instants import Instant
+from tidelog_events.states import WAITING_STATES
+
+
+def is_too_late(job: Job, start: Instant) -> bool:
+    """Whether the deadline of a job forbids an attempt that starts then."""
+    return job.deadline is not None and job.deadline <= start
+
+
+def drop_if_overdue(decision: Decision, job: Job) -> None:
+    """Cancel a job that waits, if its deadline has passed. The caller resolves its dependents."""
+    if job.state in WAITING_STATES and is_too_late(job, decision.now):
+        decision.cancel(job, DEADLINE_PASSED)
+
+
+def drop_overdue_jobs(decision: Decision, limit: int) -> None:
+    """Cancel the jobs whose deadline has passed, each with its cascade."""
+    for _, job_id in decision.state.deadline_timers.take_due(decision.now, limit):
+        job = decision.state.jobs[job_id]
+        if job.state in WAITING_STATES:  # the cascade of an earlier one may have cancelled it
+            decision.cancel(job, DEADLINE_PASSED)
+            resolve_dependents(decision, job)

@@ -1,0 +1,50 @@
+"""What keys cost in a queue with fair turns and a rate for each key."""
+
+from __future__ import annotations
+
+import gc
+import sys
+
+from tests.core import playing
+from tests.core.stored import StoredPartition, events_of
+
+from tidelog.core.decide import decide, fire_timers
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.parsing import parse_command
+
+
+def run_a_job_of_each(partition, tenants, now):
+    """Returns how many Python functions one of the claims has called."""
+
+    def do(command):
+        return events_of(decide(partition.state, parse_command(command), now, (partition.state.sequence,)))
+
+    for tenant in range(tenants):
+        do(playing.enqueue(f"q/{now}-{tenant}", concurrency_key=str(tenant)))
+    leased, calls = do(playing.claim("q", "w")), []
+    gc.disable()  # finalizers of other tests' objects would be counted
+    sys.setprofile(lambda *event: calls.append(event))
+    try:
+        leased += do(playing.claim("q", "w"))
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    leased += do(playing.claim("q", "w", max_jobs=500))
+    do(playing.report("w", *(playing.success(event.job_id, 1) for event in leased)))
+    assert len(leased) == tenants
+    return len(calls)
+
+
+def test_a_grant_visits_no_other_keys_and_idle_keys_leave_nothing_behind():
+    partition = StoredPartition()
+    for fields in ({"type": "set_fairness", "fair": True}, {"type": "set_key_rate_limit", "limit": 1}):
+        decide(partition.state, parse_command({**fields, "queue": "q"}), Instant(0), ())
+    few = run_a_job_of_each(partition, 5, Instant(0))
+    assert run_a_job_of_each(partition, 500, Instant(SECOND)) <= few + 10
+
+    partition.commit()
+    assert len(partition.restart().state.key_buckets) == 500
+    assert partition.state.next_timer() == 2 * SECOND
+    fire_timers(partition.state, Instant(2 * SECOND))
+    partition.commit()
+    assert {key for key in partition.changelog if not key.startswith("q/")} == {"q", "@position"}

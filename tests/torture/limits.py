@@ -1,0 +1,115 @@
+"""Checks that order keys, deadlines, limits for keys and pauses hold at each event."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from fractions import Fraction
+
+from tidelog_events.causes import is_dropped
+from tidelog_events.identity import JobId, QueueName
+from tidelog_events.instants import Instant
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.transitions import (
+    Enqueued,
+    JobEvent,
+    JobSkipped,
+    KeyLimitSet,
+    KeyRateLimitSet,
+    Leased,
+    Purged,
+    QueuePaused,
+    QueueResumed,
+    Transition,
+)
+
+Key = tuple[QueueName, str | None]
+
+
+class Limits:
+    """Follows the events. No job is requeued, and each limit is set once.
+
+    Attributes:
+        stopping: the jobs that stop their order keys.
+    """
+
+    def __init__(self) -> None:
+        self.stopping: set[JobId] = set()
+        self._jobs: dict[JobId, Enqueued] = {}
+        self._lines: dict[Key, list[JobId]] = {}
+        self._running: set[JobId] = set()
+        self._leased: Counter[Key] = Counter()
+        self._key_limits: dict[QueueName, int | None] = {}
+        self._rates: dict[QueueName, KeyRateLimitSet] = {}
+        self._full_at: dict[Key, Fraction] = {}
+        self._paused: dict[QueueName, Instant | None] = {}
+
+    def check(self, event: Transition) -> Iterator[str]:
+        """Find the rules that the next event breaks."""
+        match event:
+            case Enqueued():
+                self._jobs[event.job_id] = event
+                if event.order_key is not None and not event.state.is_terminal:
+                    self._lines.setdefault((event.queue, event.order_key), []).append(event.job_id)
+            case JobEvent() if event.job_id in self._jobs:
+                yield from self._check_job(self._jobs[event.job_id], event)
+            case Purged():
+                if event.job_id in self.stopping:
+                    yield f"{event.job_id} was purged while it stopped its key"
+                if (job := self._jobs.pop(event.job_id, None)) is not None:
+                    key = job.queue, job.concurrency_key
+                    if self._full_at.get(key, event.at) < event.at:
+                        del self._full_at[key]
+            case KeyLimitSet():
+                self._key_limits[event.queue] = event.limit
+            case KeyRateLimitSet():
+                self._rates[event.queue] = event
+            case QueuePaused():
+                self._paused[event.queue] = event.until
+            case QueueResumed():
+                until = self._paused.pop(event.queue, None)
+                if event.automatic and (until is None or event.at < until):
+                    yield f"the pause of {event.queue} ended too early"
+
+    def _check_job(self, job: Enqueued, event: JobEvent) -> Iterator[str]:
+        job_id, key = job.job_id, (job.queue, job.concurrency_key)
+        is_overdue = job.deadline is not None and job.deadline <= event.at
+        if isinstance(event, Leased):
+            self._running.add(job_id)
+            self._leased[key] += 1
+            if is_overdue:
+                yield f"{job_id} started after its deadline"
+            if job.queue in self._paused:
+                yield f"{job_id} started in a paused queue"
+            if job.order_key is not None and self._lines.get((job.queue, job.order_key), [])[:1] != [job_id]:
+                yield f"{job_id} started before an earlier job of its key had ended"
+            if job.concurrency_key is not None:
+                yield from self._check_key(key, event)
+        elif job_id in self._running and event.state is not JobState.LEASED:
+            self._running.remove(job_id)
+            self._leased[key] -= 1
+            if not self._leased[key]:
+                del self._leased[key]
+        if is_dropped(event) and not is_overdue:
+            yield f"{job_id} was dropped before its deadline"
+        if job.order_key is not None and event.state.is_terminal:
+            self._end_in_order((job.queue, job.order_key), event)
+
+    def _check_key(self, key: Key, event: Leased) -> Iterator[str]:
+        limit, rate = self._key_limits.get(event.queue), self._rates.get(event.queue)
+        if limit is not None and self._leased[key] > limit:
+            yield f"{event.job_id} started above the limit of its key"
+        if rate is not None:
+            interval = Fraction(rate.window_seconds, rate.limit)
+            self._full_at[key] = max(self._full_at.get(key, event.at), event.at) + interval
+            if self._full_at[key] - event.at > rate.burst * interval:
+                yield f"{event.job_id} started above the rate of its key"
+
+    def _end_in_order(self, key: Key, event: JobEvent) -> None:
+        if event.state in REQUEUEABLE_STATES and not isinstance(event, JobSkipped):
+            self.stopping.add(event.job_id)
+            return
+        self.stopping.discard(event.job_id)
+        self._lines[key] = [job_id for job_id in self._lines.get(key, ()) if job_id != event.job_id]
+        if not self._lines[key]:
+            del self._lines[key]
