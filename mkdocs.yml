@@ -63,6 +63,7 @@ nav:
   - How to:
       - how-to/index.md
       - how-to/arguments.md
+      - how-to/encryption.md
       - how-to/retries.md
       - how-to/dependencies.md
       - how-to/batches.md

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import timedelta
+from typing import NoReturn
 
 from tidelog.client.background import ClientThread
 from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, shown
+from tidelog.client.exchange import Exchange
 from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import PriorityName, TagLike
 from tidelog.client.schedule import Schedule
 from tidelog.client.sync import SyncClient
 from tidelog.compat import warn_renamed
+from tidelog.encryption import Encryption
 from tidelog.handler.definitions import JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
 from tidelog.handler.signature import DefinitionError
@@ -62,10 +65,12 @@ class App:
         redact: removes secrets from errors, tracebacks and progress messages, before workers and observers
             store or log them. `Redactor(names=..., patterns=...)` extends the default. Any function from text
             to text replaces it; if it raises, only the exception's class is stored. None keeps all texts.
+        encryption: encrypts the values of jobs. Clients, workers and observers of the application use it.
 
     Attributes:
         name: the name, or None.
         lifespan: the lifespan. Without one, a lifespan whose value is None.
+        encryption: the encryption, or None.
         registry: the declared jobs.
         observers: the declared observers.
         schedules: the declared schedules.
@@ -84,7 +89,10 @@ class App:
         middleware: Iterable[Middleware] = (),
         thread_hooks: Iterable[ThreadHook | Callable[[], Iterator[object]]] = (),
         redact: Callable[[str], str] | None = DEFAULT_REDACTOR,
+        encryption: Encryption | None = None,
     ) -> None:
+        if not isinstance(encryption, Encryption | None):
+            raise DefinitionError(f"encryption is a {type(encryption).__name__}; pass Encryption(Keys(...)).")
         if redact is not None and not callable(redact):
             raise DefinitionError(
                 f"redact must be a function from text to text, or None, not {type(redact).__name__}. To add "
@@ -93,6 +101,10 @@ class App:
         self._settings = settings
         self._client_override: Client | None = None
         self._client_thread = ClientThread(self.client)
+        self.encryption = encryption
+        self._key_thread = ClientThread(self._client_without_log)
+        if encryption is not None:
+            encryption.client = lambda timeout: self._client_override or self._key_thread.client(timeout)
         self.name = None if name is None else check_app_name(name)
         self.lifespan = lifespan or _without_lifespan
         self.registry = JobRegistry(
@@ -134,7 +146,14 @@ class App:
                 cannot be converted to JSON.
         """
         timeout = in_seconds(timeout)
-        return declare(wire_name, queue=queue, retry=retry, timeout=timeout, register=self.registry.add)
+        return declare(
+            wire_name,
+            queue=queue,
+            retry=retry,
+            timeout=timeout,
+            is_encrypted=self.encryption is not None,
+            register=self.registry.add,
+        )
 
     def observer(
         self,
@@ -196,6 +215,7 @@ class App:
             retry=policy,
             thread_hooks=self.registry.thread_hooks,
             redact=self.registry.redact,
+            encryption=self.encryption,
             register=self.observers.add,
         )
 
@@ -262,7 +282,10 @@ class App:
         async with (
             await open_log(settings.log, kafka=settings.kafka, create=False) as log,
             Client.open(
-                log, settings.topics, projection=lambda: Projection.connect(settings.postgres)
+                log,
+                settings.topics,
+                projection=lambda: Projection.connect(settings.postgres),
+                encryption=self.encryption,
             ) as client,
         ):
             yield client
@@ -274,7 +297,9 @@ class App:
         used, where it may raise the errors of `client`, and closes when the process ends.
         """
         thread = self._client_thread
-        return SyncClient(lambda timeout: self._client_override or thread.client(timeout), thread.close)
+        return SyncClient(
+            lambda timeout: self._client_override or thread.client(timeout), self._close_threads
+        )
 
     def override_client(self, client: Client | None) -> Client | None:
         """Make `client()` and `sync_client()` use this client, for tests. None restores the default.
@@ -288,6 +313,24 @@ class App:
         """The name of `override_client` in 0.1.0."""
         warn_renamed("App.stand_in", "App.override_client")
         return self.override_client(client)
+
+    def _close_threads(self) -> None:
+        self._client_thread.close()
+        self._key_thread.close()
+
+    def _client_without_log(self) -> AbstractAsyncContextManager[Client]:
+        """A client for data keys. An application that uses an outbox need not be able to reach the log."""
+        settings = self.settings
+        return Client.using(
+            Exchange(_no_log, settings.topics),
+            settings.partitions,
+            projection=lambda: Projection.connect(settings.postgres),
+            encryption=self.encryption,
+        )
+
+
+def _no_log() -> NoReturn:
+    raise RuntimeError("this client sends no commands")
 
 
 def _without_lifespan(_: App) -> AbstractAsyncContextManager[None]:

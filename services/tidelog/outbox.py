@@ -6,12 +6,15 @@ SQLAlchemy and Django.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from inspect import iscoroutinefunction
 from typing import Any, Final, Protocol, Unpack, overload
 
+from tidelog.client.encrypting import encrypted_for_outbox
 from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import JobOptions, NewJob, new_job
+from tidelog.encryption import Encryption
 from tidelog_events.jsontext import dumps
 from tidelog_events.wire import to_wire
 
@@ -60,6 +63,7 @@ def enqueue(
     payload: object = None,
     *,
     prefix: str | None = None,
+    encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
 ) -> Awaitable[str]: ...
 
@@ -71,6 +75,7 @@ def enqueue(
     payload: object = None,
     *,
     prefix: str | None = None,
+    encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
 ) -> str: ...
 
@@ -81,6 +86,7 @@ def enqueue(
     payload: object = None,
     *,
     prefix: str | None = None,
+    encryption: Encryption | None = None,
     **options: Unpack[JobOptions],
 ) -> str | Awaitable[str]:
     """Enqueue a job in the transaction of a connection. Returns the job's id.
@@ -92,13 +98,23 @@ def enqueue(
         job: what `handler.job(...)` returned, a `NewJob`, or a wire name if the handler lives elsewhere.
         payload: any JSON value. Only with a wire name.
         prefix: `TIDELOG_PREFIX`. Only needed if several installations use the database.
+        encryption: `app.encryption`. Without it the payload is plain. A data key is created outside of the
+            transaction, on a connection of its own.
         options: those of `NewJob`, as for `client.enqueue`.
 
     Raises:
         InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job is malformed.
+        KeyStoreUnavailable: the data key cannot be read or created.
         ValueError: the options contradict each other, or a time has no time zone.
     """
     new = new_job(job, payload, options)
+    if encryption is not None or new.needs_encryption:
+        is_async = hasattr(connection, "fetchval") or iscoroutinefunction(
+            getattr(connection, "execute", None)
+        )
+        if is_async and encryption is not None and new.data_key is not None:
+            return _enqueue_with_data_key(connection, new, prefix, encryption)
+        new = encrypted_for_outbox(encryption, new)
     if recorders:
         return _record(connection, new)
     types, arguments = _arguments(new, prefix)
@@ -133,6 +149,13 @@ def _record(connection: Any, job: NewJob) -> str | Awaitable[str]:
         return record()
 
     return when_awaited() if iscoroutinefunction(getattr(connection, "execute", None)) else record()
+
+
+async def _enqueue_with_data_key(
+    connection: AsyncConnection, job: NewJob, prefix: str | None, encryption: Encryption
+) -> str:
+    encrypted = await asyncio.to_thread(encrypted_for_outbox, encryption, job)
+    return await enqueue(connection, encrypted, prefix=prefix)
 
 
 async def _finish(execution: Awaitable[object], job_id: str) -> str:

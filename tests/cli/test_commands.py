@@ -38,6 +38,8 @@ CHANGING = [
     ["revive", "q/k"],
     ["reschedule", "q/k"],
     ["purge", "q/k"],
+    ["erase", "user-1"],
+    ["rerun", "q/k"],
     ["signal", "key"],
     ["pause", "q"],
     ["resume", "q"],

@@ -44,6 +44,7 @@ def exit_code(error: TidelogError) -> int:
     """The exit code for an error: an `ExitCode`, or that of a child process."""
     # Imported here because only failing commands need them.
     from tidelog.client import errors as client
+    from tidelog.encryption import KeyStoreUnavailable
     from tidelog.log import port
     from tidelog.log.address import UnusableAddress
     from tidelog.log.kafka.options import WrongKafkaOptions
@@ -76,6 +77,7 @@ def exit_code(error: TidelogError) -> int:
     )
     unreachable = (
         Unreachable,
+        KeyStoreUnavailable,
         client.ClientClosed,
         client.ProjectionBehind,
         client.ReplyTimeout,

@@ -18,6 +18,7 @@ from tidelog.cli.console import (
     print_table,
     truncate,
 )
+from tidelog.cli.encryption import AppOption, decrypted, settings_and_encryption
 from tidelog.cli.exits import CommandFailed, ExitCode
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
 from tidelog.cli.session import catch_up, read_settings
@@ -34,17 +35,18 @@ _COLUMNS: Final = ("#", "at", "event", "state", "attempt", "by", "detail")
 _NUMBERS: Final = ("#", "attempt")
 
 
-async def job(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
-    """Show a job with its parents, its last error and the traceback."""
+async def job(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption = False) -> None:
+    """Show a job with its parents, its last error and the traceback. With --app, it is decrypted."""
     from tidelog.client.checking import check_job_id
     from tidelog.views import job_view
     from tidelog_events.identity import queue_of
 
-    settings = read_settings()
+    settings, encryption = settings_and_encryption(app)
     valid_id = check_job_id(job_id)
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(valid_id))
         found = await projection.diagnose(valid_id)
+    found = await decrypted(found, encryption, settings)
     view = job_view(found)
     if view is None:
         raise _not_found(valid_id)
@@ -94,6 +96,8 @@ async def batch(
 
 
 def _print_job(found: JobDiagnostics) -> None:
+    from tidelog.encryption.envelope import Envelope
+
     if found.job is not None:
         error = found.last_error
         last_error = (
@@ -102,7 +106,12 @@ def _print_job(found: JobDiagnostics) -> None:
         parents = " ".join(f"{parent.job_id} ({parent.state or 'unknown'})" for parent in found.parents)
         more = {"parents": parents, "children": str(found.children), "last_error": last_error}
         print_record(found.job, more)
-        if error is not None and error.traceback is not None:
+        if error is not None and (envelope := Envelope.parse(error.traceback or "")) is not None:
+            print_message(
+                f"tidelog: the traceback is encrypted with {envelope.key_name}. To see it, pass an "
+                "application that has this key: --app MODULE:APP."
+            )
+        elif error is not None and error.traceback is not None:
             print_line("")
             for line in error.traceback.splitlines():
                 print_line(line)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidelog.cli.console import print_line, print_message
+from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.entry import command
 from tidelog.cli.exits import UsageError, missing_package
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
@@ -25,6 +26,7 @@ from tidelog.runtime.signals import stop_on_signals
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:
+    from tidelog.encryption import Encryption
     from tidelog.runtime.roles import Role
     from tidelog.settings import Settings
 
@@ -42,6 +44,7 @@ def monitor(
     context: typer.Context,
     host: HostOption = DEFAULT_HOST,
     port: PortOption = DEFAULT_PORT,
+    target: AppOption = None,
     metrics: MetricsOption = None,
     lifeline: LifelineOption = None,
     log_level: LogLevelOption = None,
@@ -50,26 +53,36 @@ def monitor(
     """Serve the dashboard and the HTTP API."""
     if context.invoked_subcommand is None:
         set_up_logging(log_level or LogLevel.INFO, log_format)
-        command(_serve)(host, port, metrics, lifeline)
+        command(_serve)(host, port, target, metrics, lifeline)
 
 
-async def _serve(host: str, port: int, metrics: str | None, lifeline: int | None) -> None:
-    settings = read_settings()
+async def _serve(host: str, port: int, target: str | None, metrics: str | None, lifeline: int | None) -> None:
+    settings, encryption = settings_and_encryption(target)
     serve_metrics(metrics, "monitor")
-    async with stop_on_signals(lifeline) as stop, open_monitor(settings, host, port) as run:
+    async with (
+        stop_on_signals(lifeline) as stop,
+        open_monitor(settings, host, port, encryption=encryption) as run,
+    ):
         await run(stop)
 
 
 @asynccontextmanager
 async def open_monitor(
-    settings: Settings, host: str = DEFAULT_HOST, port: int = DEFAULT_PORT, *, any_port: bool = False
+    settings: Settings,
+    host: str = DEFAULT_HOST,
+    port: int = DEFAULT_PORT,
+    *,
+    any_port: bool = False,
+    encryption: Encryption | None = None,
 ) -> AsyncIterator[Role]:
     """Open the monitor and print its address. Raises `UsageError` or `MonitorError` if it cannot start."""
     try:
         from tidelog.monitor.serving import serve_monitor
     except ModuleNotFoundError as error:
         raise missing_package(error, "monitor") from None
-    async with serve_monitor(settings, host, port, user=current_user(), any_port=any_port) as served:
+    async with serve_monitor(
+        settings, host, port, user=current_user(), any_port=any_port, encryption=encryption
+    ) as served:
         print_message(f"Dashboard: {served.link} (signs you in once, within 10 minutes)")
         if any_port and served.port != port:
             print_message(

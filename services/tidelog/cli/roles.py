@@ -283,7 +283,7 @@ async def up(
         log, postgres = map(without_password, (settings.log, settings.postgres))
         where = f"Postgres {postgres}" if log == postgres else f"log {log}, Postgres {postgres}"
         print_message(f"Tidelog is up: {where}. Press Ctrl-C to stop.")
-        async with nullcontext() if no_monitor else _monitor(settings, port):
+        async with nullcontext() if no_monitor else _monitor(app, port):
             # The worker stops first, so that the engine and the projector still process its last outcomes.
             await run_roles([work, decide, project, observe], stop)
 
@@ -331,12 +331,16 @@ async def _initialise(settings: Settings, lifeline: int | None) -> None:
 
 
 @asynccontextmanager
-async def _monitor(settings: Settings, port: int | None) -> AsyncIterator[None]:
+async def _monitor(app: App, port: int | None) -> AsyncIterator[None]:
     """Run the monitor while the block runs. Jobs run without it, so its errors are only logged."""
     from tidelog.cli.monitor import DEFAULT_PORT, open_monitor
 
     opening = partial(
-        open_monitor, settings, port=DEFAULT_PORT if port is None else port, any_port=port is None
+        open_monitor,
+        app.settings,
+        port=DEFAULT_PORT if port is None else port,
+        any_port=port is None,
+        encryption=app.encryption,
     )
 
     async def serve(stop: asyncio.Event) -> None:

@@ -14,7 +14,7 @@ from tidelog.client.many import without_blocking
 from tidelog.client.newjob import NewJob
 from tidelog.client.reading import LazyProjection
 from tidelog.encryption import Encryption, KeyStore
-from tidelog.encryption.cipher import Cipher, store_of
+from tidelog.encryption.cipher import STORE_SECONDS, Cipher, store_of
 from tidelog.encryption.envelope import Place
 from tidelog_events.bounds import MAX_PAYLOAD_BYTES
 from tidelog_events.commands import PutSchedule
@@ -50,6 +50,21 @@ async def encrypted_jobs(cipher: Cipher | None, jobs: Sequence[NewJob], timeout:
     return [
         job if job.is_encrypted else job.encrypted(keys[job.data_key]) async for job in without_blocking(jobs)
     ]
+
+
+def encrypted_for_outbox(encryption: Encryption | None, job: NewJob) -> NewJob:
+    """As `encrypted_jobs`, without a client. For a data key, it blocks."""
+    if encryption is None:
+        raise NeedsEncryption(job.job_id)
+    if job.data_key is None:
+        return job.encrypted(encryption.keys.current)
+    if encryption.client is None:
+        raise ValueError("data_key needs the encryption of an App, whose settings say where Postgres is")
+    client = encryption.client(STORE_SECONDS)
+    jobs: list[NewJob] = client.wait_in_thread(
+        encrypted_jobs(client.cipher, [job], STORE_SECONDS), STORE_SECONDS
+    )
+    return jobs[0]
 
 
 def encrypted_schedule(cipher: Cipher | None, command: PutSchedule, *, has_secrets: bool) -> PutSchedule:

@@ -6,6 +6,7 @@ import os
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from copy import copy
 from dataclasses import is_dataclass
 from dataclasses import replace as replace_fields
@@ -126,28 +127,22 @@ class Cipher:
         envelope = Envelope.parse(text)
         return text if envelope is None else (await self.key_of(envelope)).decrypt(envelope, place)
 
-    async def decrypt_or_keep(self, text: bytes, place: Place) -> bytes:
-        """As `decrypt`, but a value without its key stays an envelope."""
-        try:
-            return await self.decrypt(text, place)
-        except Undecryptable:
-            return text
-
     async def readable(self, row: T, job: object = None) -> T:
         """A copy of a record, a schedule, an event or a row, with the values decrypted that can be.
 
-        `job` has the queue and the wire name, if the row does not.
+        `job` has the queue and the wire name, if the row does not. None stays None.
         """
         queue, wire_name = (getattr(job or row, name, "") for name in ("queue", "wire_name"))
         changes: dict[str, Any] = {}
         for name, field in _FIELDS.items():
             value = getattr(row, name, None)
+            if value is None or (envelope := Envelope.parse(value)) is None:
+                continue
             is_signal = isinstance(row, Signalled | JobSignal)
             place = Place("signal", queue) if is_signal else Place(field, queue, wire_name)
-            if isinstance(value, bytes):
-                changes[name] = JsonBytes(await self.decrypt_or_keep(value, place))
-            elif isinstance(value, str) and Envelope.parse(value) is not None:
-                changes[name] = (await self.decrypt_or_keep(value.encode(), place)).decode(errors="replace")
+            with suppress(Undecryptable):
+                plain = (await self.key_of(envelope)).decrypt(envelope, place)
+                changes[name] = plain.decode(errors="replace") if isinstance(value, str) else JsonBytes(plain)
         if isinstance(signal := getattr(row, "signal", None), JobSignal):
             changes["signal"] = await self.readable(signal, row)
         if is_dataclass(row) and not hasattr(row, "__struct_fields__"):

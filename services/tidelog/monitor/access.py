@@ -59,6 +59,7 @@ class Scope(StrEnum):
     SCHEDULES = "schedules"
     OBSERVERS = "observers"
     METRICS = "metrics"
+    ERASE = "erase"
 
 
 _CREATING: Final = frozenset({Scope.ENQUEUE, Scope.SCHEDULES})

@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from tidelog.encryption import Encryption
 from tidelog.metrics.serving import CONTENT_TYPE, latest
 from tidelog.monitor import actions, pages  # noqa: F401  they add their routes
 from tidelog.monitor.access import Access, AccessFile, MonitorError, Scope
@@ -48,7 +49,11 @@ _READY_SECONDS: Final = 5.0
 
 
 def monitor_app(
-    settings: Settings | None = None, *, authorize: Authorize | None = None, is_local: bool = False
+    settings: Settings | None = None,
+    *,
+    authorize: Authorize | None = None,
+    is_local: bool = False,
+    encryption: Encryption | None = None,
 ) -> FastAPI:
     """The dashboard and the HTTP API as an ASGI application, to mount in your own.
 
@@ -68,6 +73,7 @@ def monitor_app(
             CSRF token. It is called again every two seconds for each open stream.
         is_local: whether only this machine can reach it. Then everybody may see jobs without signing in,
             unless a setting or a header shows that there is a proxy.
+        encryption: `app.encryption`. With it, the page of a job decrypts it for the scope `sensitive`.
 
     Raises:
         SettingsError: a setting is wrong.
@@ -81,7 +87,7 @@ def monitor_app(
             "The monitor has tokens, but users of this machine see jobs without one. So do all visitors of a "
             "proxy on this machine that adds no header. To end that, set TIDELOG_MONITOR_ANONYMOUS=off."
         )
-    connections = Connections(settings)
+    connections = Connections(settings, encryption)
     feeds, sessions, streams = Feeds(connections), Sessions(connections), Streams()
 
     @asynccontextmanager

@@ -15,6 +15,8 @@ from tidelog.doctor.engines import PartitionStatus, partition_statuses
 from tidelog.doctor.examine import NAMES, Target, examine
 from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.doctor.queues import FAILURES
+from tidelog.encryption import Encryption
+from tidelog.encryption.cipher import Cipher, store_of
 from tidelog.inspection.active_workers import NO_WORKERS, ActiveWorkers, WorkerStatus, all_active_workers
 from tidelog.inspection.lag import FRESH_SECONDS, seconds_behind
 from tidelog.log.address import open_log
@@ -125,8 +127,10 @@ class Connections:
     Every method may raise what the log and Postgres raise. The monitor answers such errors with status 503.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, encryption: Encryption | None = None) -> None:
         self.settings = settings
+        self.key_store = store_of(encryption, self.projection)
+        self.cipher = None if encryption is None else Cipher(encryption, self.key_store)
         self._log = _Lazy(self._open_log)
         self._client = _Lazy(self._open_client)
         self._projection = _Lazy(self._open_projection)

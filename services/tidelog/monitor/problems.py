@@ -17,6 +17,7 @@ from tidelog.client.errors import (
     CommandRefused,
     ReplyTimeout,
 )
+from tidelog.encryption import KeyStoreUnavailable
 from tidelog.log.port import LogError, OutcomeUnknown, RecordTooLarge
 from tidelog_events.errors import TidelogError
 from tidelog_events.replies import Result
@@ -104,7 +105,7 @@ def problem_of(error: Exception) -> Problem:
         return Problem(413, str(error))
     if isinstance(error, InvalidQuery):
         return Problem(404, str(error))  # the cursor in the address leads to no page
-    if isinstance(error, LogError | ProjectionError | ClientClosed):
+    if isinstance(error, LogError | ProjectionError | ClientClosed | KeyStoreUnavailable):
         return Problem(503, f"{str(error).removesuffix('.')}.", headers={"Retry-After": "5"})
     number = secrets.token_hex(6)
     _logger.error("Unexpected error %s", number, exc_info=error)

@@ -65,7 +65,7 @@ async def open_worker(
     exchange = Exchange(partial(open_log, app_settings), app_settings.topics)
     projection = partial(Projection.connect, app_settings.postgres)
     async with (
-        Client.using(exchange, partitions, projection=projection) as client,
+        Client.using(exchange, partitions, projection=projection, encryption=app.encryption) as client,
         Lifespan(app.lifespan(app), app.registry.redact) as lifespan,
     ):
         worker = Worker(
@@ -132,5 +132,8 @@ async def _declared_schedules(app: App, *, prune: bool) -> AsyncIterator[None]:
 async def _schedule_sync(app: App, *, prune: bool) -> AsyncIterator[Role]:
 
     yield ScheduleSync(
-        app.schedules, lambda: open_client(app.settings, reads=prune), name=app.name, prune=prune
+        app.schedules,
+        lambda: open_client(app.settings, reads=prune, encryption=app.encryption),
+        name=app.name,
+        prune=prune,
     ).run

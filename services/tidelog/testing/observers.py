@@ -8,8 +8,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from tidelog.observer.context import ObserverContext
+from tidelog.encryption.cipher import Cipher
+from tidelog.observer.context import ObserverContext, decrypting
 from tidelog.observer.definition import ObserverDefinition
+from tidelog.testing.encryption import readable_now
 from tidelog.testing.engine import Ledger
 from tidelog.testing.handlers import VirtualExecutor
 from tidelog.testing.timers import VirtualAttempt, VirtualTimers
@@ -58,7 +60,9 @@ class VirtualObservers:
         timers: VirtualTimers,
         executor: VirtualExecutor,
         loop: asyncio.AbstractEventLoop,
+        cipher: Cipher | None,
     ) -> None:
+        self._cipher = cipher
         self._definitions = list(definitions)
         self._ledger = ledger
         self._timers = timers
@@ -98,10 +102,10 @@ class VirtualObservers:
             return self._ledger.job_after(event)
 
         context = ObserverContext(
-            event,
+            readable_now(self._cipher, event),
             observer_id=definition.observer_id,
             try_number=queue.tries,
-            find_job=find_job,
+            find_job=decrypting(find_job, self._cipher),
             loop=self._loop,
         )
         attempt = self._executor.begin(

@@ -13,6 +13,8 @@ from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.ids import ids_from
 from tidelog.client.reading import Reads
 from tidelog.client.waiting import wait_in_thread
+from tidelog.encryption import Encryption, MemoryKeyStore
+from tidelog.encryption.cipher import Cipher
 from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
 from tidelog.testing.caller import CallerThread
@@ -61,6 +63,7 @@ class Simulation:
         lifespan: Callable[[], AbstractAsyncContextManager[object]],
         raise_failures: bool,
         patience: float,
+        encryption: Encryption | None = None,
     ) -> None:
         self._registry = registry
         self._definitions = observers
@@ -69,9 +72,12 @@ class Simulation:
         self._raise_failures = raise_failures
         self._patience = patience
         self.engine = VirtualEngine(partitions, start, remember)
+        key_store = MemoryKeyStore()
+        cipher = None if encryption is None else Cipher(encryption, key_store)
         self.client = Client(
-            Dispatcher(VirtualChannel(self.engine), Topics().commands, partitions),
+            Dispatcher(VirtualChannel(self.engine), Topics().commands, partitions, cipher),
             Reads(VirtualReadModel(self.engine, self.pass_time_until)),
+            key_store=key_store,
             wait_in_thread=self.wait_in_thread,
         )
         self.ids = VirtualIds(lambda: self.engine.now)
@@ -232,7 +238,7 @@ class Simulation:
         self._loop = loop
         self._executor = VirtualExecutor(loop, self._timers, patience=self._patience, caller=self.caller)
         self._observers = VirtualObservers(
-            self._definitions, self.engine.ledger, self._timers, self._executor, loop
+            self._definitions, self.engine.ledger, self._timers, self._executor, loop, self.client.cipher
         )
         if self._registry.queues or self._settings.queues or self._settings.weights:
             self._worker = VirtualWorker(

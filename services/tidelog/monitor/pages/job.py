@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from starlette.responses import RedirectResponse, Response
 
 from tidelog.client.checking import check_job_id
 from tidelog.client.errors import CommandRefused, Duplicate
 from tidelog.clock import wall_clock
+from tidelog.encryption.envelope import Envelope
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.access import Scope
 from tidelog.monitor.drawing import attempts
@@ -21,7 +22,7 @@ from tidelog.monitor.visible import ask_why_as, may_view
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections.read import queries
 from tidelog_projections.read.archive import newest_archived
-from tidelog_projections.read.diagnostics import last_error
+from tidelog_projections.read.diagnostics import LastError, last_error
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.queries import RelatedJob
+
+T = TypeVar("T")
 
 _TRACE_PARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-", re.ASCII)
 
@@ -58,20 +61,31 @@ async def job(page: Page) -> Variables:
         )
     trace = trace_of(record.trace_context)
     now = wall_clock()
+    may_read = page.allows(Scope.SENSITIVE, record.queue)
+    cipher = page.connections.cipher if may_read else None
+
+    async def decrypted(row: T) -> T:
+        return row if cipher is None else await cipher.readable(row, record)
+
+    async def read_last_error() -> LastError | None:
+        return await decrypted(await projection.read(last_error, job_id))
+
     return {
         "now": now,
         "archived": archived,
-        "job": record,
+        "job": await decrypted(record),
+        "stored": record,
+        "envelope_of": Envelope.parse,
         "steps": projection.history(job_id),
         "cancel_requests": projection.cancel_requests(job_id),
         "attempts": partial(attempts, now=now),
-        "last_error": projection.read(last_error, job_id),
+        "last_error": read_last_error(),
         "split_detail": split_detail,
         "parents": _related(page, projection, queries.parents, job_id),
         "children": _related(page, projection, queries.children, job_id),
         "trace": trace,
         "trace_url": page.connections.settings.trace_url.replace("{trace_id}", trace or ""),
-        "may_read": page.allows(Scope.SENSITIVE, record.queue),
+        "may_read": may_read,
         "is_requeueable": record.state in REQUEUEABLE_STATES,
     }
 

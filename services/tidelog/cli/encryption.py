@@ -1,0 +1,76 @@
+"""`erase`, and the option that gives a command the keys of an application."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Annotated, TypeAlias
+
+import typer
+
+from tidelog.cli.console import print_result
+from tidelog.cli.exits import CommandFailed
+from tidelog.cli.loading import load_app
+from tidelog.cli.options import JsonOption, TimeoutOption
+from tidelog.cli.session import read_settings
+
+if TYPE_CHECKING:
+    from tidelog.encryption import Encryption
+    from tidelog.settings import Settings
+    from tidelog_projections.read.diagnostics import JobDiagnostics
+
+AppOption: TypeAlias = Annotated[
+    str | None,
+    typer.Option("--app", metavar="MODULE:APP", help="Use the keys and the settings of this application."),
+]
+
+
+def settings_and_encryption(target: str | None) -> tuple[Settings, Encryption | None]:
+    """Those of the application that `--app` names. Without it, there is no encryption."""
+    if target is None:
+        return read_settings(), None
+    app = load_app(target)
+    return app.settings, app.encryption
+
+
+async def decrypted(
+    found: JobDiagnostics, encryption: Encryption | None, settings: Settings
+) -> JobDiagnostics:
+    """A job with its values and its traceback decrypted, as far as the application has the keys."""
+    from tidelog.client.encrypting import open_key_store
+    from tidelog.encryption.cipher import Cipher
+
+    if encryption is None:
+        return found
+    async with open_key_store(encryption, settings.postgres) as store:
+        readable = Cipher(encryption, store).readable
+        if found.archived is not None:
+            return replace(
+                found, archived=replace(found.archived, record=await readable(found.archived.record))
+            )
+        return replace(
+            found, job=await readable(found.job), last_error=await readable(found.last_error, found.job)
+        )
+
+
+async def erase(
+    data_key: Annotated[str, typer.Argument(metavar="DATA_KEY", help="Name of the key, such as user-42.")],
+    app: AppOption = None,
+    timeout: TimeoutOption = 10.0,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
+
+    --app is only needed if the application has its own store for data keys.
+    """
+    from tidelog.client.checking import check_data_key
+    from tidelog.client.encrypting import open_key_store
+    from tidelog.encryption import cipher
+
+    settings, encryption = settings_and_encryption(app)
+    async with open_key_store(encryption, settings.postgres) as store:
+        if not await cipher.erase(store, check_data_key(data_key), timeout):
+            hint = "" if app else " If the application has its own store for data keys, add --app MODULE:APP."
+            raise CommandFailed(
+                "NotFound", f"There is no data key {data_key!r}, or it is erased already.{hint}"
+            )
+    print_result("Erased", {"data_key": data_key}, as_json=as_json)
