@@ -75,3 +75,26 @@ def test_django_is_set_up_for_a_module_that_imports_models(folder: Path) -> None
     (folder / "store.py").write_text(f"from django.contrib.contenttypes.models import ContentType\n{SHOP}")
     load = [sys.executable, "-c", "from tidelog.cli.loading import load_app; load_app('store:app')"]
     subprocess.run(load, env=os.environ | {"DJANGO_SETTINGS_MODULE": "site_settings"}, check=True)
+
+
+def test_a_django_project_without_the_app_changes_nothing(folder: Path) -> None:
+    """Its settings may need what the application prepares, and other commands may be unable to load them."""
+    (folder / "site_settings.py").write_text(
+        "import os; SECRET_KEY = os.environ['KEY']; TIDELOG = {'PREFIX': 'a'}"
+    )
+    (folder / "store.py").write_text(f"import os; os.environ['KEY'] = 'secret'\n{SHOP}")
+    script = """if True:
+        import sys
+        from tidelog.cli.loading import load_app
+        from tidelog.cli.session import read_settings
+
+        print((load_app("store:app").settings if sys.argv[1:] else read_settings()).prefix)
+    """
+    variables = os.environ | {"DJANGO_SETTINGS_MODULE": "site_settings"}
+    for arguments, warnings in [(["load"], 0), ([], 1)]:
+        command = [sys.executable, "-c", script, *arguments]
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, check=True)
+        assert (done.stdout, done.stderr.count("DJANGO_SETTINGS_MODULE is ignored")) == (
+            "tidelog\n",
+            warnings,
+        )

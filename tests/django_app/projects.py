@@ -19,8 +19,16 @@ from tests.docs.page import assert_shown
 PAGE = ROOT / "docs" / "how-to" / "django.md"
 PYTHON = os.environ.get("TIDELOG_TEST_DJANGO_PYTHON", sys.executable)
 """`make django` names one with Django 6."""
-_CHECK = 'import shop.asgi, orders.jobs, django.core.management as m; m.call_command("check")'
-"""Loads what the page adds after its last command."""
+_CHECK = """if True:
+    import asyncio, shop.asgi, orders.jobs, django.core.management
+    django.core.management.call_command("check")
+    sent = asyncio.Queue()
+    headers = [(b"host", b"localhost"), (b"accept", b"text/html")]
+    scope = {"type": "http", "method": "GET", "path": "/jobs/", "headers": headers}
+    asyncio.run(shop.asgi.application(scope, None, sent.put))
+    assert (b"location", b"/admin/login/?next=/jobs/") in sent.get_nowait()["headers"]
+"""
+"""Tries what the page adds after its last command."""
 
 
 def database(dsn):

@@ -98,7 +98,8 @@ def test_handlers_do_not_import_django():
     script = """if True:
         import asyncio, sys
         from tidelog import App
-        from tidelog.testing import Harness
+        from tidelog.cli.session import read_settings
+        from tidelog.testing import Harness, SyncHarness
 
         app = App()
         plain = app.job("plain")(lambda: 1)
@@ -113,6 +114,8 @@ def test_handlers_do_not_import_django():
                 assert [h.job(job_id).state for job_id in jobs] == ["Succeeded"] * 2
 
         asyncio.run(run())
+        SyncHarness(app).open().close()
+        read_settings()
         assert not {"django", "asgiref"} & sys.modules.keys()
         import django.db  # without settings
         asyncio.run(run())

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("tidelog.cli")
 
 _DJANGO_APP: Final = "tidelog.django"
+_DJANGO_VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
 _TIDELOG: Final = str(Path(__file__).parents[1])
 
 
@@ -76,15 +77,24 @@ def django_project() -> Project | None:
 
     It is only called when the settings are needed: an application may prepare the environment before.
     """
+    name = os.environ.get(_DJANGO_VARIABLE)
     loaded = getattr(sys.modules.get("django.conf"), "settings", None)
-    if loaded is None or not loaded.configured:
-        name = os.environ.get("DJANGO_SETTINGS_MODULE")
-        if not name or find_spec("django") is None or not _load_django_settings(name):
-            return None
+    is_loaded = loaded is not None and loaded.configured
+    if name == "" or not (is_loaded or (name and find_spec("django") and _load_django_settings(name))):
+        return None
     if not any(app.startswith(_DJANGO_APP) for app in sys.modules["django.conf"].settings.INSTALLED_APPS):
         return None
     project: Project = import_module(f"{_DJANGO_APP}.configuration").DjangoProject()
     return project
+
+
+def ignore_django_project() -> None:
+    """In this process and its children. A demonstration would take the jobs in the project's outbox."""
+    from tidelog.settings import use_project
+
+    if _DJANGO_VARIABLE in os.environ:
+        os.environ[_DJANGO_VARIABLE] = ""
+        use_project(django_project)
 
 
 @cache
@@ -94,7 +104,7 @@ def _load_django_settings(name: str) -> bool:
     try:
         _ = import_module("django.conf").settings.INSTALLED_APPS
     except Exception as error:  # noqa: BLE001  the settings are the application's code
-        logger.warning("DJANGO_SETTINGS_MODULE is ignored. %s", _import_failed(name, error))
+        logger.warning("%s is ignored. %s", _DJANGO_VARIABLE, _import_failed(name, error))
         return False
     return True
 

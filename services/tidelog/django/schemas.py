@@ -25,8 +25,11 @@ def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = No
 
     Tests change only the database that is migrated: the others may not be test databases.
     """
+    from tidelog.django.project import project_app
+
     try:
-        aliases, settings = outbox_aliases(), Settings()
+        # Not `App.settings`, which would keep the names that databases have before the tests rename them.
+        aliases, settings = outbox_aliases(), project_app()._settings or Settings()  # noqa: SLF001
         is_first = using == (aliases or [DEFAULT_DB_ALIAS])[0]
         is_installed = is_first and (not is_testing() or is_in_databases(settings))
         if is_installed:

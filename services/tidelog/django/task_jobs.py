@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from traceback import format_exception
@@ -28,6 +29,7 @@ from tidelog.django.task_api import (
 from tidelog.django.task_results import django_time, new_result
 from tidelog.handler.context import JobContext
 from tidelog.handler.failure import next_due
+from tidelog.handler.signature import DefinitionError
 from tidelog.retry import BY_POLICY, Retry
 from tidelog_events.identity import queue_name
 
@@ -56,8 +58,10 @@ def add_tasks(app: App, aliases: list[str]) -> None:
         if path not in known:
             backend = backends.get(task.backend, backends[aliases[0]])
             retry = backend.retry_of(task)
-            declare = app.job(path, queue=task.queue_name, retry=retry, timeout=backend.timeout_of(task))
-            declare(_handler(task, type(backend), retry))
+            # Only a task of another backend can be invalid here, and `using` would refuse it.
+            with suppress(DefinitionError):
+                declare = app.job(path, queue=task.queue_name, retry=retry, timeout=backend.timeout_of(task))
+                declare(_handler(task, type(backend), retry))
     app.registry.other_queues = sorted(
         {queue_name(name) for each in backends.values() for name in each.queues}
     )

@@ -73,15 +73,14 @@ class CallerThread(Executor):
         """Run a plain handler. False if the thread does not wait for the harness, or has another one."""
         if not self._is_waiting or self.attempt is not None:
             return False
-
-        def run() -> None:
-            work()
-            if self._attempt is attempt:
-                self._attempt = None
-
         self._attempt = attempt
-        self._work.put(run)
+        self._work.put(work)
         return True
+
+    def release(self, attempt: VirtualAttempt) -> None:
+        """The function of an attempt has returned. The attempt may continue on the event loop."""
+        if self._attempt is attempt:
+            self._attempt = None
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()

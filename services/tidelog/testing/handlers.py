@@ -108,6 +108,8 @@ class VirtualExecutor(HandlerExecutor):
     def _leave_thread(self, attempt: VirtualAttempt) -> None:
         if attempt in self._in_threads:
             self._in_threads.remove(attempt)
+        if self._caller is not None:
+            self._caller.release(attempt)
         self._wake.set()
 
     def raised(self, grant: Grant, error: BaseException) -> None:

@@ -18,6 +18,7 @@ django.setup()
 
 import httpx
 from django.contrib.auth.models import Permission, User
+from django.core import mail
 from django.core.asgi import get_asgi_application
 from django.core.management import call_command
 from django.db import connection, connections, transaction
@@ -40,6 +41,9 @@ def finished(result):
         time.sleep(0.02)
         result.refresh()  # would raise if the result were unknown for a moment
     return result
+
+
+mail.outbox = []  # as the e-mail backend `locmem` does on a staging server
 
 
 class Running(TestCase):

@@ -2,7 +2,6 @@ import asyncio
 
 from orders.api import task
 from orders.models import Order
-from tidelog import Retry
 
 
 @task
@@ -25,7 +24,7 @@ def fail():
     raise Order.DoesNotExist("no such order")
 
 
-@task(takes_context=True, retry=Retry(2, [0]))
+@task(takes_context=True, backend="twice")
 def flaky(context):
     if context.attempt == 1:
         raise ValueError("not yet")
@@ -35,6 +34,15 @@ def flaky(context):
 @task(backend="patient")
 async def slow():
     await asyncio.sleep(10)
+
+
+@task(backend="inline")
+def usually_inline():
+    return "moved"
+
+
+@task(backend="inline", queue_name="no name for Tidelog")
+def always_inline(): ...
 
 
 @task

@@ -2,6 +2,7 @@
 
 # ruff: noqa: PT009, PT027
 
+import asyncio
 import logging
 import pickle
 import threading
@@ -9,7 +10,9 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from io import StringIO
+from unittest import mock, skipIf
 
+import django
 from django.contrib.auth.models import Permission
 from django.core import checks
 from django.core.management import CommandError, call_command
@@ -20,14 +23,18 @@ from django.utils import timezone
 from orders import tasks
 from orders.api import InvalidTask, exceptions, signals, task
 from orders.api import tasks as api
-from orders.jobs import ship
+from orders.jobs import app, ship
 from orders.models import Order, Receipt
-from tidelog import TidelogError, outbox
-from tidelog.django import harness
+from tidelog import App, Retry, SettingsError, TidelogError, outbox
+from tidelog.django import harness, project
 from tidelog.monitor.access import Scope
 
 
 def plain_function(): ...
+
+
+async def own_options():
+    await asyncio.sleep(10)
 
 
 class Transactions:
@@ -194,13 +201,23 @@ class Tasks(SimpleTestCase):
     def test_mistakes(self):
         self.assertRaises(TypeError, tasks.echo.enqueue, object())
         self.assertRaises(ValueError, tasks.echo.enqueue, float("nan"))
-        for options in ({"retry": 3}, {"timeout": 0}, {"timeout": "soon"}, {"queue_name": "unknown"}):
-            self.assertRaises(InvalidTask, task(**options), plain_function)
+        self.assertRaises(InvalidTask, tasks.always_inline.using, backend="twice")
         self.h.assert_not_enqueued()
 
-    def test_a_task_of_django_6_can_be_pickled(self):
-        if api.__name__ == "django_tasks":
-            self.skipTest("the package cannot")
+    def test_a_task_of_another_backend(self):
+        assert self.run_task(tasks.usually_inline.using(backend="default")).return_value == "moved"
+
+    @skipIf(django.VERSION[:2] == (6, 0), "its decorator takes no further arguments")
+    def test_the_options_of_a_task(self):
+        for options in ({"retry": 3}, {"timeout": 0}, {"timeout": "soon"}):
+            self.assertRaises(InvalidTask, task(**options), own_options)
+        declared = task(retry=Retry(2, [1]), timeout=timedelta(seconds=3))(own_options)
+        self.h = self.enterContext(harness())
+        result = self.run_task(declared)
+        assert result.finished_at - result.started_at == timedelta(seconds=3 + 1 + 3)
+
+    @skipIf(django.VERSION < (6, 1), "earlier tasks cannot")
+    def test_a_task_can_be_pickled(self):
         assert pickle.loads(pickle.dumps(tasks.flaky)) == tasks.flaky  # noqa: S301
 
 
@@ -229,6 +246,19 @@ class Configuration(SimpleTestCase):
             ),
         ]:
             self.assertRegex(self.found(**settings), expected)
+
+    def test_a_project_with_several_applications_names_one(self):
+        found = project._found_apps  # noqa: SLF001
+        self.addCleanup(found.cache_clear)
+        found.cache_clear()
+        with mock.patch.object(tasks, "second", App(), create=True):
+            self.assertRaisesRegex(SettingsError, "orders.jobs:app, orders.tasks:second", harness)
+        for name in ("orders.jobs:app", "orders.jobs.app"):
+            with override_settings(TIDELOG={"APP": name}):
+                assert project.project_app() is app
+        for name in ("orders.jobs:ship", "orders.nothing:app"):
+            with override_settings(TIDELOG={"APP": name}):
+                self.assertRaisesRegex(SettingsError, name, harness)
 
     def test_call_command(self):
         printed, handlers = StringIO(), list(logging.root.handlers)

@@ -5,6 +5,8 @@ import os
 import sys
 from pathlib import Path
 
+import django
+
 from tidelog import Retry
 
 if os.environ.get("SHOP_DRIVER") == "psycopg2":
@@ -23,9 +25,12 @@ INSTALLED_APPS = [
     "tidelog.django",
 ]
 MIGRATION_MODULES = {"orders": None}
+_TASKS = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
 TASKS = {
     "default": {"BACKEND": "tidelog.django.Backend", "QUEUES": ["default", "mail"]},
     "patient": {"BACKEND": "tidelog.django.Backend", "OPTIONS": {"RETRY": Retry(3, [60]), "TIMEOUT": 5}},
+    "twice": {"BACKEND": "tidelog.django.Backend", "OPTIONS": {"retry": Retry(2, [0])}},
+    "inline": {"BACKEND": f"{_TASKS}.backends.immediate.ImmediateBackend", "QUEUES": []},
 }
 
 _given = json.loads(os.environ.get("SHOP_SETTINGS", "{}"))
