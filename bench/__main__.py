@@ -20,9 +20,11 @@ from bench.installation import EMBEDDED, KAFKA, addresses, installed
 from bench.machine import this_machine
 from bench.measures import MEASURES, Load, core
 from bench.report import Report, to_facts, to_json, to_table
+from bench.steps import STEP_MEASURES
 from tidelog_events.errors import TidelogError
 
-Name = StrEnum("Name", {name: name for name in ("core", "encryption", *MEASURES)})  # type: ignore[misc]  # not literals
+_MEASURES = {**MEASURES, **STEP_MEASURES}
+Name = StrEnum("Name", {name: name for name in ("core", "encryption", *_MEASURES)})  # type: ignore[misc]  # not literals
 
 _stderr = Console(stderr=True)
 
@@ -78,7 +80,7 @@ async def _measure(names: list[str], logs: list[str], load: Load, repeat: int) -
             for _ in range(repeat):
                 with _stderr.status(f"{name} on {log}"):
                     async with installed(log) as installation:
-                        values.append(await MEASURES[name](installation, load))
+                        values.append(await _MEASURES[name](installation, load))
             readings += _readings(name, log, values)
     return Report(machine, began, load.jobs, load.concurrency, logs, readings)
 

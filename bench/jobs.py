@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from statistics import median
 
 from tidelog import App, JobContext
 from tidelog_events.identity import QueueName
@@ -27,3 +28,29 @@ async def summary(ctx: JobContext) -> int:
 async def pickup() -> float:
     """Return the time, in milliseconds since 1970."""
     return time.time() * 1_000
+
+
+async def _reference(number: int) -> str:
+    return f"reference-{number:010}"
+
+
+@app.job("bench-stepper", queue=QUEUE)
+async def stepper(ctx: JobContext, count: int) -> tuple[float, float]:
+    """Return the median milliseconds of a step, and of an enqueue."""
+    steps, enqueues = [], []
+    for number in range(count):
+        began = time.perf_counter()
+        await ctx.step(f"step-{number}", _reference, number)
+        between = time.perf_counter()
+        await ctx.client.enqueue(noop.job(), delay=86_400)
+        steps.append(between - began)
+        enqueues.append(time.perf_counter() - between)
+    return median(steps) * 1_000, median(enqueues) * 1_000
+
+
+@app.job("bench-sleeper", queue=QUEUE)
+async def sleeper(ctx: JobContext) -> None:
+    """Record five steps, and sleep for a day."""
+    for number in range(5):
+        await ctx.step(f"step-{number}", _reference, number)
+    await ctx.sleep("nap", 86_400)

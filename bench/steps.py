@@ -1,0 +1,69 @@
+"""The measures of steps: what one costs, and what sleeping jobs cost an engine."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Final
+
+from bench.figures import Figure
+from bench.installation import Installation, running
+from bench.jobs import QUEUE, noop, sleeper, stepper
+from bench.measures import Load, Values
+from tidelog.client.client import Client
+from tidelog.log.topics import Topics
+
+_MAX_STEPS = 1_000
+_START_SECONDS = 600.0
+
+STEP = Figure("ctx.step, p50", "ms")
+STEP_ENQUEUE = Figure("awaited enqueue in the same handler, p50", "ms")
+STEP_RATIO = Figure("ctx.step, compared with that enqueue", "times", 1, 1)
+SLEEPING_MEMORY = Figure("sleeping jobs with five steps: memory of the engine", "B/job")
+SLEEPING_WARM = Figure("the same: start of an engine until its first reply", "ms")
+SLEEPING_COLD = Figure("the same, without its store", "ms")
+SLEEPING_EMPTY = Figure("the same, without jobs", "ms")
+
+
+async def _step(installation: Installation, load: Load) -> Values:
+    """One handler records steps and enqueues jobs in turns."""
+    async with installation.worker(load.concurrency) as worker:
+        watch = await installation.watch()
+        await installation.client.enqueue(stepper.job(min(load.jobs, _MAX_STEPS)))
+        [job] = await watch.succeeded(1, installation.engine, worker)
+    step, enqueue = job.output
+    return {STEP: step, STEP_ENQUEUE: enqueue, STEP_RATIO: step / enqueue}
+
+
+async def _sleeping(given: Installation, load: Load) -> Values:
+    """Let jobs record five steps and fall asleep. Then start other engines on them."""
+    topics = Topics(f"{given.topics.prefix}-sleeping")
+    await given.log.create_topics(topics.specs())
+    async with Client.open(given.log, topics) as client:
+        own = replace(given, topics=topics, client=client, folder=f"{given.folder}/sleeping")
+        async with _new_engine(own) as (installation, empty):
+            empty_bytes = installation.engine.memory_bytes
+            watch = await installation.watch()
+            await client.enqueue_many([*(sleeper.job() for _ in range(load.jobs)), noop.job()])
+            async with installation.worker(load.concurrency) as worker:  # it finishes its jobs when it stops
+                await watch.succeeded(1, installation.engine, worker)
+        async with _new_engine(own) as (installation, warm):
+            memory = (installation.engine.memory_bytes - empty_bytes) / load.jobs
+        shutil.rmtree(f"{own.folder}/store")
+        async with _new_engine(own) as (_, cold):
+            return {SLEEPING_MEMORY: memory, SLEEPING_WARM: warm, SLEEPING_COLD: cold, SLEEPING_EMPTY: empty}
+
+
+@asynccontextmanager
+async def _new_engine(installation: Installation) -> AsyncIterator[tuple[Installation, float]]:
+    """The installation with a new engine, and the milliseconds until that has replied."""
+    began = time.perf_counter()
+    async with running(["engine"], installation.address, installation.topics, installation.folder) as engine:
+        await installation.client.resume_queue(QUEUE, timeout=_START_SECONDS)
+        yield replace(installation, engine=engine), (time.perf_counter() - began) * 1_000
+
+
+STEP_MEASURES: Final = {"step": _step, "sleeping": _sleeping}
