@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, TypeAlias
 
-from tests.torture.history import History, check_handlers, check_parents
+from tests.torture.history import History, check_handlers, check_parents, check_steps
 from tests.torture.jobs import OBSERVED_STATES, expected_state
 from tests.torture.journal import Journal, Line, runs_of
 from tests.torture.limits import Limits
@@ -238,7 +238,9 @@ class Audit:
         if history.state is not expected and not (expected is None and history.state.is_terminal):
             self._report([f"{job_id} ended as {history.state}, not as {expected}"])
         self._report(check_parents(history, self._members.pop(job_id, ()), self._last_events))
-        self._report(check_handlers(history, runs_of(self._handler_lines.pop(job_id, ()))))
+        lines = self._handler_lines.pop(job_id, [])
+        self._report(check_handlers(history, runs_of(lines)))
+        self._report(check_steps(history, lines))
         self.counts[f"jobs: {history.state}"] += 1
         self.counts.update(f"leases: {end.TYPE}" for lease in history.leases for end in lease.ended_by)
         return history

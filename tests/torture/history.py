@@ -7,12 +7,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from tests.torture.journal import Ending, Run
+from tests.torture.jobs import SIGNAL, Kind
+from tests.torture.journal import Ending, Line, Run
 
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.states import LEGAL_STEPS, JobState
 from tidelog_events.transitions import (
+    CursorSaved,
     DeadLettered,
     Enqueued,
     JobEvent,
@@ -24,6 +26,7 @@ from tidelog_events.transitions import (
     Requeued,
     RetryScheduled,
     Returned,
+    StepRecorded,
     Succeeded,
 )
 
@@ -80,7 +83,8 @@ class History:
         is_end = isinstance(event, JobTransition) and (
             state is JobState.LEASED or isinstance(event, _ENDS_LEASE)
         )
-        if not is_end and not isinstance(event, LeaseRenewed):
+        is_fenced = isinstance(event, LeaseRenewed | StepRecorded | CursorSaved) and event.worker_id
+        if not is_end and not is_fenced:
             return
         if lease is None:
             yield "the job was never leased"
@@ -129,6 +133,27 @@ def check_parents(
             yield f"{history.job_id} waits for {parent_id}, which is not in the log"
         elif leased.sequence < end.sequence if leased.partition == end.partition else leased.at < end.at:
             yield f"{history.job_id} was leased before {parent_id} had ended"
+
+
+def check_steps(history: History, lines: Iterable[Line]) -> Iterator[str]:
+    """Find steps that ran again after their record, and signals that were lost."""
+    job_id = history.job_id
+    recorded: dict[str, StepRecorded] = {}
+    for event in history.events:
+        if isinstance(event, StepRecorded) and recorded.setdefault(event.name, event) is not event:
+            yield f"{job_id}: the step {event.name} was recorded twice"
+        awaits_signal = isinstance(event, Returned) and event.wait is not None and event.wait.name == SIGNAL
+        if awaits_signal and SIGNAL in recorded and event.due_time > event.at:
+            yield f"{job_id} waits for a signal that it has"
+    runs = [(line["step"], line["attempt"]) for line in lines if "step" in line]
+    for name, attempt in runs:
+        if name in recorded and attempt > recorded[name].attempt:
+            yield f"{job_id}: the step {name} ran again in attempt {attempt}"
+    for name, step in recorded.items():
+        if step.kind == "Step" and ((name, step.attempt) not in runs or int(step.value) != step.attempt):
+            yield f"{job_id}: the step {name} has a value that attempt {step.attempt} did not return"
+    if f"/{Kind.STEPPED}." in job_id and (SIGNAL not in recorded or recorded[SIGNAL].kind != "Signal"):
+        yield f"{job_id} has not got its signal"
 
 
 def check_handlers(history: History, runs: Iterable[Run]) -> Iterator[str]:

@@ -29,6 +29,8 @@ QUEUES: Final = tuple(QueueName(f"torture-{number}") for number in range(6))
 RETRY: Final = Retry(max_attempts=1_000, delays=[0.1, 0.5])
 """An expired lease counts as an attempt, and faults must not use up the attempts of a job."""
 
+SIGNAL: Final = "go"
+
 OBSERVED_STATES: Final = frozenset({JobState.SUCCEEDED, JobState.DEAD_LETTERED, JobState.CANCELLED})
 
 app = App()
@@ -53,6 +55,8 @@ class Kind(StrEnum):
     BATCH = "batch"
     SPREADING = "spreading"
     """The first member of a batch. Its success starts the jobs in `follow_ups_of`."""
+    STEPPED = "stepped"
+    """It records steps, sleeps, and waits for a signal that the client sends."""
 
 
 _END_STATES: Final = {
@@ -165,6 +169,23 @@ async def spread(ctx: JobContext, seconds: float) -> int:
             request = run_async.job(seconds=0.0)
             ctx.follow_up(request, queue=queue, key=key, same_batch=queue == ctx.queue)
         await _work(ctx, seconds)
+        return ctx.attempt
+
+
+async def _step(ctx: JobContext, name: str, seconds: float) -> int:
+    Journal(Path(os.environ[HANDLER_JOURNAL])).write(job_id=ctx.job_id, attempt=ctx.attempt, step=name)
+    await _work(ctx, seconds)
+    return ctx.attempt
+
+
+@app.job(Kind.STEPPED, queue=QUEUES[0], retry=RETRY)
+async def run_in_steps(ctx: JobContext, seconds: float) -> int:
+    with _recorded(ctx):
+        await asyncio.gather(*(ctx.step(name, _step, ctx, name, seconds / 3) for name in "ab"))
+        ctx.save_cursor(ctx.attempt)
+        await ctx.sleep("nap", seconds / 3)
+        await ctx.wait_for(SIGNAL, timeout=86_400)
+        await ctx.step("c", _step, ctx, "c", seconds / 3)
         return ctx.attempt
 
 

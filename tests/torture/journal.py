@@ -63,6 +63,8 @@ def runs_of(lines: Iterable[Line]) -> list[Run]:
     called: list[tuple[JobId, int, int]] = []
     endings: dict[tuple[JobId, int, int], Ending] = {}
     for line in lines:
+        if "step" in line:
+            continue
         run = (JobId(line["job_id"]), line["attempt"], line["pid"])
         if "ending" in line:
             endings[run] = Ending(line["ending"])

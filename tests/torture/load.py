@@ -8,10 +8,12 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
+from math import inf
 from typing import Final
 
 from tests.torture.audit import Audit
-from tests.torture.jobs import QUEUES, RETRY, Kind, follow_ups_of
+from tests.torture.jobs import QUEUES, RETRY, SIGNAL, Kind, follow_ups_of
 
 from tidelog import Retry
 from tidelog.client.client import Client
@@ -35,7 +37,7 @@ _RETRY_SECONDS: Final = 0.1
 _MUCH_LATER: Final = 24 * 3_600.0
 _CATCH_UP_SECONDS: Final = 5.0
 _PAUSE_EVERY_SECONDS: Final = 10.0
-_OWN_HANDLERS: Final = {Kind.THREAD, Kind.FLAKY, Kind.FAILING, Kind.SPREADING}
+_OWN_HANDLERS: Final = {Kind.THREAD, Kind.FLAKY, Kind.FAILING, Kind.SPREADING, Kind.STEPPED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,8 @@ class LoadClient:
         self._rate = rate
         self._mix = mix
         self._jobs = 0
+        self._signals: dict[str, float] = {}
+        """When to signal each job: before its wait, or during it."""
 
     async def run(self, stop: asyncio.Event) -> None:
         """Enqueue jobs until `stop` is set, and return when all of them are acknowledged."""
@@ -88,10 +92,20 @@ class LoadClient:
                     await self._control(self._client.cancel, job.job_id)
                 elif f"/{Kind.BATCH}." in job.job_id:
                     await self._control(self._client.close_batch, job.job_id)
+                elif f"/{Kind.STEPPED}." in job.job_id:
+                    self._signals[job.job_id] = time.monotonic() + self._rng.uniform(-1, 3)
+            await self._send_signals(until=time.monotonic())
             if self._rate is not None:
                 now = time.monotonic()
                 next_at = max(next_at, now - _CATCH_UP_SECONDS) + len(batch) / self._rate
                 await pause(stop, max(0.0, next_at - now))
+
+        await self._send_signals(until=inf)
+
+    async def _send_signals(self, *, until: float) -> None:
+        for job_id in [job_id for job_id, at in self._signals.items() if at <= until]:
+            await self._control(partial(self._client.signal_job, name=SIGNAL), job_id)
+            del self._signals[job_id]
 
     async def _enqueue(self, batch: Sequence[NewJob]) -> None:
         self._audit.sent(_with_follow_ups(job.job_id for job in batch))
@@ -157,6 +171,8 @@ class LoadClient:
             batch += [
                 self._job(queue, kind, concurrency_key=key) for kind in (*[Kind.ASYNC] * 3, Kind.HURRIED)
             ]
+        if self._rng.random() < 0.3:
+            batch.append(self._job(queue, Kind.STEPPED))
         return batch
 
     def _queue_of_child(self, queue: str) -> str:
