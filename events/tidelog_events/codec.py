@@ -30,6 +30,7 @@ from tidelog_events.replies import (
     ReportReply,
     Result,
     SignalReply,
+    StepReply,
     TriggerReply,
 )
 from tidelog_events.transitions import TRANSITION_CLASSES, Transition
@@ -48,6 +49,8 @@ REPLIES: Final[dict[str, type[Reply]]] = {
     "report": ReportReply,
     "trigger_schedule": TriggerReply,
     "signal": SignalReply,
+    "record_step": StepReply,
+    "signal_job": StepReply,
 }
 """The replies with fields of their own, by the type of the command. All others are a plain `Reply`."""
 _RESULTS: Final = frozenset(map(str, Result))

@@ -12,6 +12,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.states import JobState
+from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections import apply
 from tidelog_projections.postgres.connection import SCHEMA, STATEMENT_SECONDS, Postgres
@@ -26,6 +27,7 @@ from tidelog_projections.read.queries import ControlRequest, HistoryStep
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables import failures, idempotency, schedules, statistics, workers, workflows
 from tidelog_projections.tables.history import History
+from tidelog_projections.tables.job_steps import job_steps
 from tidelog_projections.tables.jobs import LiveJobs
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
@@ -245,6 +247,10 @@ class Projection:
     async def history(self, job_id: JobId) -> list[HistoryStep]:
         """The newest 64 steps of a job, oldest first. Empty if the job does not exist."""
         return await self._find(lambda connection: queries.history(connection, job_id))
+
+    async def steps(self, job_id: JobId) -> list[StepRecord]:
+        """What the handler of a job has recorded, in that order. Empty if the job does not exist."""
+        return await self.read(job_steps, job_id)
 
     async def cancel_requests(self, job_id: JobId) -> list[ControlRequest]:
         """The newest 64 cancel requests to the worker of a job, oldest first."""

@@ -30,7 +30,7 @@ import asyncio
 import os
 import time
 
-from tidelog import App, JobContext, ObserverContext
+from tidelog import App, GiveUp, JobContext, ObserverContext, Snooze
 
 app = App()
 not_an_app = 1
@@ -82,6 +82,17 @@ def hang() -> None:
 @app.job("twice", queue="greetings")
 async def twice(ctx: JobContext, parent: str) -> str:
     return 2 * str(await ctx.dependency_output(parent))
+
+
+@app.job("order", queue="greetings")
+async def order(ctx: JobContext) -> None:
+    await ctx.step("charge", str, f"card-{ctx.attempt}")
+    if ctx.cursor is None:
+        ctx.save_cursor("polled")
+        raise Snooze(delay=3600)
+    await ctx.sleep("nap", 3600)
+    if not await ctx.wait_for("<ok>", bool, timeout=3600):
+        raise GiveUp("refused")
 
 
 @app.observer("watch", states=["Succeeded", "DeadLettered"], queue="watched", timeout=5)

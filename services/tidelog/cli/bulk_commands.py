@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 _SHOWN: Final = 10
 """How many jobs are named that could not be changed."""
 _Action: TypeAlias = Literal["cancel", "requeue", "purge", "rerun"]
+_ONLY_FOR: Final = {"generation": "rerun", "from_step": "requeue", "fresh": "requeue"}
+"""The options that only one of the commands has."""
 
 
 def _for_many(name: _Action, done: str, description: str) -> Callable[..., Coroutine[None, None, None]]:
@@ -82,6 +84,10 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
                 "the next number.",
             ),
         ] = None,
+        from_step: Annotated[
+            str | None, typer.Option(metavar="NAME", help="Run this step and the later ones again.")
+        ] = None,
+        fresh: Annotated[bool, typer.Option("--fresh", help="Run all steps again.")] = False,
         timeout: TimeoutOption = 10.0,
         as_json: JsonOption = False,
     ) -> None:
@@ -95,6 +101,9 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
                 f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit"
                 f"{'' if name == 'rerun' else ', --dry-run'} and --snapshot need filters."
             )
+        steps = {"from_step": from_step, "fresh": fresh} if from_step is not None or fresh else {}
+        if steps and (job_id is None or (from_step is not None and fresh)):
+            raise UsageError("--from-step and --fresh need a job id, and exclude each other.")
         settings = read_settings()
         if job_id is None:
             if snapshot is not None and limit and not dry_run:
@@ -108,14 +117,13 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             await _rerun_one(settings, job_id, actor, generation, timeout, dry_run=dry_run, as_json=as_json)
             return
         async with open_client(settings) as client:
-            reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout)
+            reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps)
         print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
 
     command.__doc__ = description
-    if name != "rerun":  # Typer reads the options from the signature
-        signature = inspect.signature(command, eval_str=True)
-        others = [each for each in signature.parameters.values() if each.name != "generation"]
-        command.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
+    signature = inspect.signature(command, eval_str=True)  # Typer reads the options from it
+    own = [each for each in signature.parameters.values() if _ONLY_FOR.get(each.name, name) == name]
+    command.__signature__ = signature.replace(parameters=own)  # type: ignore[attr-defined]
     return command
 
 

@@ -99,6 +99,7 @@ from tidelog_events.replies import Reply, Result, SignalReply, StepReply, Trigge
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
+from tidelog_events.steps import JobStep
 from tidelog_events.wire import plain
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
 from tidelog_projections.read.jobs import JobFilter
@@ -1030,6 +1031,13 @@ class Client:
         known = check_job_id(job_id)
         record = await (await self._reads.current(self._partition_of(known), timeout)).job(known)
         return None if record is None else await self._readable(record)
+
+    async def steps(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> list[JobStep]:
+        """Read the steps, sleeps and signals of a job, as `get` reads a job, in the order of recording."""
+        timeout = in_seconds(timeout)
+        known = check_job_id(job_id)
+        found = await (await self._reads.current(self._partition_of(known), timeout)).steps(known)
+        return [JobStep(step.name, step.kind, loads(step.value), step.attempt, step.at) for step in found]
 
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until a job has ended, successfully or not: check its `state`.

@@ -13,6 +13,7 @@ from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, Sc
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
+from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.read.jobs import JobFilter, JobPage
 
@@ -33,6 +34,10 @@ class ReadModel(Protocol):
 
     async def history(self, job_id: JobId) -> list[HistoryStep]:
         """The steps of a job, oldest first."""
+        ...
+
+    async def steps(self, job_id: JobId) -> list[StepRecord]:
+        """The steps of a job, in the order of recording."""
         ...
 
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:

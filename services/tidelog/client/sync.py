@@ -23,6 +23,7 @@ from tidelog_events.identity import DEFAULT_QUEUE, ClientId
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Reply
 from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.steps import JobStep
 from tidelog_events.workflow_record import WorkflowRecord
 from tidelog_projections.postgres.paging import DEFAULT_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobPage, JobSummary
@@ -791,6 +792,10 @@ class SyncClient(BlockingClient):
         Raises:
             ProjectionBehind: Postgres did not show these effects within `timeout` seconds."""
         return self._call(Client.get, job_id=job_id, timeout=timeout)
+
+    def steps(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> list[JobStep]:
+        """Read the steps, sleeps and signals of a job, as `get` reads a job, in the order of recording."""
+        return self._call(Client.steps, job_id=job_id, timeout=timeout)
 
     def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until a job has ended, successfully or not: check its `state`.

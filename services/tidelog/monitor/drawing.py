@@ -137,13 +137,29 @@ class Attempt:
     worker_id: str | None
     ended_by: HistoryStep | None
 
+    @property
+    def began_wait(self) -> bool:
+        """Whether it ended in a wait. Otherwise a worker returns a job at once, or gives a reason."""
+        end = self.ended_by
+        return end is not None and end.type == "returned" and not end.error and (end.due_time or 0) > end.at
+
+
+def _axis(steps: Sequence[HistoryStep], now: Instant) -> tuple[Instant, int]:
+    """The beginning and the length of a job's life."""
+    return steps[0].at, max((steps[-1].at if steps[-1].state.is_terminal else now) - steps[0].at, 1)
+
+
+def marks(steps: Sequence[HistoryStep], times: Iterable[Instant], now: Instant) -> list[float]:
+    """The positions of times on the axis of `attempts`, except for those before its history."""
+    begin, length = _axis(steps, now)
+    return [min(_WIDTH * (at - begin) / length, _WIDTH) for at in times if at >= begin]
+
 
 def attempts(steps: Sequence[HistoryStep], now: Instant) -> list[Attempt]:
     """The attempts in a job's history, and the wait for the next one."""
     if not steps:
         return []
-    begin, is_over = steps[0].at, steps[-1].state.is_terminal
-    length = max((steps[-1].at if is_over else now) - begin, 1)
+    (begin, length), is_over = _axis(steps, now), steps[-1].state.is_terminal
 
     def bar(start: Instant, end: Instant, least: float = 0.0) -> tuple[float, float]:
         width = min(max(_WIDTH * (end - start) / length, least), _WIDTH)

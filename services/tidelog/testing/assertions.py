@@ -120,7 +120,7 @@ class Assertions(ABC):
     def _history(self, record: JobRecord) -> str:
         lines = [
             f"{format_instant(step.at)}  {step.TYPE}, attempt {step.attempt}{_why(step)}"
-            for step in self._ledger.steps(record.job_id)
+            for step in self._ledger.history(record.job_id)
         ]
         cause = f"\nIts cause: {_truncated(record.terminal_cause)}" if record.terminal_cause else ""
         return _list(f"Its history ({record.wire_name}, on {record.queue}):", lines) + cause

@@ -27,6 +27,7 @@ from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply, Reply
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.states import JobState
+from tidelog_events.steps import StepRecord
 from tidelog_events.transitions import JobTransition, Leased
 from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
@@ -97,13 +98,16 @@ class VirtualReadModel:
 
     async def history(self, job_id: JobId) -> list[HistoryStep]:
         steps: list[HistoryStep] = []
-        for ordinal, step in enumerate(self._engine.ledger.steps(job_id)):
+        for ordinal, step in enumerate(self._engine.ledger.history(job_id)):
             row: dict[str, Any] = {
                 field.name: getattr(step, field.name, None) for field in fields(HistoryStep)
             }
             row.update(ordinal=ordinal, type=step.TYPE)
             steps.append(HistoryStep(**row))
         return steps
+
+    async def steps(self, job_id: JobId) -> list[StepRecord]:
+        return self._engine.ledger.steps(job_id)
 
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:
         """Let virtual time pass until a job has ended. In a handler, wait until the test lets time pass."""
@@ -135,7 +139,7 @@ class VirtualReadModel:
     async def page(self, filters: JobFilter, *, limit: int, after: str | None) -> JobPage:
         check_limit(limit)
         ledger, is_latest = self._engine.ledger, filters.order is JobOrder.LATEST
-        summaries = (_summary(record, ledger.steps(record.job_id)) for record in ledger.jobs())
+        summaries = (_summary(record, ledger.history(record.job_id)) for record in ledger.jobs())
         found = sorted(
             (job for job in summaries if _matches(job, filters)),
             key=lambda job: (job.at, job.job_id),

@@ -21,15 +21,18 @@ from tidelog_events.record import JobRecord
 from tidelog_events.replies import AnyReply
 from tidelog_events.schedule_record import ScheduleRecord, ScheduleView
 from tidelog_events.states import JobState
+from tidelog_events.steps import StepRecord
 from tidelog_events.transitions import (
     Enqueued,
     JobEvent,
     JobTransition,
     Purged,
+    Requeued,
     ScheduleEvent,
     SchedulePut,
     ScheduleRemoved,
     ScheduleTicked,
+    StepRecorded,
     Transition,
 )
 from tidelog_events.wire import derive, plain
@@ -179,7 +182,20 @@ class Ledger:
         """All `enqueued` events, also of purged jobs."""
         return (event for event in self.events if isinstance(event, Enqueued))
 
-    def steps(self, job_id: JobId) -> list[JobTransition]:
+    def steps(self, job_id: JobId) -> list[StepRecord]:
+        """The recorded steps of a job. There are none if it was purged."""
+        steps: list[StepRecord] = []
+        for fact in self._facts[job_id] if job_id in self._records else ():
+            match fact:
+                case Enqueued():
+                    steps.clear()
+                case StepRecorded():
+                    steps.append(derive(StepRecord, fact))
+                case Requeued(kept_steps=int(kept)):
+                    del steps[kept:]
+        return steps
+
+    def history(self, job_id: JobId) -> list[JobTransition]:
         """The transitions of a job, and of earlier jobs with the same id."""
         return [plain(fact) for fact in self._facts.get(job_id, ()) if isinstance(fact, JobTransition)]
 

@@ -266,6 +266,8 @@ class Harness(Assertions):
     purge = _of_client(Client.purge)
     close_batch = _of_client(Client.close_batch)
     signal = _of_client(Client.signal)
+    signal_job = _of_client(Client.signal_job)
+    steps = _of_client(Client.steps)
     pause = _of_client(Client.pause_queue)
     resume = _of_client(Client.resume_queue)
     limit = _of_client(Client.set_concurrency_limit)
@@ -312,7 +314,7 @@ class Harness(Assertions):
 
     def history(self, job_id: str) -> list[JobTransition]:
         """The transitions of a job, also of a purged one: `[step.TYPE for step in h.history(job_id)]`."""
-        return self._ledger.steps(check_job_id(job_id))
+        return self._ledger.history(check_job_id(job_id))
 
     def transitions(self) -> list[Transition]:
         """All events in the log, in order."""

@@ -44,6 +44,8 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.steps import StepRecord
+from tidelog_events.wire import to_wire
 from tidelog_projections.read import queries
 from tidelog_projections.read.queries import ControlRequest, HistoryStep, RelatedJob
 from tidelog_projections.read.upcoming import ticks_from
@@ -104,6 +106,27 @@ async def history(queue: Queue, key: Key, request: Request, access: Viewer) -> R
     view = history_view(job_id, steps, await projection.cancel_requests(job_id))
     return json_response(
         {**view, "transitions": [visible(access, step, queue) for step in view["transitions"]]}
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedSteps:
+    """The steps, sleeps and signals of a job, in the order of recording."""
+
+    job_id: str
+    steps: list[StepRecord]
+
+
+@V1.get("/jobs/{queue}/{key}/steps", operation_id="steps", responses=returns(RecordedSteps))
+async def recorded_steps(queue: Queue, key: Key, request: Request, access: Viewer) -> Response:
+    """What the handler of a job has recorded. The values need the scope `sensitive`."""
+    job_id = check_job_id(f"{queue}/{key}")
+    projection = await connections_of(request).projection()
+    found = await projection.steps(job_id)
+    if not found and await projection.job(job_id) is None:
+        raise _no_job(job_id)
+    return json_response(
+        {"job_id": job_id, "steps": [visible(access, to_wire(each), queue) for each in found]}
     )
 
 
