@@ -56,6 +56,9 @@ def resolve_dependents(decision: Decision, ended: Job) -> None:
     if ended.order_key is not None:  # no job of the cascade has one
         release_next(decision, ended)
     state = decision.state
+    is_parent = ended.job_id in state.waiting_by_parent or ended.job_id in state.remote_by_parent
+    if not is_parent and ended.member_of is None:
+        return
     parents = deque([ended])
     while parents:
         parent = parents.popleft()

@@ -190,8 +190,9 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
         if job.concurrency_key is not None:
             state.queue(job.queue).unblock_next(job.concurrency_key)
         if job.state.is_terminal:
-            for parent in state.jobs.local_parents(job):
-                state.retained.remove_reference(parent, state.now)
+            if job.parents:
+                for parent in state.jobs.local_parents(job):
+                    state.retained.remove_reference(parent, state.now)
             if job.unique_key is not None:
                 state.queue(job.queue).remove_holder(job.unique_key, job.job_id)
             if job.batch is not None:

@@ -55,7 +55,7 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
         return RowResult.STALE_LEASE
     follow_ups: tuple[JobId, ...] = ()
     wait = None
-    if isinstance(row, Success):
+    if type(row) is Success:
         if len(row.output) > MAX_OUTPUT_BYTES:
             return RowResult.OUTPUT_TOO_LARGE
         if row.follow_ups:

@@ -117,19 +117,20 @@ class CommitBatch:
             self._count_change(state, key)
         if type(event) is Enqueued and event.member_of is not None:
             self._count_change(state, event.member_of)
-        self._append(self._transitions_topic, self._partition, key.encode(), encode(event))
+        encoded_key, value = key.encode(), encode(event)
+        self._records.append(_new_record((self._transitions_topic, self._partition, encoded_key, value, ())))
+        self.size += len(encoded_key) + len(value)
 
     def _count_change(self, state: PartitionState, key: str) -> None:
         """Count the large fields of a job or schedule whose state entry will be written again."""
         if key in self._changed:
             return
-        job, schedule = state.jobs.get(JobId(key)), state.schedules.get(ScheduleId(key))
-        if job is not None and key in state.jobs.changed:
+        if key in state.jobs.changed and (job := state.jobs.get(JobId(key))) is not None:
             self._changed.add(key)
             self.size += len(job.payload) + len(job.output) + (0 if job.journal is None else job.journal.size)
-        if schedule is not None:
+        if key in state.schedules:
             self._changed.add(key)
-            self.size += len(schedule.payload)
+            self.size += len(state.schedules[ScheduleId(key)].payload)
 
     def announce_takeover(self, position: int) -> None:
         """Write a `hello` to all partitions of `replies`. Workers then repeat their parked claims."""
