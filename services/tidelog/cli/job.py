@@ -49,7 +49,7 @@ async def job(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption 
     found = await decrypted(found, encryption, settings)
     view = job_view(found)
     if view is None:
-        raise _not_found(valid_id)
+        raise job_not_found(valid_id)
     if found.archived is not None:
         purged_at = format_time(found.archived.purged_at)
         print_message(f"tidelog: {valid_id} was purged at {purged_at}. This is its record in the archive.")
@@ -121,7 +121,8 @@ def _print_job(found: JobDiagnostics) -> None:
         print_record(archived.record, more)
 
 
-def _not_found(job_id: JobId) -> CommandFailed:
+def job_not_found(job_id: JobId) -> CommandFailed:
+    """The error for an id that Postgres does not have."""
     return CommandFailed(
         "NotFound",
         f"There is no job {job_id!r}. It was never enqueued, or it was purged after it ended. To "
@@ -185,7 +186,7 @@ async def _history_from_postgres(settings: Settings, job_id: JobId, *, as_json: 
         await catch_up(settings, projection, queue_of(job_id))
         steps = await projection.history(job_id)
         if not steps and await projection.job(job_id) is None:
-            raise _not_found(job_id)
+            raise job_not_found(job_id)
         view = history_view(job_id, steps, await projection.cancel_requests(job_id))
     if not steps:
         print_message(
@@ -245,6 +246,8 @@ def _detail(event: Mapping[str, Json]) -> str:
         return cause
     if event.get("type") == "signalled":
         return f"signal {_text(event, 'key')}"
+    if name := _text(event, "name"):
+        return f"{_text(event, 'kind').lower()} {name}"
     if parent := _text(event, "parent_id"):
         return f"{parent} ended {_text(event, 'parent_state')}, {_text(event, 'parents_remaining')} remaining"
     if expiry := _text(event, "lease_expiry"):

@@ -14,7 +14,7 @@ from tidelog.clock import wall_clock
 from tidelog.encryption.envelope import Envelope
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.access import Scope
-from tidelog.monitor.drawing import attempts
+from tidelog.monitor.drawing import attempts, marks
 from tidelog.monitor.operations import prepare_rerun, submit
 from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.problems import Problem
@@ -79,6 +79,8 @@ async def job(page: Page) -> Variables:
         "steps": projection.history(job_id),
         "cancel_requests": projection.cancel_requests(job_id),
         "attempts": partial(attempts, now=now),
+        "marks": partial(marks, now=now),
+        "recorded": projection.steps(job_id),
         "last_error": read_last_error(),
         "split_detail": split_detail,
         "parents": _related(page, projection, queries.parents, job_id),
