@@ -73,6 +73,7 @@ class _Head(msgspec.Struct):
 
 
 _head: Final = msgspec.json.Decoder(_Head)
+_enqueue_replies: Final = msgspec.json.Decoder(list[EnqueueReply])
 _array: Final = msgspec.json.Decoder(list[msgspec.Raw])
 
 
@@ -169,6 +170,18 @@ def decode_reply(raw: bytes | None) -> AnyReply | None:
     head = _read_head(raw)
     cls = _answer_class(head.type, head.result)
     return None if cls is None else _decode(cls, raw)
+
+
+def decode_enqueue_replies(raw: bytes | None) -> list[EnqueueReply] | None:
+    """Decode an array of replies to enqueues in one pass. None if the record has anything else."""
+    if raw is None or not raw.startswith(b"["):
+        return None
+    try:
+        replies = _enqueue_replies.decode(raw)
+    except (msgspec.MsgspecError, RecursionError):
+        return None
+    classes = {_answer_class(*head) for head in {(reply.type, reply.result) for reply in replies}}
+    return replies if classes == {EnqueueReply} else None
 
 
 def _answer_class(kind: object, result: object) -> type[AnyReply] | None:

@@ -12,7 +12,7 @@ from tidelog.client.inbox import Inbox, InboxNotStarted
 from tidelog.log.port import LogUnavailable, NewRecord, UnknownTopic
 from tidelog_events.codec import encode_reply
 from tidelog_events.identity import ClientId, CommandId, Partition, Sequence, partition_of
-from tidelog_events.replies import AnyReply, Hello, Reply, Result
+from tidelog_events.replies import AnyReply, EnqueueReply, Hello, InvalidReply, Reply, Result
 
 ME = ClientId("client-a")
 
@@ -75,6 +75,19 @@ async def test_other_records_are_skipped(log: ProbedLog, caplog: pytest.LogCaptu
     assert [record.getMessage().partition(" of ")[0] for record in caplog.records] == [
         f"Skipped record {offset}" for offset in range(len(malformed))
     ]
+
+
+async def test_each_reply_of_an_array_has_its_own_class(log):
+    inbox = await started(log)
+    head = {"command_id": "1", "type": "enqueue", "partition": 0, "sequence": 0}
+    accepted = EnqueueReply(**head, result=Result.OK, job_id="q/a")
+    invalid = InvalidReply(**head, result=Result.INVALID, field="queue", message="queue must be a string")
+    closed = Reply(**head | {"type": "close_batch"}, result=Result.CLOSED)
+    arrays = [[accepted, other] for other in (accepted, invalid, closed)]
+    for array in arrays:
+        await write(log, b"[%b]" % b",".join(map(encode_reply, array)))
+
+    assert await read_all(inbox, 6) == [each for array in arrays for each in array]
 
 
 async def test_read_needs_an_open_inbox(log: ProbedLog) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from tidelog.clock import Backoff
 from tidelog.log.port import Log, LogError, LogUnavailable, OffsetOutOfRange, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
-from tidelog_events.codec import Undecodable, decode_reply, values_in
+from tidelog_events.codec import Undecodable, decode_enqueue_replies, decode_reply, values_in
 from tidelog_events.identity import ClientId, partition_of
 from tidelog_events.replies import AnyReply
 
@@ -104,6 +104,9 @@ class Inbox:
         for record in records:
             # Many clients share a partition. Records without a key (`hello`) are for all of them.
             if record.key is not None and record.key != self._key:
+                continue
+            if replies := decode_enqueue_replies(record.value):
+                answers += replies
                 continue
             for value in values_in(record.value):
                 try:
