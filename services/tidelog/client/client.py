@@ -93,7 +93,7 @@ from tidelog_events.identity import (
 )
 from tidelog_events.identity import Sequence as EventSequence
 from tidelog_events.instants import format_instant
-from tidelog_events.jsontext import loads
+from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Reply, Result, SignalReply, StepReply, TriggerReply
 from tidelog_events.schedule_record import ScheduleView
@@ -743,6 +743,7 @@ class Client:
         name: str,
         payload: object = None,
         *,
+        data_key: str | None = None,
         actor: str | None = None,
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
@@ -753,6 +754,7 @@ class Client:
             job_id: the job.
             name: as in `ctx.wait_for`.
             payload: a JSON value, a model or a dataclass, of up to 64 KiB.
+            data_key: encrypts the payload, as in `NewJob`. It does not inherit that of the job.
             actor: who sends it.
             command_id: a repeated call with the same one returns `Ok` again. Random by default.
             timeout: seconds to wait for the reply.
@@ -770,9 +772,11 @@ class Client:
         timeout = in_seconds(timeout)
         command = check_command(SignalJob, job_id=job_id, name=name, actor=actor, command_id=command_id)
         try:
-            command.payload = value_type(Any).encode(payload)
+            text = value_type(Any).encode(payload)
         except UnfitValue as error:
             raise InvalidCommand("payload", f"payload {error}") from None
+        place = Place(f"signal:{name}", queue_of(command.job_id))
+        command.payload = JsonBytes(await encrypted_signal(self.cipher, text, place, data_key, timeout))
         what, size = f"signal {name!r} to {job_id}", len(command.payload)
         if size > MAX_STEP_BYTES:
             raise PayloadTooLarge(
@@ -1036,7 +1040,10 @@ class Client:
         """Read the steps, sleeps and signals of a job, as `get` reads a job, in the order of recording."""
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
-        found = await (await self._reads.current(self._partition_of(known), timeout)).steps(known)
+        model = await self._reads.current(self._partition_of(known), timeout)
+        found = await model.steps(known)
+        if self.cipher is not None and (job := await model.job(known)) is not None:
+            found = [await self.cipher.readable(step, job) for step in found]
         return [JobStep(step.name, step.kind, loads(step.value), step.attempt, step.at) for step in found]
 
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:

@@ -519,6 +519,7 @@ class SyncClient(BlockingClient):
         name: str,
         payload: object = None,
         *,
+        data_key: str | None = None,
         actor: str | None = None,
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
@@ -529,6 +530,7 @@ class SyncClient(BlockingClient):
             job_id: the job.
             name: as in `ctx.wait_for`.
             payload: a JSON value, a model or a dataclass, of up to 64 KiB.
+            data_key: encrypts the payload, as in `NewJob`. It does not inherit that of the job.
             actor: who sends it.
             command_id: a repeated call with the same one returns `Ok` again. Random by default.
             timeout: seconds to wait for the reply.
@@ -545,6 +547,7 @@ class SyncClient(BlockingClient):
             job_id=job_id,
             name=name,
             payload=payload,
+            data_key=data_key,
             actor=actor,
             command_id=command_id,
             timeout=timeout,

@@ -17,7 +17,8 @@ from tidelog.encryption.keys import Encryption
 from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, PostgresKeyStore, asking
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.specs import JobSignal
-from tidelog_events.transitions import Signalled
+from tidelog_events.steps import StepKind, StepValue
+from tidelog_events.transitions import Signalled, StepRecorded
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
@@ -27,6 +28,8 @@ _MAX_CACHED: Final = 10_000
 _FIELDS: Final = {
     "payload": "payload",
     "output": "output",
+    "value": "step",
+    "cursor": "cursor",
     "failure_detail": "traceback",
     "traceback": "traceback",
 }
@@ -122,11 +125,6 @@ class Cipher:
         self._cache[name, key.id] = _Cached(key, now + self._encryption.cache_seconds, erasure)
         return key
 
-    async def decrypt(self, text: bytes, place: Place) -> bytes:
-        """The value in an envelope, or a plain value as it is. Raises `Undecryptable`."""
-        envelope = Envelope.parse(text)
-        return text if envelope is None else (await self.key_of(envelope)).decrypt(envelope, place)
-
     async def readable(self, row: T, job: object = None) -> T:
         """A copy of a record, a schedule, an event or a row, with the values decrypted that can be.
 
@@ -138,8 +136,7 @@ class Cipher:
             value = getattr(row, name, None)
             if value is None or (envelope := Envelope.parse(value)) is None:
                 continue
-            is_signal = isinstance(row, Signalled | JobSignal)
-            place = Place("signal", queue) if is_signal else Place(field, queue, wire_name)
+            place = _place_in(row, field, queue, wire_name)
             with suppress(Undecryptable):
                 plain = (await self.key_of(envelope)).decrypt(envelope, place)
                 changes[name] = plain.decode(errors="replace") if isinstance(value, str) else JsonBytes(plain)
@@ -164,6 +161,21 @@ class Cipher:
             raise Undecryptable(f"the data key {name!r} is damaged in its store")
         key = self._own_key(envelope, f"the data key {name!r}")
         return Key.for_data(name, key.decrypt(envelope, _place_of(name)))
+
+
+def place_of_step(step: StepValue | StepRecorded, queue: str, wire_name: str) -> Place:
+    """Where a recorded value belongs. The sender of a signal does not know the wire name."""
+    if step.kind is StepKind.SIGNAL:
+        return Place(f"signal:{step.name}", queue)
+    return Place(f"step:{step.name}", queue, wire_name)
+
+
+def _place_in(row: object, field: str, queue: str, wire_name: str) -> Place:
+    if isinstance(row, StepValue | StepRecorded):
+        return place_of_step(row, queue, wire_name)
+    return (
+        Place("signal", queue) if isinstance(row, Signalled | JobSignal) else Place(field, queue, wire_name)
+    )
 
 
 def _place_of(data_key: str) -> Place:

@@ -53,7 +53,7 @@ class Keys:
 
 
 class Encryption:
-    """Encrypts the payloads, outputs, signals and tracebacks of an application. Pass it to `App`.
+    """Encrypts payloads, outputs, steps, cursors, signals and tracebacks. Pass it to `App`.
 
     Args:
         keys: the application's keys.

@@ -6,7 +6,7 @@ Guarantees:
 - A wait or a broken rule sets the attempt's *ending*, which the worker reports whatever the handler catches.
   From then on no step starts, and the attempt ends when the running ones have.
 
-Steps may run in several tasks and threads at once. All values pass through `_encode` and `_decode`.
+Steps may run in several tasks and threads at once. Values are plain here, and encrypted as they leave.
 """
 
 from __future__ import annotations
@@ -73,6 +73,19 @@ class StepHost(Protocol):
         """Announces a new cursor. No other call follows until its argument is called."""
 
 
+class StepCipher(Protocol):
+    """The encryption of an attempt. It has decrypted the grant."""
+
+    def encrypt(self, field: str, plain: bytes) -> JsonBytes:
+        """The envelope of a value of the job."""
+
+    def capacity(self, envelope_bytes: int) -> int:
+        """The size of the largest value whose envelope has at most so many bytes."""
+
+    async def decrypt_step(self, step: StepValue) -> StepValue:
+        """A step with its plain value. Raises `TidelogError`."""
+
+
 class _DeferredCancellation:
     """Holds back a cancellation of the current task during `outlast`, and raises it at the block's end."""
 
@@ -98,8 +111,9 @@ class _DeferredCancellation:
 class Steps:
     """What `JobContext` does for steps, waits and the cursor. It is created when a handler first uses one."""
 
-    def __init__(self, grant: Grant, host: StepHost) -> None:
+    def __init__(self, grant: Grant, host: StepHost, cipher: StepCipher | None = None) -> None:
         self._host = host
+        self._cipher = cipher
         self._stored = {step.name: step for step in grant.steps or ()}
         self._cursor = grant.cursor or NULL
         self._has_announced_cursor = False
@@ -178,14 +192,17 @@ class Steps:
 
     async def _record(self, name: str, returns: ValueType, value: object) -> None:
         with self._refusing_unfit(name):
-            text = self._encode(returns, value)
-            self._decode(returns, text)  # a value that no attempt can read must not be recorded
-        if len(text) > MAX_STEP_BYTES:
-            self._refuse_size(name, f"it has {len(text)} bytes of JSON; at most {MAX_STEP_BYTES} are allowed")
-        reply = await self._host.record(name, text)
+            text = returns.encode(value)
+            returns.decode(text)  # a value that no attempt can read must not be recorded
+        if len(text) > (bound := self._bound(MAX_STEP_BYTES)):
+            self._refuse_size(name, f"it has {len(text)} bytes of JSON; at most {bound} are allowed")
+        reply = await self._host.record(name, self._encrypted(f"step:{name}", text))
         if reply.result is Result.PAYLOAD_TOO_LARGE:
             self._refuse_size(name, reply.message)
-        self._stored[name] = reply.step or StepValue(name=name, kind=StepKind.STEP, value=text)
+        first = reply.step
+        if first is not None and self._cipher is not None:
+            first = await self._cipher.decrypt_step(first)
+        self._stored[name] = first or StepValue(name=name, kind=StepKind.STEP, value=text)
 
     def _value_of(self, name: str, kind: StepKind, expected: ValueType) -> Any:
         step = self._stored[name]
@@ -194,9 +211,10 @@ class Steps:
         if step.kind is not kind:
             self._refuse(f"The name {name!r} is that of a {step.kind.lower()}, not of a {kind.lower()}.")
         try:
-            return self._decode(expected, step.value)
+            return expected.decode(step.value)
         except UnfitValue as error:
-            self._end_with(StepChanged(f"the recorded value of {name!r} {error}"))
+            reason = error if self._cipher is None else "does not fit its type"  # a validator may quote it
+            self._end_with(StepChanged(f"the recorded value of {name!r} {reason}"))
 
     # Waits
 
@@ -241,7 +259,7 @@ class Steps:
     @property
     def cursor(self) -> Any:
         """The newest cursor; None if there is none."""
-        return self._decode(_PLAIN, self._cursor)
+        return _PLAIN.decode(self._cursor)
 
     def save_cursor(self, value: object) -> None:
         """Replace the cursor. Raises `ValueError`."""
@@ -250,11 +268,11 @@ class Steps:
                 f"save_cursor cannot be used in the step {step!r}. Move the loop out of the step."
             )
         try:
-            text = self._encode(_PLAIN, value)
+            text = _PLAIN.encode(value)
         except UnfitValue as error:
             raise ValueError(f"The cursor {error}. Only plain JSON values can be saved.") from None
-        if len(text) > MAX_CURSOR_BYTES:
-            raise ValueError(f"The cursor has {len(text)} bytes of JSON; the limit is {MAX_CURSOR_BYTES}.")
+        if len(text) > (bound := self._bound(MAX_CURSOR_BYTES)):
+            raise ValueError(f"The cursor has {len(text)} bytes of JSON; the limit is {bound}.")
         self._cursor = text
         if not self._has_announced_cursor:
             self._has_announced_cursor = True
@@ -263,17 +281,15 @@ class Steps:
     def _read_cursor(self) -> JsonBytes:
         """Called on another thread. The next change is announced again."""
         self._has_announced_cursor = False  # first, or a change could be missed
-        return self._cursor
+        return self._encrypted("cursor", self._cursor)
 
-    # Values
+    # Encryption
 
-    def _encode(self, expected: ValueType, value: object) -> JsonBytes:
-        """A step's value or the cursor, as it is stored. Raises `UnfitValue`."""
-        return expected.encode(value)
+    def _encrypted(self, field: str, text: JsonBytes) -> JsonBytes:
+        return text if self._cipher is None else self._cipher.encrypt(field, text)
 
-    def _decode(self, expected: ValueType, text: JsonBytes) -> Any:
-        """A step's value, a signal or the cursor, as the handler gets it. Raises `UnfitValue`."""
-        return expected.decode(text)
+    def _bound(self, stored_bytes: int) -> int:
+        return stored_bytes if self._cipher is None else self._cipher.capacity(stored_bytes)
 
     # Rules
 

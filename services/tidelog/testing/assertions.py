@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 
 from tidelog.client.checking import check_job_id
+from tidelog.encryption.cipher import Cipher
+from tidelog.testing.encryption import readable_now
 from tidelog.testing.engine import Ledger
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import Json, loads
@@ -19,7 +21,9 @@ _MAX_CHARS = 200
 
 
 class Assertions(ABC):
-    """The assertions of `Harness`."""
+    """The assertions of `Harness`. They decrypt what they compare, return and show."""
+
+    _cipher: Cipher | None
 
     @property
     @abstractmethod
@@ -87,7 +91,7 @@ class Assertions(ABC):
             raise AssertionError(
                 f"Expected {job_id} to be {expected}; it is {record.state}.\n{self._history(record)}"
             )
-        return record
+        return readable_now(self._cipher, record)
 
     def assert_output(self, job_id: str, output: Json) -> JobRecord:
         """Assert that a job succeeded with this output, and return the job."""
@@ -108,13 +112,13 @@ class Assertions(ABC):
             for event in self._ledger.enqueued()
             if wire_name in (None, event.wire_name)
             and queue in (None, event.queue)
-            and (payload is None or _contains(loads(event.payload), payload))
+            and (payload is None or _contains(loads(readable_now(self._cipher, event).payload), payload))
         ]
 
     def _all_enqueued(self, wire_name: str | None) -> str:
         # Jobs with the wire name come first, since the list is truncated and a schedule may have added many.
         events = sorted(self._ledger.enqueued(), key=lambda event: event.wire_name != wire_name)
-        lines = [_line(event) for event in events]
+        lines = [_line(readable_now(self._cipher, event)) for event in events]
         return _list("What was enqueued:", lines) if lines else "Nothing was enqueued."
 
     def _history(self, record: JobRecord) -> str:

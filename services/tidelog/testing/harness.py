@@ -12,6 +12,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 from tidelog.app import App
 from tidelog.client.checking import check_job_id
 from tidelog.client.client import Client
+from tidelog.client.encrypting import encrypted_schedule
 from tidelog.client.ids import ids_from, push_source, remove_source
 from tidelog.client.newjob import NewJob
 from tidelog.log.topics import DEFAULT_PARTITIONS
@@ -67,6 +68,9 @@ class Harness(Assertions):
     These methods are those of `Client`: `enqueue`, `enqueue_many`, `send`, `send_many`, `cancel`, `requeue`,
     `revive`, `pause` (`pause_queue`), `resume` (`resume_queue`), `limit` (`set_concurrency_limit`),
     `put_schedule`, `remove_schedule`, `trigger_schedule`, and those for workflows.
+
+    With encryption, data keys are kept in memory. `job`, `jobs`, `history` and `transitions` have envelopes,
+    which differ between runs. The assertions and `client` decrypt.
 
     How handlers run:
         * Async handlers run on the test's event loop. In handlers, `asyncio.sleep`, `asyncio.timeout` and
@@ -130,7 +134,9 @@ class Harness(Assertions):
             lifespan=lambda: app.lifespan(app) if state is None else nullcontext(state),
             raise_failures=raise_failures,
             patience=patience,
+            encryption=app.encryption,
         )
+        self._cipher = self._simulation.client.cipher
         self._has_outbox = outbox
         if schedules:
             self._put_schedules()
@@ -281,6 +287,7 @@ class Harness(Assertions):
         for schedule in self._app.schedules:
             command_id = self._simulation.ids.new_id()
             command = schedule.command(actor=actor_of(self._app.name), command_id=command_id)
+            command = encrypted_schedule(self._cipher, command, has_secrets=schedule.has_secrets)
             self._simulation.engine.decide(encode_command(command))
             if self._ledger.schedule(schedule.schedule_id) is None:
                 raise HarnessError(f"The engine rejected {schedule!r}.")

@@ -10,16 +10,18 @@ from msgspec.structs import replace
 
 from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import FollowUpOptions, NewJob, follow_up_entry
-from tidelog.encryption.cipher import Cipher, DataKeyErased
+from tidelog.encryption.cipher import Cipher, DataKeyErased, place_of_step
 from tidelog.encryption.envelope import KEY_BYTES, Envelope, Key, Place
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.redaction import Redact
 from tidelog.worker import outcomes
+from tidelog.worker.registry import UnroutableJob
 from tidelog_events.bounds import MAX_TEXT_BYTES
 from tidelog_events.commands import Unroutable
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, dumps, loads
 from tidelog_events.replies import Grant
+from tidelog_events.steps import StepValue
 
 
 class AttemptCipher:
@@ -44,8 +46,17 @@ class AttemptCipher:
             if key.data_key is not None:
                 self._key = key
         if grant.signal is not None:
-            payload = await self._cipher.decrypt(grant.signal.payload, Place("signal", grant.queue))
-            grant.signal = replace(grant.signal, payload=JsonBytes(payload))
+            payload = await self._decrypt(grant.signal.payload, Place("signal", grant.queue))
+            grant.signal = replace(grant.signal, payload=payload)
+        if grant.steps:
+            grant.steps = tuple([await self.decrypt_step(step) for step in grant.steps])
+        if grant.cursor:
+            grant.cursor = await self._decrypt(grant.cursor, self._place("cursor"))
+
+    async def decrypt_step(self, step: StepValue) -> StepValue:
+        """A step or a signal with its plain value. Raises as `decrypt_grant`."""
+        place = place_of_step(step, self._grant.queue, self._grant.wire_name)
+        return replace(step, value=await self._decrypt(step.value, place))
 
     def encrypt(self, field: str, plain: bytes) -> JsonBytes:
         """The envelope of a value of the job. null stays null, which stands for no value."""
@@ -79,8 +90,24 @@ class AttemptCipher:
         """The entries to report, after `fetch_keys_of_follow_ups`."""
         return tuple(self._replaced.get(entry, entry) for entry in entries)
 
+    async def _decrypt(self, text: JsonBytes, place: Place) -> JsonBytes:
+        if (envelope := Envelope.parse(text)) is None:
+            return text
+        is_own = (envelope.key, envelope.data_key) == (self._key.id, self._key.data_key)
+        key = self._key if is_own else await self._cipher.key_of(envelope)
+        return JsonBytes(key.decrypt(envelope, place))
+
     def _place(self, field: str) -> Place:
         return Place(field, self._grant.queue, self._grant.wire_name)
+
+
+def refuse_envelopes(grant: Grant) -> None:
+    """Raise `UnroutableJob` if a worker without encryption has got an encrypted job."""
+    for text in (grant.payload, grant.cursor or NULL, *(step.value for step in grant.steps or ())):
+        if (envelope := Envelope.parse(text)) is not None:
+            raise UnroutableJob(
+                f"it is encrypted with {envelope.key_name}, and this application has no encryption"
+            ) from None
 
 
 def erased(grant: Grant, error: DataKeyErased) -> Unroutable:

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, assert_never
 
 from tidelog.client.client import Client
@@ -22,7 +23,7 @@ from tidelog.client.sync import SyncClient
 from tidelog.clock import wall_clock
 from tidelog.encryption import KeyStoreUnavailable
 from tidelog.encryption.cipher import DataKeyErased
-from tidelog.encryption.envelope import Envelope, Undecryptable
+from tidelog.encryption.envelope import Undecryptable
 from tidelog.formatting import escape
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
@@ -38,7 +39,7 @@ from tidelog.retry import BY_POLICY
 from tidelog.shell import suggest
 from tidelog.threads import CallQueue, DaemonThreads, Work
 from tidelog.worker import outcomes
-from tidelog.worker.encrypted import AttemptCipher, EncryptedAttemptLog, erased
+from tidelog.worker.encrypted import AttemptCipher, EncryptedAttemptLog, erased, refuse_envelopes
 from tidelog.worker.messages import (
     Action,
     Began,
@@ -203,7 +204,7 @@ class Runner:
             client=self._client,
             sync_client=self._sync_client,
             new_follow_up=new_follow_up if cipher is None else cipher.new_follow_up,
-            new_steps=self._new_steps,
+            new_steps=self._new_steps if cipher is None else partial(self._new_steps, cipher=cipher),
             on_progress=lambda read: self._on_event(Progressed(key, read)),
             cancelled=self._executor.cancel_signal(grant),
             state=self._state,
@@ -248,7 +249,7 @@ class Runner:
             self.stop(key, StopReason.LEASE_LOST)
         self._executor.close()
 
-    def _new_steps(self, grant: Grant) -> Steps:
+    def _new_steps(self, grant: Grant, cipher: AttemptCipher | None = None) -> Steps:
         key = LeaseKey(grant.job_id, grant.lease)
         run = self._runs.get(key)  # None for a task that has outlived its handler
         host = WorkerStepHost(
@@ -261,7 +262,7 @@ class Runner:
             abandon=lambda: self.stop(key, StopReason.LEASE_LOST),
             cursor_saved=lambda read: self._on_event(CursorChanged(key, read)),
         )
-        return Steps(grant, host)
+        return Steps(grant, host, cipher)
 
     def _begin(self, run: _Run) -> bool:
         """Returns whether the handler may start. If a stop came first, the attempt has already ended."""
@@ -537,12 +538,13 @@ def _call(
 def _arguments(run: _Run) -> dict[str, object]:
     """The arguments for the handler, by name. Raises `UnroutableJob` if the payload does not fit."""
     signature = run.definition.signature
+    if run.cipher is None and (run.grant.steps or run.grant.cursor):
+        refuse_envelopes(run.grant)
     try:
         arguments = signature.decode_arguments(run.grant.payload)
     except PayloadUndecodable as error:
-        if run.cipher is None and (envelope := Envelope.parse(run.grant.payload)) is not None:
-            reason = f"it is encrypted with {envelope.key_name}, and this application has no encryption"
-            raise UnroutableJob(reason) from None
+        if run.cipher is None:
+            refuse_envelopes(run.grant)
         raise UnroutableJob(
             f"payload for wire name '{run.grant.wire_name}' does not fit its handler: {error}"
         ) from None
