@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from tidelog import App, Conflict, Duplicate, InvalidCommand, JobContext, Retry, Signal, every
+from tidelog.encryption import Encryption, Keys
 from tidelog.testing import Harness
 from tidelog_events.replies import Result
 from tidelog_events.specs import JobSpec
@@ -70,6 +71,33 @@ async def test_a_list_may_be_rerun_again_after_its_copies_have_succeeded():
         tried = await jobs.rerun(generation=2, dry_run=True)
         assert tried.matched - tried.refused == (await jobs.rerun(generation=2)).done == 2
         assert (await h.client.jobs(states=["DeadLettered"]).rerun()).done == 1
+
+
+async def test_a_copy_keeps_the_order_key_and_a_deadline_only_until_that_has_passed():
+    async with Harness(app) as h:
+        job_id = await h.enqueue(work.job(), order_key="account", expires_in=60)
+        await h.run_due()
+        early = h.job(await h.rerun(job_id))
+        assert (early.order_key, early.deadline) == ("account", h.job(job_id).deadline)
+        await h.advance(60)
+        late = await h.client.wait(await h.rerun(job_id, generation=2))
+        assert (late.state, late.order_key, late.deadline) == ("Succeeded", "account", None)
+
+
+async def test_an_encrypted_payload_is_copied_as_it_is_stored():
+    encrypted = App(encryption=Encryption(Keys({"k": bytes(32)}, current="k")))
+
+    @encrypted.job("double")
+    async def double(name: str) -> str:
+        return 2 * name
+
+    async with Harness(encrypted) as h:
+        job_id = await h.enqueue(double.job("ann@"), data_key="user-1")
+        await h.run_due()
+        copy = await h.rerun(job_id)
+        assert h.job(copy).payload == h.job(job_id).payload
+        assert b"ann@" not in h.job(copy).payload
+        assert (await h.client.wait(copy)).output_value == "ann@ann@"
 
 
 async def test_jobs_that_a_copy_cannot_replace_are_refused():

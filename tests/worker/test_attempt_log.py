@@ -6,7 +6,8 @@ from contextlib import suppress
 
 import pytest
 
-from tidelog import App, Redactor, Retry
+from tidelog import App, ObserverContext, Redactor, Retry
+from tidelog.encryption import Encryption, Keys
 from tidelog.handler.attempt_log import split_detail
 from tidelog.testing import Harness
 
@@ -115,6 +116,28 @@ async def test_a_success_redacts_nothing_and_the_application_chooses_the_level(c
     [detail] = await details(app, work.job(fails=False), work.job(fails=True))
     assert messages(detail) == ["WARNING shop: fails: True"]
     assert "fails: False" not in seen
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_the_lines_are_encrypted_with_the_traceback(hangs):
+    app = App(encryption=Encryption(Keys({"k": bytes(32)}, current="k")))
+    seen = []
+
+    @app.observer("watch", states=["DeadLettered"])
+    async def watch(ctx: ObserverContext):
+        seen.append(ctx.failure_detail)
+
+    @app.job("work", retry=ONCE, timeout=10)
+    async def work():
+        log.info("mail to ann@example.org")
+        assert hangs
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(60)
+        await asyncio.sleep(60)
+
+    [stored] = await details(app, work.job())
+    assert "ann@" not in stored
+    assert messages(seen[0]) == ["INFO shop: mail to ann@example.org"]
 
 
 async def test_no_line_is_kept_if_redaction_fails():

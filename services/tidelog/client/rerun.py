@@ -53,7 +53,7 @@ def copy_of(
     if generation is None:
         generation = 1 + (int(earlier[2]) if earlier else 0)
     options |= {"payload": JsonBytes(job.payload), "tags": Tags(tags[:MAX_TAGS])}
-    if options.get("deadline") is not None and options["deadline"] <= now():
+    if job.deadline is not None and job.deadline <= now():
         options["deadline"] = None  # the copy would be cancelled at once
     return Enqueue(
         command_id=CommandId(f"{bulk_id}{new_id()}"),
