@@ -6,13 +6,14 @@ import shlex
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Thread
 
 from psycopg.conninfo import conninfo_to_dict
-from tests.cli.running import Process, wait_until
+from tests.cli.running import SECONDS, Process
 from tests.docs.blocks import ROOT, blocks_of
 from tests.docs.page import assert_shown
 
@@ -113,9 +114,8 @@ def _type(project, line, shown, running):
         process.expect("Tidelog is up", 100)
         running.callback(process.stop)
         return
-    printed = project.run(line)
-    if line.endswith("tidelog jobs") and "Succeeded" not in printed:  # a reader types more slowly
-        wait_until(lambda: "Succeeded" in project.run(line))
-        printed = project.run(line)
+    printed, deadline = project.run(line), time.monotonic() + SECONDS
+    while "Succeeded" in shown and "Succeeded" not in printed and time.monotonic() < deadline:
+        printed = project.run(line)  # a reader types more slowly
     if shown.strip():
         assert_shown(shown, printed, line)

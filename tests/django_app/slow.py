@@ -47,10 +47,11 @@ async def test_runserver_and_workers_with_two_databases(
         placed = []
         wait_until(lambda: placed.append(get("place/tea")) or placed[-1])
         assert get(f"status/{placed[-1]}") == "READY"  # although nothing of Tidelog runs
+        project.run("python manage.py tidelog demo orders")  # it must leave the job in the outbox
         with (
             project.start(f"{manage} tidelog engine", tmp_path),
             project.start(f"{manage} tidelog projector --settings shop.settings", tmp_path),
-            project.start(f"{manage} tidelog worker --processes 2", tmp_path) as worker,
+            project.start(f"{manage} tidelog worker --processes 2 --reload", tmp_path) as worker,
         ):
             worker.expect(" serves ", 100)
             wait_until(lambda: get(f"status/{placed[-1]}") == "SUCCESSFUL")

@@ -9,11 +9,14 @@ def test_the_page_on_postgres(postgres_dsn, tmp_path):
     assert not (tmp_path / ".tidelog" / "postgres").exists()
 
 
-async def test_a_project_whose_jobs_are_in_another_database(postgres_server, postgres_dsn, tmp_path):
+async def test_a_project_whose_jobs_are_encrypted_and_in_another_database(
+    postgres_server, postgres_dsn, tmp_path
+):
     jobs = await create_database(postgres_server)
     project = Project.shop(
         tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"POSTGRES": jobs, "PARTITIONS": 1}
     )
+    project.variables["SHOP_ENCRYPTS"] = "yes"
     assert "schemas are up to date" in project.run("python manage.py migrate --run-syncdb")
     with project.start("tidelog up orders.jobs:app --no-monitor --metrics off") as up:
         up.expect("Tidelog is up")

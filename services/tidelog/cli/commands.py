@@ -33,6 +33,7 @@ from tidelog.cli.console import print_line
 from tidelog.cli.entry import command
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.group import EnvFileOption, RootGroup
+from tidelog.cli.loading import ignore_django_project
 from tidelog.cli.logs import LogLevel, set_up_logging
 from tidelog.cli.options import LogLevelOption
 
@@ -99,6 +100,7 @@ async def demo(
         raise UsageError("--log takes an address such as kafka://localhost:9092, and excludes --incident.")
     if port is not None and not incident:
         raise UsageError("--port needs --incident: only that demonstration has a dashboard.")
+    ignore_django_project()
     if incident:
         from tidelog.demo.incident import run_incident
 

@@ -13,7 +13,6 @@ from typing import Final
 
 from tidelog.cli.admin import initialise
 from tidelog.cli.console import print_line
-from tidelog.cli.loading import ignore_django_project
 from tidelog.cli.roles import up
 from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import decide, end_parked_waits, fire_timers
@@ -43,7 +42,6 @@ _TRANSACTION_BYTES: Final = 2_000_000
 
 async def run_incident(port: int | None = None) -> None:
     """Create an installation in a temporary folder, and run it until it is stopped."""
-    ignore_django_project()
     home = await asyncio.to_thread(make_home)
     # In the environment, because the application and the dashboard read their own settings.
     os.environ |= {

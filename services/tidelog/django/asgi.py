@@ -45,7 +45,8 @@ def with_dashboard(application: ASGIApp, path: str = "/jobs/") -> ASGIApp:
     prefix = f"/{path.strip('/')}"
     if prefix == "/":
         raise ImproperlyConfigured('The dashboard needs a path of its own, such as "/jobs/".')
-    monitor = monitor_app(project_app().settings, authorize=_authorize)
+    app = project_app()
+    monitor = monitor_app(app.settings, authorize=_authorize, encryption=app.encryption)
 
     async def choose(scope: ASGIScope, root: str) -> ASGIApp:
         request = ASGIRequest(scope, BytesIO())

@@ -169,13 +169,13 @@ def _send(job: NewJob) -> Transaction:
     # With several open transactions, an outbox is preferred.
     in_transaction = (alias for alias in candidates if atomic_blocks(connections[alias]))
     connection = connections[next(in_transaction, candidates[0])]
-    transaction = follow(connection)
+    app, transaction = project_app(), follow(connection)
     if outbox.recorders:
-        outbox.enqueue(connection, job)
+        outbox.enqueue(connection, job, encryption=app.encryption)
     elif connection.alias in aliases:
-        outbox.enqueue(connection, job, prefix=project_app().settings.prefix)
+        outbox.enqueue(connection, job, prefix=app.settings.prefix, encryption=app.encryption)
     elif not is_testing():  # it would reach an installation that is not for tests
-        send = partial(project_app().sync_client().send, job)
+        send = partial(app.sync_client().send, job)
         if connection.in_atomic_block:
             connection.on_commit(send)
         else:

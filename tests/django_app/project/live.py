@@ -68,8 +68,9 @@ class Running(TestCase):
         assert finished(result).return_value == "tea"
         assert app.sync_client().wait(job_id).output_value == "shipped tea"
         printed = StringIO()
-        call_command("tidelog", "job", job_id, "--json", stdout=printed)
-        assert json.loads(printed.getvalue())["output"] == "shipped tea"
+        call_command("tidelog", "job", f"default/{result.id.split('-')[1]}", "--json", stdout=printed)
+        job = json.loads(printed.getvalue())
+        assert (job["wire_name"], "args" in job["payload"]) == ("orders.tasks.item_of", False)  # encrypted
 
     def test_results(self):
         flaky, failed, found = tasks.flaky.enqueue(), tasks.fail.enqueue(), beside_a_view.enqueue()
