@@ -89,11 +89,11 @@ def test_all_checks_pass_and_the_jobs_can_be_explored(odd_files: Path, temporary
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "one for each of 42 files" in done.stdout
-    assert done.stdout.count("✓") == 8
+    assert done.stdout.count("✓") == 9
     assert "\x1b" not in done.stdout
     variables = dict(re.findall(r"export (TIDELOG_\w+)=(\S+)", done.stdout))
     commands = re.findall(r"^  (tidelog .*)$", done.stdout, re.MULTILINE)
-    assert len(commands) == 4
+    assert len(commands) == 5
     for command in commands:
         explored = CliRunner().invoke(app, command.split()[1:], env=variables)
         assert (explored.exit_code, explored.stderr) == (0, ""), command
@@ -108,7 +108,7 @@ def test_all_checks_pass_on_kafka(odd_files: Path, temporary: Path, kafka) -> No
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("✓") == 8
+    assert done.stdout.count("✓") == 9
     [prefix] = re.findall(r"in the topics (tidelog-demo-\w+)", done.stdout)
     topics = AdminClient({"bootstrap.servers": kafka.address}).list_topics(timeout=30).topics
     assert f"{prefix}.transitions" in topics
@@ -127,7 +127,6 @@ def plan(tmp_path: Path) -> Plan:
 def right_results(plan: Plan) -> dict[str, DemoResult]:
     """What Postgres has when everything worked."""
     states = {
-        "crash": ("Succeeded", 2),
         "flaky": ("Succeeded", 3),
         "broken": ("DeadLettered", 2),
         "needs-success": ("Cancelled", 0),
@@ -137,6 +136,7 @@ def right_results(plan: Plan) -> dict[str, DemoResult]:
         plan.problems[name].job_id: DemoResult(state, attempt, None)
         for name, (state, attempt) in states.items()
     }
+    results["problems/order"] = DemoResult("Succeeded", 3, {"charges": 1, "approved_by": "ann"})
     for path, job in plan.files.items():
         digest = hashlib.sha256(path.read_bytes()).hexdigest()
         results[job.job_id] = DemoResult("Succeeded", 1, {"sha256": digest, "size": 1})
@@ -166,6 +166,11 @@ def test_right_results_pass(plan: Plan) -> None:
         ("files/1", lambda _: DemoResult("DeadLettered", 2, None), "The hashes of 1 files"),
         ("totals/1", lambda _: DemoResult("Succeeded", 1, {"files": 2, "size": 3}), "The last total"),
         ("problems/flaky", lambda result: replace(result, attempt=2), "A job that fails twice"),
+        (
+            "problems/order",
+            lambda result: replace(result, output={**result.output, "charges": 2}),
+            "That job",
+        ),
         ("problems/broken", lambda result: replace(result, state="Succeeded"), "A job that always fails"),
     ],
 )

@@ -13,6 +13,7 @@ from tidelog import App, JobContext, Retry
 
 app = App()
 FAST_RETRY = Retry(max_attempts=10, delays=[0.2])
+_CHARGES = Path("charges.txt")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +73,22 @@ async def after_broken() -> str:
     return "ran"
 
 
-@app.job("crash", queue="problems", retry=FAST_RETRY)
-async def crash(ctx: JobContext) -> str:
-    """Kills its worker on the first attempt."""
+def charge_card() -> None:
+    """Add a line to the charges, in the folder of the demonstration."""
+    with _CHARGES.open("a") as charges:
+        charges.write("charged\n")
+
+
+def count_charges() -> int:
+    """How often the card was charged."""
+    return len(_CHARGES.read_text().splitlines())
+
+
+@app.job("order", queue="problems", retry=FAST_RETRY)
+async def order(ctx: JobContext) -> dict[str, int | str]:
+    """Kills its worker between two steps, and later waits for an approval."""
+    await ctx.step("charge", charge_card)
     if ctx.attempt == 1:
         os.kill(os.getpid(), signal.SIGKILL)
-    return "succeeded on another worker"
+    charges = await ctx.step("book", count_charges)
+    return {"charges": charges, "approved_by": await ctx.wait_for("approval", str, timeout=3_600)}

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from tidelog import DependencyMode, NewJob
+from tidelog import Client, DependencyMode, NewJob, Result
 from tidelog.cli.admin import initialise
 from tidelog.cli.console import console, print_line, print_table
 from tidelog.cli.exits import Unreachable, UsageError
@@ -38,6 +38,8 @@ _STOP_SECONDS: Final = 10.0
 _BATCH: Final = 1_000
 
 _ENDED: Final = "SELECT count(*) FROM tidelog.jobs WHERE terminal_at IS NOT NULL"
+_AWAITING_APPROVAL: Final = "SELECT job_id FROM tidelog.jobs WHERE wait ->> 'name' = 'approval'"
+_APPROVER: Final = "ann"
 _BY_STATE: Final = """\
 SELECT wire_name AS job, state, count(*) AS jobs, sum(attempt) AS attempts
 FROM tidelog.jobs GROUP BY wire_name, state ORDER BY jobs DESC, job, state"""
@@ -100,10 +102,9 @@ async def run_demo(folder: Path, *, keep: bool = False, kafka: str | None = None
             async with open_client(settings) as client:
                 for first in range(0, len(plan.jobs), _BATCH):
                     await client.enqueue_many(plan.jobs[first : first + _BATCH], timeout=_STUCK_SECONDS)
-            print_line(
-                f"Enqueued {len(plan.jobs):,} jobs, one for each of {len(plan.files):,} files and some more"
-            )
-            await _wait_for_end(projection, roles, home, len(plan.jobs))
+                files = f"one for each of {len(plan.files):,} files"
+                print_line(f"Enqueued {len(plan.jobs):,} jobs, {files} and some more")
+                await _wait_for_end(client, projection, roles, home, len(plan.jobs))
             print_line(f"All jobs have ended after {time.monotonic() - started:.1f} s")
             await _print_query("Jobs by type and state", projection, _BY_STATE)
             await _print_query("What went wrong, on purpose", projection, _FAILURES)
@@ -168,7 +169,7 @@ def make_plan(paths: Sequence[Path]) -> Plan:
         totals += parts
     broken = NewJob(hashing.broken.job(), key="broken")
     problems = {
-        "crash": NewJob(hashing.crash.job(), key="crash"),
+        "order": NewJob(hashing.order.job(), key="order"),
         "flaky": NewJob(hashing.flaky.job(), key="flaky"),
         "broken": broken,
         "needs-success": NewJob(hashing.after_broken.job(), key="needs-success", parents=[broken.job_id]),
@@ -223,8 +224,10 @@ def _variables(settings: Settings) -> dict[str, str]:
     }
 
 
-async def _wait_for_end(projection: Projection, roles: Sequence[RoleProcess], home: Path, total: int) -> None:
-    """Show the progress until all jobs have ended."""
+async def _wait_for_end(
+    client: Client, projection: Projection, roles: Sequence[RoleProcess], home: Path, total: int
+) -> None:
+    """Show the progress until all jobs have ended, and approve the order when it waits for that."""
     ended, changed_at = -1, time.monotonic()
     with console(stderr=True).status("") as status:
         while ended < total:
@@ -232,6 +235,9 @@ async def _wait_for_end(projection: Projection, roles: Sequence[RoleProcess], ho
             if now_ended != ended:
                 ended, changed_at = now_ended, time.monotonic()
                 status.update(f"{ended:,} of {total:,} jobs have ended")
+            for (job_id,) in await projection.postgres.run(lambda each: each.fetch(_AWAITING_APPROVAL)):
+                if await client.signal_job(job_id, "approval", _APPROVER) is Result.OK:
+                    print_line(f"{job_id} was waiting for an approval, and {_APPROVER} has sent it")
             stopped = [role for role in roles if role.returncode is not None and role.name != "worker"]
             if stopped or time.monotonic() - changed_at > _STUCK_SECONDS:
                 logs = await asyncio.to_thread(_ends_of_logs, home)
@@ -284,10 +290,15 @@ def check(plan: Plan, results: Mapping[str, DemoResult]) -> Iterator[tuple[str, 
         ("broken", "A job that always fails is dead-lettered after its last attempt", "DeadLettered", 2),
         ("needs-success", "A job that needs its success is cancelled", "Cancelled", 0),
         ("needs-end", "A job that only waits for its end runs", "Succeeded", 1),
-        ("crash", "A job whose worker is killed runs again on another worker", "Succeeded", 2),
+        ("order", "A job whose worker is killed runs again on another worker", "Succeeded", 2),
     ):
         result = results.get(plan.problems[name].job_id)
         yield sentence, result is not None and result.state == state and result.attempt >= attempts
+    order = results.get(plan.problems["order"].job_id)
+    yield (
+        "That job, an order, charges once, and then waits for an approval",
+        order is not None and order.output == {"charges": 1, "approved_by": _APPROVER},
+    )
 
 
 def _is_right(path: Path, result: DemoResult | None, planned_at: float) -> bool:
@@ -318,6 +329,7 @@ def _print_next_steps(settings: Settings, *, keep: bool) -> None:
         "queues",
         "jobs --state DeadLettered",
         "history problems/flaky",
+        "steps problems/order",
         "why problems/needs-success",
     ):
         print_line(f"  tidelog {command}")
