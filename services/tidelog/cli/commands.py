@@ -27,6 +27,7 @@ from tidelog.cli import (
     retention,
     roles,
     schedules,
+    steps,
     workflow,
 )
 from tidelog.cli.console import print_line
@@ -119,6 +120,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "jobs": job_commands.jobs,
         "job": job.job,
         "history": job.history,
+        "steps": steps.steps,
         "why": job.why,
         "cancel": bulk_commands.cancel,
         "requeue": bulk_commands.requeue,
@@ -128,6 +130,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "purge": bulk_commands.purge,
         "erase": encryption.erase,
         "signal": job_commands.signal,
+        "signal-job": steps.signal_job,
         "batch": job.batch,
         "workflow": workflow.workflow,
     },

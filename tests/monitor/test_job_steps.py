@@ -1,0 +1,60 @@
+"""A job with steps in a real installation, as the dashboard, the API and the command line show it."""
+
+from __future__ import annotations
+
+from tests.cli.running import wait_until
+from tests.monitor.conftest import Site
+from tests.monitor.test_pages import submit
+
+JOB = "greetings/order"
+API = f"/api/v1/jobs/{JOB}"
+
+
+def test_an_order_waits_fails_and_runs_again_from_a_step(site: Site) -> None:
+    tidelog = site.installation
+
+    def until(code: str, attempt: int) -> None:
+        wait_until(lambda: tidelog.job(JOB)["attempt"] == attempt)
+        wait_until(lambda: tidelog.json("why", JOB)["reasons"][0]["code"] == code)
+
+    def recorded() -> list[tuple[str, object]]:
+        return [(step["name"], step["value"]) for step in tidelog.json("steps", JOB)["steps"]]
+
+    tidelog.enqueue("order", JOB, {})
+    for attempt, code in enumerate(["snoozed", "sleeping"], 1):
+        until(code, attempt)
+        assert tidelog.run("reschedule", JOB).exit_code == 0
+    until("awaiting_signal", 3)
+    assert f"`tidelog signal-job {JOB} '<ok>'`" in tidelog.run("why", JOB).stdout
+
+    with site.browser() as browser, site.api("steps", "view enqueue") as api:
+        page = browser.get(f"/jobs/{JOB}")
+        assert page.text.count("Began a wait") == 3
+        assert ("card-1" in page.text, 'class="step"' in page.text) == (True, True)
+        assert "card-1" not in api.get(f"/jobs/{JOB}").text
+        hidden = api.get(f"{API}/steps").json()["steps"][0]
+        assert (hidden["name"], hidden["value"], hidden["hidden"]) == ("charge", None, {"value": 8})
+
+        assert "Done." in submit(browser, page, "signal_job", name="<ok>", payload="false").text
+        until("ended", 4)
+        late = api.post(f"{API}/signal", json={"name": "other"})
+        assert (late.status_code, late.json()["result"]) == (409, "NotWaiting")
+        submit(browser, browser.get(f"/jobs/{JOB}"), "requeue", 'value="nap"')
+        until("snoozed", 1)
+        assert tidelog.run("reschedule", JOB).exit_code == 0
+        until("sleeping", 2)
+        assert recorded()[0] == ("charge", "card-1")
+
+        assert api.post(f"{API}/signal", json={"name": "large", "payload": "x" * 65_536}).status_code == 413
+        assert api.post(f"{API}/signal", json={"name": "<ok>", "payload": False}).status_code == 200
+    again = tidelog.run("signal-job", JOB, "<ok>", "--payload", "true")
+    assert (again.exit_code, again.stdout) == (1, "Duplicate\n")
+    assert tidelog.run("reschedule", JOB).exit_code == 0
+    until("ended", 3)
+    assert tidelog.run("requeue", JOB, "--from-step", "unknown").stdout == "NotRequeueable\n"
+    assert tidelog.run("requeue", "--queue", "greetings", "--fresh").exit_code == 2
+    assert tidelog.run("cancel", JOB, "--fresh").exit_code == 2
+    assert tidelog.run("requeue", JOB, "--fresh").exit_code == 0
+    until("snoozed", 1)
+    assert recorded() == [("charge", "card-1")]
+    assert tidelog.run("steps", "greetings/none").exit_code == 1
