@@ -14,7 +14,8 @@ from tests.providers.postgres import create_database, drop_database, server_fold
 @pytest.mark.parametrize("source", ["wheel", "git"])
 def test_the_page_as_it_is_printed(source, tmp_path):
     """With pip, SQLite and the embedded Postgres. Git has only what is committed."""
-    url = build("wheel", ROOT, tmp_path / "dist").as_uri() if source == "wheel" else f"git+{ROOT.as_uri()}"
+    repository = ROOT.as_uri().replace("file://", "git+file://localhost")  # old versions of pip need a host
+    url = build("wheel", ROOT, tmp_path / "dist").as_uri() if source == "wheel" else repository
     with server_folder() as folder:
         subprocess.run([PYTHON, "-m", "venv", folder / "venv"], check=True)
         (folder / "site").mkdir()

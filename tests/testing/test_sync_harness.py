@@ -58,6 +58,19 @@ def test_a_flask_view_enqueues_and_its_job_runs_in_the_thread_of_the_test():
         assert not thread.is_alive()
 
 
+def test_each_plain_step_runs_in_the_thread_of_the_test():
+    app = App()
+
+    @app.job("steps")
+    async def steps(ctx: JobContext) -> list[int]:
+        return [await ctx.step(f"step {number}", threading.get_ident) for number in range(10)]
+
+    with SyncHarness(app) as h:
+        job_id = h.enqueue(steps.job())
+        h.run_due()
+        h.assert_output(job_id, [threading.get_ident()] * 10)
+
+
 def test_time_passes_while_a_handler_waits_in_the_thread_of_the_test():
     app = App()
     app.job("child")(lambda: 2)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from traceback import format_exception
@@ -58,10 +57,12 @@ def add_tasks(app: App, aliases: list[str]) -> None:
         if path not in known:
             backend = backends.get(task.backend, backends[aliases[0]])
             retry = backend.retry_of(task)
-            # Only a task of another backend can be invalid here, and `using` would refuse it.
-            with suppress(DefinitionError):
+            try:
                 declare = app.job(path, queue=task.queue_name, retry=retry, timeout=backend.timeout_of(task))
                 declare(_handler(task, type(backend), retry))
+            except DefinitionError:
+                if task.backend in backends:  # for one of another backend, `using` would raise
+                    raise
     app.registry.other_queues = sorted(
         {queue_name(name) for each in backends.values() for name in each.queues}
     )
