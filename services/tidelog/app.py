@@ -232,6 +232,7 @@ class App:
         tags: Sequence[TagLike] = (),
         retry: Retry | None = None,
         priority: PriorityName | int = DEFAULT_PRIORITY,
+        expires_in: float | timedelta | None = None,
     ) -> Schedule:
         """Declare a schedule, which enqueues a job at the times of a cron expression.
 
@@ -254,6 +255,7 @@ class App:
                 tags=tags,
                 retry=retry,
                 priority=priority,
+                expires_in=expires_in,
             )
         except InvalidCommand as error:
             raise DefinitionError(

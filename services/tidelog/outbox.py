@@ -21,6 +21,8 @@ from tidelog_events.wire import to_wire
 _TYPES: Final = {
     "payload": "json",
     "due_time": "timestamptz",
+    "deadline": "timestamptz",
+    "expires_in": "double precision",
     "parents": "text[]",
     "tags": "json",
     "delays": "double precision[]",

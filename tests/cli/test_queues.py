@@ -39,3 +39,20 @@ def test_jobs_are_counted_by_state(running: Installation) -> None:
     depths = queue(running, "deep")["depths"]
     assert len(depths) == 7
     assert {state: count for state, count in depths.items() if count} == {"Scheduled": 1, "Cancelled": 1}
+
+
+def test_fair_turns_a_rate_for_each_key_and_a_timed_pause(running: Installation) -> None:
+    assert running.json("fair", "tenants", "on") == {"result": "Ok", "queue": "tenants", "fair": True}
+    running.run("rate", "tenants", "10/min", "--per-key")
+    running.run("pause", "tenants", "--for", "1h")
+    found = queue(running, "tenants")
+    assert (found["fair"], found["key_rate_limit"], found["rate_limit"]) == (True, 10, None)
+    assert f"until {found['paused_until']}" in running.run("queues").stdout
+    assert running.run("fair", "tenants", "maybe").exit_code == 2
+    assert running.run("pause", "tenants/1", "--for", "1h").exit_code == 2
+    options = ("--order-key", "a", "--concurrency-key", "b", "--expires-in", "5m")
+    running.enqueue("greet", "tenants/1", None, *options, "--due", "2999-01-01T00:00:00Z")
+    job = running.job("tenants/1")
+    assert (job["order_key"], job["concurrency_key"], job["deadline"]) == ("a", "b", "2999-01-01T00:05:00Z")
+    refused = running.run("skip", "tenants/1")
+    assert (refused.exit_code, "cannot be skipped" in refused.stderr) == (1, True)

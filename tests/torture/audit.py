@@ -222,7 +222,7 @@ class Audit:
         if event.job_id not in self._events:
             yield f"{event.job_id} was purged, but is not in the log"
             return
-        last = self._last_events[event.job_id]
+        last = [each for each in self._events[event.job_id] if isinstance(each, JobTransition)][-1]
         if not last.state.is_terminal or event.at < last.at + self._retention:
             yield f"{event.job_id} was purged too early"
         self._check_job(event.job_id)

@@ -24,7 +24,7 @@ Row: TypeAlias = Mapping[str, Any]
 Depths: TypeAlias = Mapping[tuple[str, str], int]
 """The number of jobs by queue and state."""
 
-_TIMES: Final = ("due_time", "lease_expiry", "terminal_at", "enqueued_at", "updated_at")
+_TIMES: Final = ("due_time", "lease_expiry", "terminal_at", "enqueued_at", "updated_at", "deadline")
 _LISTS: Final = ("steps", "tags", "parents")
 _JOBS: Final = """
 SELECT *,

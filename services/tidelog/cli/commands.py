@@ -126,6 +126,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "requeue": bulk_commands.requeue,
         "rerun": bulk_commands.rerun,
         "revive": job_commands.revive,
+        "skip": job_commands.skip,
         "reschedule": job_commands.reschedule,
         "purge": bulk_commands.purge,
         "erase": encryption.erase,
@@ -140,11 +141,14 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "resume": queues.resume,
         "limit": queues.limit,
         "rate": queues.rate,
+        "fair": queues.fair,
     },
     "Schedules": {
         "schedules": schedules.schedules,
         "schedule": schedules.schedule,
         "trigger": schedules.trigger,
+        "pause-schedule": schedules.pause_schedule,
+        "resume-schedule": schedules.resume_schedule,
         "unschedule": schedules.unschedule,
     },
     "Processes": {
