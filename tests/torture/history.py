@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from tests.torture.encrypted import plain
 from tests.torture.jobs import SIGNAL, Kind
 from tests.torture.journal import Ending, Line, Run
 
@@ -150,7 +151,10 @@ def check_steps(history: History, lines: Iterable[Line]) -> Iterator[str]:
         if name in recorded and attempt > recorded[name].attempt:
             yield f"{job_id}: the step {name} ran again in attempt {attempt}"
     for name, step in recorded.items():
-        if step.kind == "Step" and ((name, step.attempt) not in runs or int(step.value) != step.attempt):
+        if step.kind == "Step" and (
+            (name, step.attempt) not in runs
+            or int(plain(step.value, f"step:{name}", step.queue, step.wire_name)) != step.attempt
+        ):
             yield f"{job_id}: the step {name} has a value that attempt {step.attempt} did not return"
     if f"/{Kind.STEPPED}." in job_id and (SIGNAL not in recorded or recorded[SIGNAL].kind != "Signal"):
         yield f"{job_id} has not got its signal"
@@ -173,7 +177,10 @@ def check_handlers(history: History, runs: Iterable[Run]) -> Iterator[str]:
             ending = _ENDINGS.get(type(end))
             if ending is not None and ending not in {run.ending for run in of_lease}:
                 yield f"{history.job_id}: attempt {attempt} {end.TYPE}, but no handler {ending}"
-            if isinstance(end, Succeeded) and end.output != str(attempt).encode():
+            if (
+                isinstance(end, Succeeded)
+                and plain(end.output, "output", end.queue, end.wire_name) != str(attempt).encode()
+            ):
                 yield f"{history.job_id}: the output of attempt {attempt} is {end.output!r}"
     for attempt in by_attempt:
         yield f"{history.job_id}: a handler ran attempt {attempt} without a lease"

@@ -13,6 +13,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
+from tests.torture import encrypted
 from tests.torture.journal import Ending, Journal
 
 from tidelog import App, CatchUp, JobContext, Retry, Schedule, every
@@ -33,7 +34,7 @@ SIGNAL: Final = "go"
 
 OBSERVED_STATES: Final = frozenset({JobState.SUCCEEDED, JobState.DEAD_LETTERED, JobState.CANCELLED})
 
-app = App()
+app = App(encryption=encrypted.encryption() if encrypted.SWITCH in os.environ else None)
 
 
 class Kind(StrEnum):
@@ -78,6 +79,8 @@ def follow_ups_of(job_id: str) -> list[str]:
     queue, _, key = job_id.partition("/")
     if not key.startswith(f"{Kind.SPREADING}."):
         return []
+    if queue == encrypted.QUEUE:  # the workers of the others have no keys
+        return [f"{queue}/{Kind.ASYNC}.after-{key}"]
     next_queue = QUEUES[(QUEUES.index(QueueName(queue)) + 1) % len(QUEUES)]
     return [f"{name}/{Kind.ASYNC}.after-{key}" for name in (queue, next_queue)]
 

@@ -12,6 +12,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from tests.torture import encrypted
 from tests.torture.audit import Audit
 from tests.torture.jobs import QUEUES, RETRY, SIGNAL, Kind, follow_ups_of
 
@@ -27,6 +28,7 @@ from tidelog.client.errors import (
 )
 from tidelog.client.newjob import NewJob
 from tidelog.clock import pause
+from tidelog.encryption import KeyStoreUnavailable
 from tidelog.log.port import LogUnavailable
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
@@ -60,7 +62,7 @@ class LoadClient:
     """Enqueues jobs.
 
     Args:
-        client: keeps its connection through all faults.
+        client: keeps its connection through all faults. With encryption, it has a queue of its own.
         name: part of the keys of its jobs.
         seed: determines the jobs.
         audit: records what was sent and acknowledged.
@@ -72,6 +74,7 @@ class LoadClient:
         self, client: Client, name: str, seed: int, audit: Audit, rate: float | None, mix: Mix
     ) -> None:
         self._client = client
+        self._queues = QUEUES if client.cipher is None else (encrypted.QUEUE,)
         self._name = name
         self._rng = random.Random(f"{seed} {name}")  # noqa: S311 - not for cryptography
         self._audit = audit
@@ -104,7 +107,7 @@ class LoadClient:
 
     async def _send_signals(self, *, until: float) -> None:
         for job_id in [job_id for job_id, at in self._signals.items() if at <= until]:
-            await self._control(partial(self._client.signal_job, name=SIGNAL), job_id)
+            await self._control(partial(self._client.signal_job, name=SIGNAL, payload=job_id), job_id)
             del self._signals[job_id]
 
     async def _enqueue(self, batch: Sequence[NewJob]) -> None:
@@ -115,7 +118,7 @@ class LoadClient:
                 results = await self._client.enqueue_many(batch, timeout=_REPLY_SECONDS)
             except BatchIncomplete as error:
                 results = error.results
-            except LogUnavailable:
+            except (LogUnavailable, KeyStoreUnavailable):
                 await asyncio.sleep(_RETRY_SECONDS)
             for result in results:
                 if isinstance(result, CommandRefused):
@@ -140,7 +143,7 @@ class LoadClient:
 
     def _new_batch(self) -> list[NewJob]:
         """A few jobs of one queue. Some have children, half of them in any queue."""
-        queue = self._rng.choice(QUEUES)
+        queue = self._rng.choice(self._queues)
         kinds = self._rng.choices(
             (Kind.ASYNC, Kind.THREAD, Kind.FLAKY, Kind.FAILING),
             (6, 2, 2, 1),
@@ -176,7 +179,7 @@ class LoadClient:
         return batch
 
     def _queue_of_child(self, queue: str) -> str:
-        return queue if self._rng.random() < 0.5 else self._rng.choice(QUEUES)
+        return queue if self._rng.random() < 0.5 else self._rng.choice(self._queues)
 
     def _job(
         self, queue: str, kind: Kind, parents: Sequence[NewJob] = (), batch: NewJob | None = None, **keys: str
@@ -188,6 +191,8 @@ class LoadClient:
             delay = _MUCH_LATER
         elif kind is Kind.ASYNC and self._rng.random() < self._mix.delayed:
             delay = self._rng.uniform(0, 5)
+        if queue == encrypted.QUEUE and self._rng.random() < 0.7:
+            keys["data_key"] = self._rng.choice(list(encrypted.DATA_KEYS))
         return NewJob(
             (kind if kind in _OWN_HANDLERS else Kind.ASYNC).value,
             {"seconds": round(self._rng.uniform(1, 4) if is_long else self._rng.uniform(0, 0.05), 3)},

@@ -21,6 +21,7 @@ from rich.table import Table
 from tests.providers.kafka import running_own_kafka
 from tests.providers.kafka_broker import Broker
 from tests.providers.postgres import create_database
+from tests.torture import encrypted
 from tests.torture.audit import Audit
 from tests.torture.cleaners import repacking, unchanged
 from tests.torture.faults import Action, FaultKind, Target, inject, plan
@@ -209,6 +210,7 @@ async def run_audited(
         retention_quarantined=options.retention,
     )
     await initialise(settings)
+    await encrypted.store_data_keys(database)
     roles = _make_roles(options, settings, folder)
     every_role = [role for of_kind in roles.values() for role in of_kind]
     journals = Journal(folder / "handlers.jsonl"), Journal(folder / "observers.jsonl")
@@ -258,7 +260,7 @@ async def run_audited(
 
 
 def _make_roles(options: Options, settings: Settings, folder: Path) -> dict[str, list[Role]]:
-    """Two processes of each role."""
+    """Two processes of each role, and a worker with encryption."""
     environment = {
         **os.environ,
         "TIDELOG_LOG": settings.log,
@@ -273,19 +275,25 @@ def _make_roles(options: Options, settings: Settings, folder: Path) -> dict[str,
         HANDLER_JOURNAL: str(folder / "handlers.jsonl"),
         OBSERVER_JOURNAL: str(folder / "observers.jsonl"),
     }
+    limits = ("--concurrency", str(options.slots), "--lease-seconds", "3", "--grace-seconds", "5")
     arguments = {
         "engine": ["engine"],
         "projector": ["projector"],
         "observer": ["observe", "tests.torture.jobs:app"],
         "worker": [
             *("worker", "tests.torture.jobs:app", "--weights", ",".join(f"{queue}=1" for queue in QUEUES)),
-            *("--concurrency", str(options.slots), "--lease-seconds", "3", "--grace-seconds", "5"),
+            *limits,
         ],
     }
-    return {
+    roles = {
         name: [Role(f"{name}-{number}", of_role, environment, folder) for number in range(2)]
         for name, of_role in arguments.items()
     }
+    with_keys = ["worker", "tests.torture.jobs:app", "--weights", f"{encrypted.QUEUE}=1", *limits]
+    roles["worker"].append(
+        Role("worker-encrypted", with_keys, {**environment, encrypted.SWITCH: "1"}, folder)
+    )
+    return roles
 
 
 async def _run_first_job(client: Client, audit: Audit) -> None:
@@ -314,6 +322,11 @@ async def _load(
             )
             for number in range(_CLIENTS)
         ]
+        if rate is not None:
+            app = App(deployment.settings, encryption=encrypted.encryption())
+            with_keys = await stack.enter_async_context(app.client())
+            share = rate / len(QUEUES)
+            clients.append(LoadClient(with_keys, "encrypted", options.seed, deployment.audit, share, mix))
         enqueueing = asyncio.create_task(gather(client.run(stop) for client in clients))
         try:
             yield
