@@ -69,8 +69,8 @@ class Projection:
         self._names = NameLimit()
         self._live = LiveJobs()
         self._waker = Waker(postgres)
-        self._reached = SharedPoll(self._find_reached)
-        self._ended = SharedPoll(self._find_ended)
+        self._reached = SharedPoll(self._find_reached, self.wake)
+        self._ended = SharedPoll(self._find_ended, self.wake)
 
     @classmethod
     async def connect(
@@ -302,17 +302,11 @@ class Projection:
         self, wanted: Collection[tuple[Partition, Sequence]]
     ) -> dict[tuple[Partition, Sequence], Literal[True]]:
         positions = await self.positions()
-        reached: dict[tuple[Partition, Sequence], Literal[True]] = {
+        return {
             (partition, sequence): True
             for partition, sequence in wanted
             if sequence <= positions.get(partition, ProjectionPosition(partition)).sequence
         }
-        if len(reached) < len(wanted):
-            await self.wake()
-        return reached
 
     async def _find_ended(self, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
-        ended = await self.read(queries.ended_jobs, job_ids)
-        if len(ended) < len(job_ids):
-            await self.wake()
-        return ended
+        return await self.read(queries.ended_jobs, job_ids)

@@ -38,10 +38,14 @@ class SharedPoll(Generic[K, V]):
 
     Args:
         read: returns the existing values of up to 1,000 keys.
+        wake: called after each poll that leaves callers waiting. Its time does not lengthen the pause.
     """
 
-    def __init__(self, read: Callable[[Collection[K]], Awaitable[Mapping[K, V]]]) -> None:
+    def __init__(
+        self, read: Callable[[Collection[K]], Awaitable[Mapping[K, V]]], wake: Callable[[], Awaitable[None]]
+    ) -> None:
         self._read = read
+        self._wake = wake
         self._new: list[_Waiter[K, V]] = []
         self._waiters: list[_Waiter[K, V]] = []
         self._has_new = asyncio.Event()
@@ -100,6 +104,10 @@ class SharedPoll(Generic[K, V]):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(next_poll - now):
                         await self._has_new.wait()
+                continue
+            if any(not waiter.value.done() for waiter in new or self._waiters):
+                with suppress(ProjectionUnavailable):  # the next poll fails too
+                    await self._wake()
 
     async def _poll_for(self, waiters: list[_Waiter[K, V]]) -> bool:
         """Read the values once. Returns False if Postgres is unavailable."""
