@@ -36,6 +36,8 @@ async def test_compaction_changes_no_value_after_overlapping_transactions(
 
 async def test_appends_do_not_fill_the_gaps_between_kept_records(log: PostgresLog, postgres_dsn: str) -> None:
     await log.create_topics([TopicSpec("kept", 1), TopicSpec("short", 1, retention_seconds=0.001)])
+    # Single rows, as before an upgrade is finalized.
+    await log.session.fetch("DELETE FROM tidelog_log.schema_version WHERE version > 9")
     value = "x" * 500
     await append(log, *(record(topic, value) for _ in range(1_000) for topic in ("kept", "short")))
     await read_to_end(log, "short")
@@ -49,4 +51,4 @@ async def test_appends_do_not_fill_the_gaps_between_kept_records(log: PostgresLo
         " SELECT ctid FROM tidelog_log.records WHERE value IS NOT NULL ORDER BY id DESC LIMIT 500) newest"
     )
     await connection.close()
-    assert pages < 50  # a page has 8 KB
+    assert 25 < pages < 50  # a page has 8 KB

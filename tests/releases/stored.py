@@ -64,13 +64,20 @@ class Release:
         try:
             await connection.execute(self.text("postgres.sql.gz"))
             if not self.has("sqlite.sql.gz"):
-                await connection.execute(_redate("tidelog_log.records", now))
+                has_blocks = await connection.fetchval("SELECT to_regclass('tidelog_log.blocks')::text")
+                tables = (
+                    ["tidelog_log.records", "tidelog_log.blocks"] if has_blocks else ["tidelog_log.records"]
+                )
+                newest = max([await connection.fetchval(_newest(table)) or 0 for table in tables])
+                for table in tables:
+                    await connection.execute(_redate(table, now - newest))
         finally:
             await connection.close()
         if self.has("sqlite.sql.gz"):
             (folder / ".tidelog").mkdir(parents=True, exist_ok=True)
             with closing(sqlite3.connect(folder / ".tidelog/log.db")) as log:
-                log.executescript(f"{self.text('sqlite.sql.gz')}\n{_redate('records', now)};")
+                log.executescript(self.text("sqlite.sql.gz"))
+                log.executescript(_redate("records", now - log.execute(_newest("records")).fetchone()[0]))
 
     def restore_stores(self, log_address: str, folder: Path) -> None:
         """Restore the engine's stores as if they were saved now, from this log. Older ones are not used."""
@@ -85,8 +92,12 @@ class Release:
                 store[b"@"] = json.dumps(mark).encode()
 
 
-def _redate(table: str, now: int) -> str:
-    return f"UPDATE {table} SET appended_at = appended_at + {now} - (SELECT max(appended_at) FROM {table})"  # noqa: S608
+def _newest(table: str) -> str:
+    return f"SELECT max(appended_at) FROM {table}"  # noqa: S608
+
+
+def _redate(table: str, milliseconds: int) -> str:
+    return f"UPDATE {table} SET appended_at = appended_at + {milliseconds}"  # noqa: S608
 
 
 RELEASES = sorted(

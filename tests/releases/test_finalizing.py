@@ -14,6 +14,7 @@ from tests.cli.running import Installation
 from tests.conformance.cluster import append, fold, read_to_end, record
 from tests.releases.stored import Release
 
+from tidelog.log.port import LogUnavailable
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.upgrade import OldReleaseRuns
 from tidelog.log.topics import Topics
@@ -92,6 +93,12 @@ def test_blocks_are_written_only_once_the_old_release_is_gone(old, postgres_dsn,
     old.execute(LONG_AGO, [60_000])
     health, text = doctor()
     assert (health, "`tidelog init --finalize`" in text) == ("warning", True)
+    old.execute("ALTER FUNCTION tidelog_log.finalize SET lock_timeout = '10ms'")
+    with old.transaction():
+        old.execute(COUNTS)
+        with pytest.raises(LogUnavailable, match="A long transaction"):
+            asyncio.run(finalize_beside(postgres_dsn, lambda: None))
+    old.execute("ALTER FUNCTION tidelog_log.finalize RESET lock_timeout")
     assert "The upgrade is finalized" in installation.run("init", "--finalize").output
     assert "finalize" not in doctor()[1]
 

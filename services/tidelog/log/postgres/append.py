@@ -8,11 +8,10 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from math import inf
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final, TypeAlias
 
 from tidelog.log.adapter import check_sizes, missing_key
 from tidelog.log.port import (
-    Cleanup,
     Fenced,
     LogError,
     LogUnavailable,
@@ -39,52 +38,40 @@ _ASK_SECONDS: Final = 10.0
 """How often an appender asks whether the log has been finalized."""
 
 
-class _Row(NamedTuple):
-    """The arguments of `append_blocks` for one row or block."""
-
-    partition_id: int
-    is_compacted: bool
-    key: bytes | None
-    value: bytes | None
-    headers: bytes | None
-    length: int | None = None
-    size: int | None = None
+_Row: TypeAlias = tuple[int, bool, bytes | None, bytes | None, bytes | None, int | None, int | None]
+"""Partition id, whether it is compacted, key, value and headers; for a block also its length and size."""
+_Share: TypeAlias = tuple[Topic, int, list[NewRecord]]
+"""The records of an append for one partition, with its topic and its id."""
 
 
-class _Share(NamedTuple):
-    """The records of an append for one partition."""
+def _single(partition_id: int, is_compacted: bool, record: NewRecord) -> _Row:
+    _, _, key, value, headers = record
+    return partition_id, is_compacted, key, value, encode_headers(headers), None, None
 
-    topic: Topic
-    partition_id: int
-    records: list[NewRecord]
 
-    @property
-    def shares_blocks(self) -> bool:
-        """Whether its records share blocks. These need consecutive ids, which other appends would take."""
-        return len(self.records) >= _MANY_RECORDS and self.topic.has_one_writer
+def _block(partition_id: int, is_compacted: bool, records: Sequence[NewRecord]) -> _Row:
+    length, size, block, outline = pack([record[2:] for record in records], is_compacted=is_compacted)
+    return partition_id, is_compacted, outline, block, None, length, size
 
-    @property
-    def has_blocks(self) -> bool:
-        return self.shares_blocks or any(map(_is_large, self.records))
 
-    def rows(self, *, may_pack: bool) -> Iterator[_Row]:
-        is_compacted = self.topic.cleanup is Cleanup.COMPACT
-        rest = self.records
-        if may_pack and self.shares_blocks:
-            # An engine's last entry is its position. The next one supersedes it, and would outdate the block.
-            packed, rest = (rest[:-1], rest[-1:]) if is_compacted else (rest, [])
-            yield from map(self._block, _cut(packed))
-        for record in rest:
-            if may_pack and _is_large(record):
-                yield self._block([record])
-            else:
-                _, _, key, value, headers = record
-                yield _Row(self.partition_id, is_compacted, key, value, encode_headers(headers))
+def _packed(topic: Topic, partition_id: int, records: list[NewRecord]) -> Iterator[_Row]:
+    """The rows and blocks for the records of one partition."""
+    is_compacted = topic.is_compacted
+    if _share_blocks(topic, records):
+        # An engine's last entry is its position. The next one supersedes it, and would outdate the block.
+        joined, records = (records[:-1], records[-1:]) if is_compacted else (records, [])
+        for part in _cut(joined):
+            yield _block(partition_id, is_compacted, part)
+    for record in records:
+        if _is_large(record):
+            yield _block(partition_id, is_compacted, [record])
+        else:
+            yield _single(partition_id, is_compacted, record)
 
-    def _block(self, records: Sequence[NewRecord]) -> _Row:
-        is_compacted = self.topic.cleanup is Cleanup.COMPACT
-        length, size, block, outline = pack([record[2:] for record in records], is_compacted=is_compacted)
-        return _Row(self.partition_id, is_compacted, outline, block, None, length, size)
+
+def _share_blocks(topic: Topic, records: list[NewRecord]) -> bool:
+    """Such blocks need consecutive ids, which they rarely get where many processes append."""
+    return len(records) >= _MANY_RECORDS and topic.has_one_writer
 
 
 def _is_large(record: NewRecord) -> bool:
@@ -123,19 +110,25 @@ class _Appender:
         """
         check_sizes(records)
         shares = await self._share_out(records)
-        may_pack = any(share.has_blocks for share in shares) and await self._may_pack(timeout)
-        rows = [row for share in shares for row in share.rows(may_pack=may_pack)]
-        if len(rows) == 1 and writer is None and not may_pack and not rows[0].is_compacted:
-            one = (_APPEND_ONE, rows[0].partition_id, rows[0].key, rows[0].value, rows[0].headers, is_durable)
+        has_blocks = any(map(_is_large, records)) or (
+            len(records) >= _MANY_RECORDS and any(_share_blocks(topic, part) for topic, _, part in shares)
+        )
+        # No reader waits for new records of compacted topics.
+        notified = {id_: len(part) for topic, id_, part in shares if not topic.is_compacted}
+        if has_blocks and await self._may_pack(timeout):
+            rows = [row for share in shares for row in _packed(*share)]
+            *columns, lengths, sizes = zip(*rows, strict=True)
+            statement, of_blocks = _APPEND_BLOCKS, [[*notified.values()], lengths, sizes]
+        elif len(records) == 1 and writer is None and notified:
+            _, _, key, value, headers = records[0]
+            one = (_APPEND_ONE, shares[0][1], key, value, encode_headers(headers), is_durable)
             await self._session.run_once(lambda connection: connection.fetchval(*one), timeout=timeout)
             return True
-        # No reader waits for new records of compacted topics.
-        notified = [share for share in shares if share.topic.cleanup is not Cleanup.COMPACT]
-        *columns, lengths, sizes = zip(*rows, strict=True)
-        arguments = [writer, epoch, *columns, [share.partition_id for share in notified], is_durable]
-        if may_pack:
-            arguments += [[len(share.records) for share in notified], lengths, sizes]
-        statement = _APPEND_BLOCKS if may_pack else _APPEND
+        else:
+            rows = [_single(id_, topic.is_compacted, each) for topic, id_, part in shares for each in part]
+            *columns, _, _ = zip(*rows, strict=True)
+            statement, of_blocks = _APPEND, []
+        arguments = (writer, epoch, *columns, [*notified], is_durable, *of_blocks)
         try:
             is_appended: bool = await self._session.run_once(
                 lambda connection: connection.fetchval(statement, *arguments), timeout=timeout
@@ -152,8 +145,8 @@ class _Appender:
         shares = []
         for (name, partition), of_partition in by_partition.items():
             topic = await self._topics.find(name)
-            shares.append(_Share(topic, topic.partition_id(partition), of_partition))
-            if topic.cleanup is Cleanup.COMPACT and any(record.key is None for record in of_partition):
+            shares.append((topic, topic.partition_id(partition), of_partition))
+            if topic.is_compacted and any(record.key is None for record in of_partition):
                 raise missing_key(name)
         return shares
 

@@ -60,6 +60,11 @@ class Topic:
     partition_ids: tuple[int, ...]
 
     @property
+    def is_compacted(self) -> bool:
+        """Whether it keeps only the newest record of each key."""
+        return self.cleanup is Cleanup.COMPACT
+
+    @property
     def has_one_writer(self) -> bool:
         """Whether a partition usually has one writer. Many append to `commands`, `replies` and `links`."""
         return self.partition_ids[0] < _FIRST_SHORT_LIVED_ID

@@ -9,7 +9,7 @@ import asyncio
 import time
 from typing import Final, NamedTuple
 
-from tidelog.log.port import LogError
+from tidelog.log.port import LogError, LogUnavailable
 from tidelog.log.postgres.session import Session
 
 _QUIET_SECONDS: Final = 12.0
@@ -22,7 +22,6 @@ SELECT EXISTS (SELECT FROM tidelog_log.schema_version WHERE version >= 12), seen
     tidelog_log.now_ms() - seen_at
 FROM pg_sequence_last_value(to_regclass('tidelog_log.old_release_seen_at')) seen_at
 """
-_FINALIZE: Final = "INSERT INTO tidelog_log.schema_version (version) VALUES (12) ON CONFLICT DO NOTHING"
 
 
 class OldReleaseRuns(LogError):
@@ -56,6 +55,7 @@ async def finalize(session: Session) -> bool:
 
     Raises:
         OldReleaseRuns: one is seen during that wait. Nothing has changed.
+        LogUnavailable: a long transaction is using the log. Nothing has changed.
     """
     first = status = await upgrade_status(session)
     if status.is_finalized:
@@ -69,5 +69,10 @@ async def finalize(session: Session) -> bool:
                 f"A process of Tidelog 0.2.0 is using the log at {session.address}, so the upgrade was not"
                 " finalized. Upgrade all roles and applications, then try again."
             )
-    await session.fetch(_FINALIZE)
+    ((is_done,),) = await session.fetch("SELECT tidelog_log.finalize()")
+    if not is_done:
+        raise LogUnavailable(
+            f"A long transaction, such as a backup, is using the log at {session.address}, so the upgrade was"
+            " not finalized. Find it in pg_stat_activity, wait for its end, and try again."
+        )
     return True

@@ -44,8 +44,18 @@ CREATE TABLE IF NOT EXISTS packing (
     horizon_at   bigint NOT NULL
 );
 
--- The row that finalizes the log is the one at which workers of 0.2.0 refuse to start. A new log has it at once.
-INSERT INTO schema_version (version) SELECT 12 WHERE NOT EXISTS (SELECT FROM topics) ON CONFLICT DO NOTHING;
+-- Let the log have blocks. Workers of 0.2.0 refuse to start at this version. Only compaction in SQL has used the
+-- indexes. Appends wait behind the lock for dropping them, so this gives up if a long transaction is in the way.
+CREATE OR REPLACE FUNCTION finalize() RETURNS boolean
+LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '3s' AS $$
+BEGIN
+    DROP INDEX IF EXISTS records_key, records_tombstones;
+    INSERT INTO schema_version (version) VALUES (12) ON CONFLICT DO NOTHING;
+    RETURN true;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN false;
+END $$;
+SELECT finalize() WHERE NOT EXISTS (SELECT FROM topics);  -- a new log
 
 CREATE OR REPLACE FUNCTION is_finalized() RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
@@ -78,7 +88,7 @@ END $$;
 CREATE OR REPLACE FUNCTION append_blocks(
     writer text, epoch bigint, partition_ids integer[], are_compacted boolean[],
     keys bytea[], "values" bytea[], headers bytea[], lengths integer[], sizes integer[]
-) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     ignored text;
 BEGIN
