@@ -123,3 +123,4 @@ nav:
       - adr/0011-postgres-as-the-log.md
       - adr/0012-ended-jobs-on-disk.md
       - adr/0013-entries-of-jobs-are-written-later.md
+      - adr/0014-blocks-in-the-postgres-log.md
