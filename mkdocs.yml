@@ -86,6 +86,7 @@ nav:
       - how-to/several-hosts.md
       - how-to/changing-handlers.md
       - how-to/why-is-my-job-not-running.md
+      - how-to/answers.md
       - how-to/history.md
       - how-to/logging-and-errors.md
       - how-to/observers.md
