@@ -125,3 +125,4 @@ nav:
       - adr/0012-ended-jobs-on-disk.md
       - adr/0013-entries-of-jobs-are-written-later.md
       - adr/0014-blocks-in-the-postgres-log.md
+      - adr/0015-the-projector-waits.md
