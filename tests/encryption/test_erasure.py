@@ -43,7 +43,8 @@ def export(ctx: JobContext, name: str) -> str:
 
 
 @app.job("fail", retry=Retry(max_attempts=1))
-async def fail(name: str) -> None:
+async def fail(ctx: JobContext, name: str) -> None:
+    ctx.save_cursor(await ctx.step("find", lambda: f"found {{name}}"))
     raise LookupError(f"no address of {{name}}")
 
 
@@ -152,9 +153,10 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
 
             failed, message = "default/ann.failed", f"no address of {ERASED}"
             token = run("monitor", "token", "bot", "--scopes", "view sensitive erase").stdout.strip()
-            viewer = (run("monitor", "token", "viewer", "--scopes", "view cancel erase:x")).stdout.strip()
+            viewer = run("monitor", "token", "viewer", "--scopes", "view cancel erase:x").stdout.strip()
             with httpx.Client(base_url=address, headers={"Authorization": f"Bearer {token}"}) as api:
-                assert message in api.get(f"/jobs/{failed}").text
+                page = api.get(f"/jobs/{failed}").text
+                assert (message in page, f"found {ERASED}" in page) == (True, True)
                 assert ERASED not in api.get(f"/api/v1/jobs/{failed}").text
                 for scopes, keys in (("view", encryption), ("all", None)):
                     page = asyncio.run(page_of(settings, failed, scopes, keys))
@@ -188,13 +190,14 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
     assert run("rebuild").exit_code == 0
     with closing(app.sync_client()) as client:
         assert client.get("default/bob").output_value == f"exported {KEPT}"
-    assert (asyncio.run(data_keys(postgres_dsn)))[0] == {"user-2": keys["user-2"]}
-    erased_key = json.loads(dict(rows)["user-1"])["data"].encode()
+    assert asyncio.run(data_keys(postgres_dsn))[0] == {"user-2": keys["user-2"]}
+    erased_key, kept_key = (json.loads(dict(rows)[name])["data"].encode() for name in ("user-1", "user-2"))
     places = {
         "dump": dump_of(postgres_dsn),
         "records": asyncio.run(records_of(settings)),
         "store": store_of(tmp_path / "store"),
     }
+    assert kept_key in places["dump"]
     for name, content in places.items():
         wanted = [CONTROL.encode(), b'"user-1"', ERASED.encode(), KEPT.encode(), erased_key, keys["user-1"]]
         assert [each in content for each in wanted] == [True, True, False, False, False, False], name

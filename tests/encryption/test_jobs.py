@@ -484,7 +484,7 @@ async def test_steps_the_cursor_and_signals_for_a_handler_are_encrypted_and_eras
         assert [json.loads(each)["data_key"] for each in stored] == ["user-1"]
 
 
-async def test_a_worker_without_encryption_gives_no_envelope_to_a_step():
+async def test_a_worker_without_encryption_gives_no_signal_in_an_envelope_to_a_handler():
     app = App()
 
     @app.job("order")
@@ -496,5 +496,8 @@ async def test_a_worker_without_encryption_gives_no_envelope_to_a_step():
         await h.client.signal_job(
             job_id, "approval", contract.encrypt(OLD, "old", b"1", "signal:approval", "default", "")
         )
+        gated = await h.enqueue(order.job(), signal=Signal("go"))
+        await h.signal("go", contract.encrypt(OLD, "old", b"1", "signal", "default", ""))
         await h.run_due()
-        assert "this application has no encryption" in h.assert_state(job_id, "Quarantined").terminal_cause
+        for each in (job_id, gated):
+            assert "this application has no encryption" in h.assert_state(each, "Quarantined").terminal_cause

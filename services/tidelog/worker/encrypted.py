@@ -103,7 +103,8 @@ class AttemptCipher:
 
 def refuse_envelopes(grant: Grant) -> None:
     """Raise `UnroutableJob` if a worker without encryption has got an encrypted job."""
-    for text in (grant.payload, grant.cursor or NULL, *(step.value for step in grant.steps or ())):
+    signal = NULL if grant.signal is None else grant.signal.payload
+    for text in (grant.payload, signal, grant.cursor or NULL, *(step.value for step in grant.steps or ())):
         if (envelope := Envelope.parse(text)) is not None:
             raise UnroutableJob(
                 f"it is encrypted with {envelope.key_name}, and this application has no encryption"

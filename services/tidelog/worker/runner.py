@@ -305,7 +305,7 @@ class Runner:
         except Undecryptable as error:
             self._end(run, self._unroutable(run.grant, UnroutableJob(str(error))))
         except KeyStoreUnavailable as error:
-            self._end(run, self._return(run.grant, str(error).rstrip("."), "It waits for the store."))
+            self._end(run, self._return(run.grant, "it waits for the store of the data keys", str(error)))
         else:
             if self._begin(run):
                 await self._run_as_task(run)
@@ -538,7 +538,7 @@ def _call(
 def _arguments(run: _Run) -> dict[str, object]:
     """The arguments for the handler, by name. Raises `UnroutableJob` if the payload does not fit."""
     signature = run.definition.signature
-    if run.cipher is None and (run.grant.steps or run.grant.cursor):
+    if run.cipher is None and (run.grant.steps or run.grant.cursor or run.grant.signal is not None):
         refuse_envelopes(run.grant)
     try:
         arguments = signature.decode_arguments(run.grant.payload)

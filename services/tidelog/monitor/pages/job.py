@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from tidelog_events.identity import JobId
+    from tidelog_events.steps import StepRecord
     from tidelog_projections.postgres.connection import Connection
     from tidelog_projections.projection import Projection
     from tidelog_projections.read.queries import RelatedJob
@@ -67,6 +68,9 @@ async def job(page: Page) -> Variables:
     async def decrypted(row: T) -> T:
         return row if cipher is None else await cipher.readable(row, record)
 
+    async def read_steps() -> list[StepRecord]:
+        return [await decrypted(step) for step in await projection.steps(job_id)]
+
     async def read_last_error() -> LastError | None:
         return await decrypted(await projection.read(last_error, job_id))
 
@@ -80,7 +84,7 @@ async def job(page: Page) -> Variables:
         "cancel_requests": projection.cancel_requests(job_id),
         "attempts": partial(attempts, now=now),
         "marks": partial(marks, now=now),
-        "recorded": projection.steps(job_id),
+        "recorded": read_steps(),
         "last_error": read_last_error(),
         "split_detail": split_detail,
         "parents": _related(page, projection, queries.parents, job_id),
