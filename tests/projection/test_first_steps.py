@@ -17,6 +17,7 @@ from tidelog_projections.projection import Projection
 from tidelog_projections.tables.rows import STEP_COLUMNS, step_row
 
 STORED = "SELECT job_id, type FROM stored_transitions ORDER BY sequence"
+FILES = "SELECT pg_relation_filenode('jobs'), pg_relation_filenode('{}')"
 KIND = "SELECT relkind::text FROM pg_class WHERE oid = 'job_transitions'::regclass"
 
 
@@ -87,7 +88,11 @@ async def test_an_upgrade_keeps_steps_and_grants_and_a_projector_of_0_2_0_contin
         ):
             await connection.execute("SET search_path = tidelog")
             await execute_rows(connection, old_insert, [enqueued])
+            files = await tables.tuples(FILES.format("job_transitions"))
             async with await Projection.connect(postgres_dsn, migrate=True) as new:
+                assert await tables.tuples(FILES.format("stored_transitions")) == files, (
+                    "a table was rewritten"
+                )
                 assert await tables.tuples(KIND) == [("v",)]
                 await execute_rows(connection, old_insert, [enqueued, leased])
                 await connection.copy_records_to_table("job_transitions", records=[succeeded])
