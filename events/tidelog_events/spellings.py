@@ -1,4 +1,4 @@
-"""Reads durations, times, states, cron names and text files as people write them: one parser for each.
+"""Reads durations, times, rates, states, cron names and text files as people write them: one parser for each.
 
 Commands and events have one strict form (`instants`, `cronfields`). These functions convert to it.
 """
@@ -8,11 +8,12 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from itertools import chain
 from typing import Final, overload
 
-from tidelog_events.instants import Instant, NotAnInstant, parse_instant
+from tidelog_events.instants import MAX_SECONDS, Instant, NotAnInstant, from_seconds, parse_instant
 from tidelog_events.states import JobState
 
 _UNITS: Final = {
@@ -92,6 +93,26 @@ def parse_time(text: str) -> Instant:
         raise NotAnInstant("a time without an offset. Add Z for UTC, or an offset such as +01:00")
     offset = "Z" if utc else f"{offset_hours}:{offset_minutes or '00'}"
     return parse_instant(f"{day}T{hour:0>2}:{minute}{second or ':00'}{offset}")
+
+
+def parse_time_or_duration(text: str, now: Instant, *, ago: bool = False) -> Instant:
+    """As `parse_time`, or a duration with a unit: so long from `now`, or so long `ago`."""
+    try:
+        return parse_time(text)
+    except NotAnInstant:
+        # A number without a unit might be a date or a Unix time.
+        with suppress(ValueError):
+            if text.rstrip()[-1:].isalpha() and 0 <= (seconds := parse_duration(text)) <= MAX_SECONDS:
+                return Instant(now + from_seconds(-seconds if ago else seconds))
+        raise
+
+
+def parse_rate(text: str) -> tuple[int, float]:
+    """The limit and the seconds of `100/min` or `100/5m`. Raises `ValueError`."""
+    number, _, window = text.partition("/")
+    if not number.isdecimal() or not window[-1:].isalpha():
+        raise ValueError("must be a rate such as 100/min or 20/10s")
+    return int(number), parse_duration(window if window[0].isdigit() else f"1{window}")
 
 
 def parse_state(text: str) -> JobState:

@@ -28,6 +28,7 @@ from tidelog.cli import (
     roles,
     schedules,
     steps,
+    what_if,
     workflow,
 )
 from tidelog.cli.console import print_line
@@ -142,6 +143,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "limit": queues.limit,
         "rate": queues.rate,
         "fair": queues.fair,
+        "what-if": what_if.what_if,
     },
     "Schedules": {
         "schedules": schedules.schedules,

@@ -7,7 +7,6 @@ import os
 import re
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, cast
 
@@ -15,7 +14,6 @@ import typer
 
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.logs import LogFormat, LogLevel
-from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import decode_text, parse_duration, parse_state
 from tidelog_events.states import JobState
 
@@ -187,12 +185,10 @@ def parse_time(option: str, text: str, *, ago: bool = False) -> datetime:
     from tidelog_events.instants import Instant, NotAnInstant, from_seconds, to_datetime
 
     try:
-        return to_datetime(spellings.parse_time(text))
+        return to_datetime(
+            spellings.parse_time_or_duration(text, Instant(from_seconds(time.time())), ago=ago)
+        )
     except NotAnInstant as error:
-        # A number without a unit might be a date or a Unix time.
-        with suppress(ValueError):
-            if text.rstrip()[-1:].isalpha() and 0 <= (seconds := parse_duration(text)) <= MAX_SECONDS:
-                return to_datetime(Instant(from_seconds(time.time() + (-seconds if ago else seconds))))
         raise UsageError(f"{option} is {error}. A duration such as 1h is possible too.") from None
 
 

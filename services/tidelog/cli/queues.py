@@ -20,7 +20,7 @@ from tidelog.cli.options import (
 from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog_events.errors import TidelogError
-from tidelog_events.spellings import parse_duration
+from tidelog_events.spellings import parse_rate
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
@@ -144,10 +144,8 @@ async def limit(
 
 def _parse_rate(text: str) -> tuple[int, float]:
     """The limit and the seconds of `100/min` or `100/5m`."""
-    number, _, window = text.partition("/")
     with suppress(ValueError):
-        if number.isdecimal() and window[-1:].isalpha():
-            return int(number), parse_duration(window if window[0].isdigit() else f"1{window}")
+        return parse_rate(text)
     raise UsageError(f"The rate is {text!r}; write for example 100/min, 20/10s, or none.")
 
 

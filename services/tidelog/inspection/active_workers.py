@@ -133,18 +133,23 @@ async def active_workers_of(
 
 
 async def active_workers(
-    log: Log, commands: TopicPartition, *, most: int = _MAX_COMMANDS, clock: Clock = wall_clock
+    log: Log,
+    commands: TopicPartition,
+    *,
+    most: int = _MAX_COMMANDS,
+    clock: Clock = wall_clock,
+    until: Instant | None = None,
 ) -> ActiveWorkers:
     """Find the active workers in the newest commands of a partition; workers do not register anywhere.
 
-    Reads at most as many commands as `most` says.
+    Reads at most as many commands as `most` says. With `until`, it finds those that were active then.
 
     Raises:
         LogUnavailable: the log does not answer.
         UnknownTopic: there is no such partition.
     """
-    now = clock() / SECOND
-    end = await log.end_offset(commands)
+    now = (clock() if until is None else until) / SECOND
+    end = await (log.end_offset(commands) if until is None else log.offset_at(commands, now))
     start = await log.offset_at(commands, now - ACTIVE_SECONDS)
     recent = await log.offset_at(commands, now - CLAIM_SECONDS)
     first = max(start, end - most)

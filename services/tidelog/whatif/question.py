@@ -1,0 +1,87 @@
+"""The settings that a what-if tries, and the period that it tries them on."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tidelog_events.commands import (
+    QueueCommand,
+    SetConcurrencyLimit,
+    SetFairness,
+    SetKeyLimit,
+    SetKeyRateLimit,
+    SetRateLimit,
+)
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import QueueName
+from tidelog_events.instants import Instant
+from tidelog_events.jsontext import Json
+from tidelog_events.parsing import Invalid, parse_command
+from tidelog_events.spellings import parse_rate
+
+
+class BadQuestion(TidelogError):
+    """A setting or the period of a what-if is not valid."""
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """What to simulate.
+
+    Attributes:
+        slots: how many jobs of the queue all workers together can run. None: as recorded.
+        changes: the settings that hold for the whole period. The others are as recorded.
+    """
+
+    queue: QueueName
+    since: Instant
+    until: Instant
+    slots: int | None = None
+    changes: tuple[QueueCommand, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.since >= self.until:
+            raise BadQuestion("The period is empty: `since` must be in the past, and before `until`.")
+        if self.slots is not None and self.slots < 1:
+            raise BadQuestion(f"The number of slots is {self.slots}; it must be at least 1.")
+
+
+def parse_changes(
+    queue: QueueName,
+    *,
+    limit: str | None = None,
+    key_limit: str | None = None,
+    rate: str | None = None,
+    key_rate: str | None = None,
+    fair: bool | None = None,
+) -> tuple[QueueCommand, ...]:
+    """The commands for settings such as `8`, `100/min` or `none`. Raises `BadQuestion`."""
+    changes: list[QueueCommand] = [] if fair is None else [SetFairness(queue=queue, fair=fair)]
+    for name, cls, text in (
+        ("limit", SetConcurrencyLimit, limit),
+        ("key limit", SetKeyLimit, key_limit),
+        ("rate", SetRateLimit, rate),
+        ("key rate", SetKeyRateLimit, key_rate),
+    ):
+        if not text:
+            continue
+        is_rate = issubclass(cls, SetRateLimit)
+        try:
+            command = parse_command({"type": cls.TYPE, "queue": queue, **_fields(text, is_rate=is_rate)})
+        except ValueError:
+            example = "100/min, 20/10s" if is_rate else "8"
+            raise BadQuestion(f"The {name} is {text!r}; write for example {example}, or none.") from None
+        if isinstance(command, Invalid):
+            raise BadQuestion(f"The {name} is {text!r}; {command.message}.")
+        assert isinstance(command, QueueCommand)  # noqa: S101  for the type checker
+        changes.append(command)
+    return tuple(changes)
+
+
+def _fields(text: str, *, is_rate: bool) -> dict[str, Json]:
+    if text.strip().lower() == "none":
+        return {"limit": None}
+    if not is_rate:
+        return {"limit": int(text)}
+    limit, window = parse_rate(text.strip())
+    return {"limit": limit, "window_seconds": window}

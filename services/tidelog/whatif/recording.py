@@ -1,0 +1,298 @@
+"""What a queue did in a period, read from the log: arrivals, attempts and settings, but no payloads."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from tidelog.inspection.active_workers import active_workers
+from tidelog.log.port import TopicPartition
+from tidelog.log.scan import scan
+from tidelog_events import transitions as events
+from tidelog_events.bounds import MAX_PRIORITY
+from tidelog_events.causes import is_dropped
+from tidelog_events.codec import Undecodable, decode_transition
+from tidelog_events.commands import (
+    PauseQueue,
+    QueueCommand,
+    ResumeQueue,
+    SetConcurrencyLimit,
+    SetFairness,
+    SetKeyLimit,
+    SetKeyRateLimit,
+    SetRateLimit,
+)
+from tidelog_events.identity import JobId, QueueName, partition_of
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import Json, loads
+from tidelog_events.parsing import parse_command
+from tidelog_events.states import JobState
+from tidelog_events.wire import to_wire
+
+if TYPE_CHECKING:
+    from tidelog.log.port import Log
+    from tidelog.log.topics import Topics
+    from tidelog.whatif.question import Question
+    from tidelog_projections.read.queue_changes import Change
+    from tidelog_projections.tables.fold import QueueRow
+
+Progress: TypeAlias = Callable[[str, int, int], None]
+"""Takes the name of a step, how much of it is done, and its total."""
+
+_EVENTS_PER_ATTEMPT: Final = 40
+"""Bounds how much is read of a partition that other queues or heartbeats fill."""
+
+
+@dataclass(slots=True)
+class Attempt:
+    """An attempt. Durations are microseconds.
+
+    Attributes:
+        delay: from the arrival of the job, or the end of its previous attempt, to the due time.
+        wait: from the due time to the start. None if it did not start.
+        run: from the start to the end. None if it did not end.
+    """
+
+    delay: int
+    wait: int | None = None
+    run: int | None = None
+
+
+@dataclass(slots=True)
+class RecordedJob:
+    """A job, as far as it matters to the claim order. Times are microseconds since 1970.
+
+    Attributes:
+        is_counted: False if the period lacks its enqueue. It then only takes a slot, as soon as there is one.
+        since: its arrival, or when its last attempt started or ended.
+        due: the due time of its next attempt. None while it runs.
+    """
+
+    arrival: int
+    since: int
+    due: int | None
+    priority: int = MAX_PRIORITY
+    key: str | None = None
+    order_key: str | None = None
+    deadline: Instant | None = None
+    is_counted: bool = False
+    is_paused: bool = False
+    cancelled_at: int | None = None
+    missed_deadline: bool = False
+    attempts: list[Attempt] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Recording:
+    """A period of a queue.
+
+    Attributes:
+        settings: the commands that pause or limit the queue, in order, each with its time.
+        slots: those of the workers that served the queue at its busiest. `peak` if the log does not say.
+        peak: the most jobs that ran at once, which was at `peak_at`.
+        is_cut: whether `until` is earlier than was asked, because the period has too many events.
+        lacks_start: whether `since` is later than was asked, because the log has deleted older events.
+    """
+
+    queue: QueueName
+    since: Instant
+    until: Instant
+    settings: list[tuple[int, QueueCommand]] = field(default_factory=list)
+    jobs: list[RecordedJob] = field(default_factory=list)
+    slots: int = 0
+    peak: int = 0
+    peak_at: int = 0
+    is_cut: bool = False
+    lacks_start: bool = False
+
+
+class Recorder:
+    """Folds the events of a queue into a recording.
+
+    Attributes:
+        size: the number of jobs and later attempts, which bounds the memory and the work.
+    """
+
+    def __init__(self, recording: Recording) -> None:
+        self._recording = recording
+        self._open: dict[JobId, RecordedJob] = {}
+        self._gated: set[JobId] = set()
+        """The open jobs that wait for parents, members or a signal. They arrive when they are released."""
+        self._running = 0
+        self.size = 0
+
+    def add(self, event: events.Transition) -> None:
+        """Take the next event."""
+        if isinstance(event, events.QueueEvent) and event.AUDIT is not None:
+            self._recording.settings += _setting(event.at, event.queue, event.AUDIT.action, to_wire(event))
+            self.size += 1
+        elif isinstance(event, events.Enqueued):
+            self._enqueued(event)
+        elif isinstance(event, events.JobEvent):
+            job = self._open.get(event.job_id) or self._earlier_job(event)
+            if job is not None:
+                self._changed(job, event)
+
+    def finish(self) -> None:
+        """Add the attempts that still wait at the end of the period."""
+        for job_id, job in self._open.items():
+            if job.due is not None and not job.is_paused and job_id not in self._gated:
+                job.attempts.append(Attempt(job.due - job.since))
+        jobs = (job for job in self._recording.jobs if job.attempts)
+        self._recording.jobs = sorted(jobs, key=lambda job: job.arrival)
+
+    def _begin(self, job_id: JobId, job: RecordedJob) -> RecordedJob:
+        self._open[job_id] = job
+        self._recording.jobs.append(job)
+        self.size += 1
+        return job
+
+    def _enqueued(self, event: events.Enqueued) -> None:
+        if event.state.is_terminal:
+            return
+        key = event.concurrency_key and sys.intern(event.concurrency_key)
+        at = int(event.at)
+        job = RecordedJob(at, at, int(event.due_time), event.priority, key, event.order_key, event.deadline)
+        self._begin(event.job_id, job).is_counted = True
+        if event.state is JobState.AWAITING_PARENT and event.order_key is None:
+            self._gated.add(event.job_id)
+
+    def _earlier_job(self, event: events.JobEvent) -> RecordedJob | None:
+        """A job without an enqueue that starts now, or that was running at the start of the period."""
+        if isinstance(event, events.Leased):
+            return self._begin(event.job_id, RecordedJob(event.at, event.at, event.at))
+        if isinstance(event, events.JobTransition) and getattr(event, "worker_id", None) is not None:
+            since = self._recording.since
+            self._running += 1
+            return self._begin(event.job_id, RecordedJob(since, since, None, attempts=[Attempt(0, 0)]))
+        return None
+
+    def _changed(self, job: RecordedJob, event: events.JobEvent) -> None:
+        at = int(event.at)
+        if isinstance(event, events.JobPaused | events.JobResumed):
+            job.is_paused = isinstance(event, events.JobPaused)
+            job.due = job.due and max(job.due, at)
+        elif isinstance(event, events.Leased) and job.due is not None:
+            self.size += bool(job.attempts)
+            job.attempts.append(Attempt(job.due - job.since, at - max(job.due, job.since)))
+            job.since, job.due = at, None
+            self._running += 1
+            if self._running >= self._recording.peak:
+                self._recording.peak, self._recording.peak_at = self._running, at
+        elif event.state is JobState.LEASED:
+            return
+        elif job.due is None:
+            job.attempts[-1].run = at - job.since
+            job.since, job.due = at, int(getattr(event, "due_time", None) or at)
+            self._running -= 1
+            if event.state.is_terminal or not job.is_counted:
+                del self._open[event.job_id]
+        elif event.state.is_terminal:
+            if event.job_id not in self._gated and not job.is_paused:
+                job.attempts.append(Attempt(job.due - job.since))
+                job.cancelled_at, job.missed_deadline = at, is_dropped(event)
+            self._gated.discard(event.job_id)
+            del self._open[event.job_id]
+        elif isinstance(event, events.Released) and event.job_id in self._gated:
+            self._gated.remove(event.job_id)
+            job.arrival, job.since, job.due = at, at, int(event.due_time)
+        elif isinstance(event, events.Rescheduled | events.JobSignalled) and event.due_time is not None:
+            job.due = max(int(event.due_time), at)
+
+
+def _setting(
+    at: int, queue: QueueName, action: str, fields: Mapping[str, Json]
+) -> Iterator[tuple[int, QueueCommand]]:
+    """The command for a change of a queue. A timed pause needs no duration, since its end is an event."""
+    given = {name: fields[name] for name in ("limit", "window_seconds", "burst", "fair") if name in fields}
+    command = parse_command({"type": action, "queue": queue, **given})
+    if isinstance(command, QueueCommand):
+        yield at, command
+
+
+def settings_at(
+    since: Instant, now: QueueRow, changes: Mapping[str, Change]
+) -> list[tuple[int, QueueCommand]]:
+    """The settings that a queue had: by `last_changes`, or as now if the audit does not say."""
+    settings: dict[str, Mapping[str, Json]] = {
+        SetConcurrencyLimit.TYPE: {"limit": now.concurrency_limit},
+        SetKeyLimit.TYPE: {"limit": now.key_limit},
+        SetRateLimit.TYPE: {
+            "limit": now.rate_limit,
+            "window_seconds": now.rate_window,
+            "burst": now.rate_burst,
+        },
+        SetKeyRateLimit.TYPE: {
+            "limit": now.key_rate_limit,
+            "window_seconds": now.key_rate_window,
+            "burst": now.key_rate_burst,
+        },
+        SetFairness.TYPE: {"fair": now.fair},
+    }
+    for action in settings.keys() & changes.keys():
+        if changes[action].at >= since:
+            del settings[action]
+        elif isinstance(detail := loads(changes[action].detail or b"null"), dict):
+            settings[action] = detail
+    switches = [(changes[name].at, name) for name in (PauseQueue.TYPE, ResumeQueue.TYPE) if name in changes]
+    if earlier := [switch for switch in switches if switch[0] < since]:
+        settings[max(earlier)[1]] = {}
+    elif now.paused and not switches:
+        settings[PauseQueue.TYPE] = {}
+    return [
+        each for action, fields in settings.items() for each in _setting(since, now.queue, action, fields)
+    ]
+
+
+async def record(
+    log: Log, topics: Topics, question: Question, max_attempts: int, progress: Progress
+) -> Recording:
+    """Read the period of a question, or as much of its start as has `max_attempts`. Raises as `scan`."""
+    queue = question.queue
+    partition = partition_of(queue, await log.partitions(topics.transitions))
+    source = TopicPartition(topics.transitions, partition)
+    begin = await log.offset_at(source, question.since / SECOND)
+    end = await log.end_offset(source)
+    recording = Recording(queue, question.since, question.until)
+    recording.lacks_start = 0 < await log.start_offset(source) >= begin
+    recorder, own, prefix = Recorder(recording), queue.encode(), f"{queue}/".encode()
+    room = max_attempts * _EVENTS_PER_ATTEMPT
+    async with aclosing(scan(log, source, end, begin=begin)) as parts:
+        async for records, offset in parts:
+            progress("Reading the log", offset - begin, end - begin)
+            for number, each in enumerate(records):
+                is_own = each.key == own or (each.key or b"").startswith(prefix)
+                # The first event of each part tells the time, also if it is of another queue.
+                event = _event_in(each.value) if is_own or number == 0 else None
+                if event is None or event.at < question.since:
+                    continue
+                if recording.lacks_start and recording.since == question.since:
+                    recording.since = min(event.at, question.until)
+                if event.at >= question.until or recorder.size >= max_attempts or room <= 0:
+                    recording.is_cut = event.at < question.until
+                    recording.until = min(event.at, question.until)
+                    break
+                if is_own:
+                    recorder.add(event)
+            else:
+                room -= len(records)
+                continue
+            break
+    recorder.finish()
+    if recording.peak:
+        commands = TopicPartition(topics.commands, partition)
+        workers = await active_workers(log, commands, until=Instant(recording.peak_at + SECOND))
+        serving = {*workers.claiming.get(queue, ()), *workers.running.get(queue, ())}
+        if serving <= workers.slots.keys():
+            recording.slots = sum(workers.slots[worker] for worker in serving)
+    recording.slots = recording.slots or max(recording.peak, 1)
+    return recording
+
+
+def _event_in(value: bytes | None) -> events.Transition | None:
+    with suppress(Undecodable):
+        return decode_transition(value)
+    return None

@@ -1,0 +1,121 @@
+"""A run of `tidelog up` on Postgres, and what the command, the API and the page make of it."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+
+import pytest
+from tests.cli.running import Installation, wait_until
+from tests.monitor.conftest import Site
+from tests.providers.postgres import server_folder
+
+APP = """\
+import asyncio
+
+from tidelog import App, JobContext
+
+app = App()
+
+
+@app.job("send", queue="mail")
+async def send(ctx: JobContext, to: str, fails: bool) -> None:
+    await asyncio.sleep(0.1)
+    if fails and ctx.attempt == 1:
+        raise ValueError(to)
+"""
+BIG, SMALL = 12, 2
+
+
+@pytest.fixture(scope="module")
+def mail():
+    """One job ran at a time, those of a big tenant first, and the limit has been raised since.
+
+    The worker has spare slots, so its next claim is parked when a job ends. All waits come from the pause and
+    the limit. Load on the machine makes the recorded run times longer, which the simulation then uses.
+    """
+    with server_folder() as folder:
+        installation = Installation.at(folder).having(
+            monitor_access=f"{folder}/monitor.toml", monitor_anonymous="off"
+        )
+        (folder / "mailer.py").write_text(APP, encoding="utf-8")
+        with installation.start("up", "mailer:app", "--concurrency", "6", "--port", "0") as process:
+            site = Site(installation, process.expect("Dashboard: ").split()[1].partition("/sign-in")[0])
+            installation.enqueue("send", "mail/first", {"to": "", "fails": False})
+            installation.ended("mail/first")
+            with site.api("sender", "all") as api:
+                assert installation.run("limit", "mail", "1").exit_code == 0
+                assert installation.run("pause", "mail").exit_code == 0
+                since = datetime.now(UTC).isoformat()
+                jobs = [
+                    {
+                        "job_id": f"mail/{number}",
+                        "wire_name": "send",
+                        "payload": {"to": "secret@example.com", "fails": number == 0},
+                        "concurrency_key": "big" if number < BIG else "<small>",
+                        "retry": {"delays": [0.2]},
+                    }
+                    for number in range(BIG + SMALL)
+                ]
+                api.post("/api/v1/jobs", json=jobs).raise_for_status()
+            assert installation.run("resume", "mail").exit_code == 0
+            wait_until(lambda: installation.json("queues")["queues"][0]["depths"]["Succeeded"] > BIG + SMALL)
+            assert installation.run("limit", "mail", "5").exit_code == 0
+            yield site, since
+
+
+def test_the_command_reproduces_the_run_and_tries_changes(mail):
+    site, since = mail
+    asking = ("what-if", "--queue", "mail", "--since", since)
+    same = site.installation.json(*asking)
+    recorded = same["recorded"]["waits"]
+    assert (same["jobs"], recorded["attempts"], same["recorded"]["slots"]) == (
+        BIG + SMALL,
+        BIG + SMALL + 1,
+        6,
+    )
+    assert recorded["p95"] > 1.2
+    assert same["simulated"]["waits"] == pytest.approx(recorded, rel=0.1)
+
+    wider = site.installation.json(*asking, "--limit", "none", "--slots", "20")
+    assert wider["unchanged"] == same["simulated"]
+    assert wider["simulated"]["waits"]["p95"] < recorded["p95"] - 1.2
+    fair = site.installation.json(*asking, "--fair")
+    big, small = fair["keys"]
+    assert (big["key"], small["key"]) == ("big", "<small>")
+    assert small["simulated"]["p95"] < small["recorded"]["p95"] - 0.9
+
+    text = site.installation.run(*asking, "--fair").stdout
+    assert all(part in text for part in ("14 jobs arrived", "what if", "<small>", "do not change with load"))
+    assert "secret" not in text + str(fair)
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "message"),
+    [
+        (("--limit", "0"), 2, "The limit is '0'"),
+        (("--key-rate", "fast"), 2, "100/min"),
+        (("--slots", "0"), 2, "at least 1"),
+        (("--since", "1h", "--until", "2h"), 2, "The period is empty"),
+        (("--queue", "post"), 1, "There is no queue post"),
+    ],
+)
+def test_the_command_names_what_is_wrong(mail, options, code, message):
+    result = mail[0].installation.run("what-if", "--queue", "mail", *options)
+    assert (result.exit_code, message in result.stderr) == (code, True), result.output
+
+
+def test_the_monitor_runs_one_simulation_at_a_time(mail):
+    site, since = mail
+    path, query = "/api/v1/queues/mail/what-if", {"since": since, "limit": "2"}
+    with site.api("viewer", "view:mail view:post") as api, ThreadPoolExecutor() as threads:
+        # The child takes far longer to start than the requests take to arrive.
+        answers = threads.map(lambda _: api.get(path, params=query), range(2))
+        done, refused = sorted(answers, key=lambda answer: answer.status_code)
+        assert (done.status_code, refused.status_code) == (200, 429), done.text
+        expected = site.installation.json("what-if", "--queue", "mail", "--since", since, "--limit", "2")
+        assert done.json()["simulated"] == expected["simulated"]
+        assert api.get(path, params={"rate": "1/never"}).status_code == 422
+        assert api.get(path, params={"since": "yesterday"}).status_code == 422
+        assert api.get(path.replace("mail", "post")).status_code == 404
+        assert api.get(path.replace("mail", "other")).status_code == 403
