@@ -1,5 +1,7 @@
 """Real Django projects. Most assertions are in `project/`, because each process can have only one."""
 
+import json
+
 from tests.django_app.projects import Project, database, follow_page
 from tests.providers.postgres import create_database, drop_database
 
@@ -30,6 +32,29 @@ def test_djangos_runner_in_parallel_with_psycopg_2(postgres_dsn, tmp_path):
     printed = project.run("python manage.py test orders --parallel 2 --noinput")
     assert "Found 26 test(s)" in printed
     assert "Destroying test database for alias 'default'" in printed
+
+
+def test_check_compares_the_arguments_of_tasks_with_their_parameters(tmp_path):
+    project = Project.shop(tmp_path)
+    payloads = [
+        ("item_of", {"args": ["integer"]}),
+        ("item_of", {"kwargs": {"*0": "integer"}}),
+        ("item_of", {"args": []}),
+        ("flaky", {"args": []}),
+        ("echo", {"args": ["string"], "kwargs": {"*0": None}}),
+        ("fail", {"args": ["string"]}),
+    ]
+    jobs = [
+        {"source": "waiting", "queue": "default", "wire_name": f"orders.tasks.{name}", "payload": payload}
+        for name, payload in payloads
+    ]
+    shapes = {"tidelog_shapes": 1, "saved_at": "", "is_complete": True, "not_checked": [], "jobs": jobs}
+    (project.folder / "shapes.json").write_text(json.dumps(shapes))
+    with project.start("python manage.py tidelog check --against shapes.json") as check:
+        printed = check.popen.stdout.read()
+    assert "item_of in default: 1 waiting job would fail: `order_id` is missing." in printed
+    assert "fail in default: 1 waiting job would fail: the task does not take" in printed
+    assert "2 findings in 6 waiting jobs" in printed
 
 
 def test_pytest_django_on_sqlite_needs_no_server(tmp_path):

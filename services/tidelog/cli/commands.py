@@ -15,6 +15,7 @@ import typer
 from tidelog.cli import (
     admin,
     bulk_commands,
+    check,
     compat,
     encryption,
     job,
@@ -163,6 +164,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
     "Installation": {
         "init": admin.init,
         "doctor": admin.doctor,
+        "check": check.check,
         "workers": admin.workers,
         "retention": retention.retention,
         "rebuild": admin.rebuild,

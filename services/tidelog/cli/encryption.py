@@ -14,6 +14,7 @@ from tidelog.cli.options import JsonOption, TimeoutOption
 from tidelog.cli.session import read_settings
 
 if TYPE_CHECKING:
+    from tidelog.app import App
     from tidelog.encryption import Encryption
     from tidelog.settings import Settings
     from tidelog_projections.read.diagnostics import JobDiagnostics
@@ -24,12 +25,16 @@ AppOption: TypeAlias = Annotated[
 ]
 
 
+def settings_and_app(target: str | None) -> tuple[Settings, App | None]:
+    """The application that `--app` names, if any, and the settings to use."""
+    app = None if target is None else load_app(target)
+    return read_settings() if app is None else app.settings, app
+
+
 def settings_and_encryption(target: str | None) -> tuple[Settings, Encryption | None]:
     """Those of the application that `--app` names. Without it, there is no encryption."""
-    if target is None:
-        return read_settings(), None
-    app = load_app(target)
-    return app.settings, app.encryption
+    settings, app = settings_and_app(target)
+    return settings, None if app is None else app.encryption
 
 
 async def decrypted(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidelog.cli.console import print_line, print_message
-from tidelog.cli.encryption import AppOption, settings_and_encryption
+from tidelog.cli.encryption import AppOption, settings_and_app
 from tidelog.cli.entry import command
 from tidelog.cli.exits import UsageError, missing_package
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
@@ -26,7 +26,7 @@ from tidelog.runtime.signals import stop_on_signals
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:
-    from tidelog.encryption import Encryption
+    from tidelog.check.report import Application
     from tidelog.runtime.roles import Role
     from tidelog.settings import Settings
 
@@ -57,11 +57,11 @@ def monitor(
 
 
 async def _serve(host: str, port: int, target: str | None, metrics: str | None, lifeline: int | None) -> None:
-    settings, encryption = settings_and_encryption(target)
+    settings, application = settings_and_app(target)
     serve_metrics(metrics, "monitor")
     async with (
         stop_on_signals(lifeline) as stop,
-        open_monitor(settings, host, port, encryption=encryption) as run,
+        open_monitor(settings, host, port, application=application) as run,
     ):
         await run(stop)
 
@@ -73,7 +73,7 @@ async def open_monitor(
     port: int = DEFAULT_PORT,
     *,
     any_port: bool = False,
-    encryption: Encryption | None = None,
+    application: Application | None = None,
 ) -> AsyncIterator[Role]:
     """Open the monitor and print its address. Raises `UsageError` or `MonitorError` if it cannot start."""
     try:
@@ -81,7 +81,7 @@ async def open_monitor(
     except ModuleNotFoundError as error:
         raise missing_package(error, "monitor") from None
     async with serve_monitor(
-        settings, host, port, user=current_user(), any_port=any_port, encryption=encryption
+        settings, host, port, user=current_user(), any_port=any_port, application=application
     ) as served:
         print_message(f"Dashboard: {served.link} (signs you in once, within 10 minutes)")
         if any_port and served.port != port:
@@ -141,6 +141,7 @@ async def mcp(
     scopes: Annotated[
         str, typer.Option(help="What the assistant may do, for example 'view requeue:mail', or all.")
     ] = "view",
+    target: AppOption = None,
 ) -> None:
     """Let an assistant look at jobs, over the Model Context Protocol (MCP) on standard input and output.
 
@@ -155,7 +156,8 @@ async def mcp(
         from tidelog.monitor.tools import mcp_server
     except ModuleNotFoundError as error:
         raise missing_package(error, "mcp") from None
-    app = monitor_app(read_settings())
+    settings, application = settings_and_app(target)
+    app = monitor_app(settings, application=application)
     server = mcp_server(app, Access(current_user(), Grants.parse(scopes)))
     async with app.router.lifespan_context(app), stdio_server() as (reading, writing):
         await server.run(reading, writing, server.create_initialization_options())

@@ -340,7 +340,7 @@ async def _monitor(app: App, port: int | None) -> AsyncIterator[None]:
         app.settings,
         port=DEFAULT_PORT if port is None else port,
         any_port=port is None,
-        encryption=app.encryption,
+        application=app,
     )
 
     async def serve(stop: asyncio.Event) -> None:

@@ -24,6 +24,11 @@ class ValueType:
     def __init__(self, hint: Any) -> None:
         self._adapter: TypeAdapter[Any] = TypeAdapter(hint)
 
+    @property
+    def schema(self) -> object:
+        """pydantic's core schema of the type."""
+        return self._adapter.core_schema
+
     def encode(self, value: object) -> JsonBytes:
         """The value as JSON. Raises `UnfitValue` if that would lack a part of it, as for an output."""
         try:

@@ -9,7 +9,7 @@ import os
 import socket
 from collections.abc import Callable
 from functools import partial, wraps
-from inspect import iscoroutinefunction
+from inspect import Signature, iscoroutinefunction, signature
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final
 
@@ -59,13 +59,18 @@ def add_tasks(app: App, aliases: list[str]) -> None:
             retry = backend.retry_of(task)
             try:
                 declare = app.job(path, queue=task.queue_name, retry=retry, timeout=backend.timeout_of(task))
-                declare(_handler(task, type(backend), retry))
+                declare(_handler(task, type(backend), retry)).task_signature = _signature(task)
             except DefinitionError:
                 if task.backend in backends:  # for one of another backend, `using` would raise
                     raise
     app.registry.other_queues = sorted(
         {queue_name(name) for each in backends.values() for name in each.queues}
     )
+
+
+def _signature(task: Any) -> Signature:
+    """The parameters that callers give. A decorator may add arguments, so its own signature counts."""
+    return signature(partial(task.func, None) if task.takes_context else task.func, follow_wrapped=False)
 
 
 def _handler(task: Any, sender: type, retry: Retry) -> Callable[..., object]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import update_wrapper
+from inspect import Signature
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 from tidelog.client.job_request import JobRequest, SecretJobRequest
@@ -34,6 +35,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         timeout: seconds for one attempt. None for no limit.
         function: the handler function.
         signature: converts arguments and result to JSON.
+        task_signature: for a task of Django, the parameters that get the `args` and `kwargs` of the payload.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.timeout = timeout
         self.function = function
         self.signature = HandlerSignature(function, f"job {wire_name!r}", is_encrypted=is_encrypted)
+        self.task_signature: Signature | None = None
         update_wrapper(self, function, updated=())  # the function's attributes must not overwrite ours
 
     def __call__(self, *args: CallP.args, **kwargs: CallP.kwargs) -> R_co:

@@ -105,6 +105,11 @@ class HandlerSignature:
         checks = {field: check_of(schema) for field, schema in _field_schemas(self._model).items()}
         self._checks = {field: check for field, check in checks.items() if check}
 
+    @property
+    def schema(self) -> Schema:
+        """pydantic's core schema of the arguments."""
+        return self._model.__pydantic_core_schema__
+
     def encode_arguments(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> JsonBytes:
         """The payload for these arguments: a JSON object. Defaults are left out; the worker fills them in.
 

@@ -18,9 +18,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from tidelog.check.report import Application
 from tidelog.encryption import Encryption
 from tidelog.metrics.serving import CONTENT_TYPE, latest
-from tidelog.monitor import actions, pages  # noqa: F401  they add their routes
+from tidelog.monitor import actions, deploy_check, pages  # noqa: F401  they add their routes
 from tidelog.monitor.access import Access, AccessFile, MonitorError, Scope
 from tidelog.monitor.api import V1
 from tidelog.monitor.api.common import DEFINITIONS, DESCRIPTION
@@ -54,6 +55,7 @@ def monitor_app(
     authorize: Authorize | None = None,
     is_local: bool = False,
     encryption: Encryption | None = None,
+    application: Application | None = None,
 ) -> FastAPI:
     """The dashboard and the HTTP API as an ASGI application, to mount in your own.
 
@@ -74,6 +76,7 @@ def monitor_app(
         is_local: whether only this machine can reach it. Then everybody may see jobs without signing in,
             unless a setting or a header shows that there is a proxy.
         encryption: `app.encryption`. With it, the page of a job decrypts it for the scope `sensitive`.
+        application: your `App`, for the deploy check. Its encryption is the default of `encryption`.
 
     Raises:
         SettingsError: a setting is wrong.
@@ -87,7 +90,7 @@ def monitor_app(
             "The monitor has tokens, but users of this machine see jobs without one. So do all visitors of a "
             "proxy on this machine that adds no header. To end that, set TIDELOG_MONITOR_ANONYMOUS=off."
         )
-    connections = Connections(settings, encryption)
+    connections = Connections(settings, encryption, application)
     feeds, sessions, streams = Feeds(connections), Sessions(connections), Streams()
 
     @asynccontextmanager

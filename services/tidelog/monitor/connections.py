@@ -9,6 +9,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Final, Generic, TypeVar
 
+from tidelog.check.deploy import Installation, check_deploy
+from tidelog.check.report import Application
+from tidelog.check.result import DeployCheck
 from tidelog.client.client import Client
 from tidelog.clock import wall_clock
 from tidelog.doctor.engines import PartitionStatus, partition_statuses
@@ -39,6 +42,9 @@ _LAG_SECONDS: Final = 2.0
 """How old the lag of Postgres may be, and how long a page waits for it."""
 _ACTIVE_SECONDS: Final = 10.0
 _USUAL_SECONDS: Final = 60.0
+_CHECK_SECONDS: Final = 5.0
+"""How long a deploy check may read. Its result is kept for `_CHECKED_SECONDS`."""
+_CHECKED_SECONDS: Final = 60.0
 _DAY: Final = 24 * 3_600 * SECOND
 CATCH_UP_SECONDS: Final = 2.0
 """How long a page or response waits until Postgres shows the effect of a command."""
@@ -127,7 +133,11 @@ class Connections:
     Every method may raise what the log and Postgres raise. The monitor answers such errors with status 503.
     """
 
-    def __init__(self, settings: Settings, encryption: Encryption | None = None) -> None:
+    def __init__(
+        self, settings: Settings, encryption: Encryption | None = None, application: Application | None = None
+    ) -> None:
+        if application is not None:
+            encryption = encryption or application.encryption
         self.settings = settings
         self.key_store = store_of(encryption, self.projection)
         self.cipher = None if encryption is None else Cipher(encryption, self.key_store)
@@ -138,6 +148,7 @@ class Connections:
         self._usual = _Cached(self._read_usual, _USUAL_SECONDS)
         self._active = _Cached(self._read_active, _ACTIVE_SECONDS)
         self._lag = _Cached(self._read_lag, _LAG_SECONDS)
+        self._checked = application and _Cached(lambda: self._check(application), _CHECKED_SECONDS)
 
     async def log(self) -> Log:
         """The log."""
@@ -229,8 +240,21 @@ class Connections:
         settings = self.settings
         return await partition_statuses(CheckContext(await self.log(), settings.topics, settings.partitions))
 
+    async def deploy_check(self) -> DeployCheck | None:
+        """What `tidelog check` finds in a few seconds. Requests share it. None without an application."""
+        return await self._checked.fresh() if self._checked else None
+
+    async def _check(self, application: Application) -> DeployCheck:
+        log, projection = await self.log(), await self.projection()
+        installation = Installation(
+            log, self.settings.topics, projection, self.cipher, seconds=_CHECK_SECONDS
+        )
+        return await check_deploy(application, installation)
+
     async def close(self) -> None:
         """Close everything."""
+        if self._checked:
+            await self._checked.close()
         await self._findings.close()
         await self._usual.close()
         await self._active.close()

@@ -18,7 +18,7 @@ from tidelog.monitor.app import monitor_app
 from tidelog.monitor.signing import Signer, sign_in_link
 
 if TYPE_CHECKING:
-    from tidelog.encryption import Encryption
+    from tidelog.check.report import Application
     from tidelog.settings import Settings
 
 _STOP_SECONDS: Final = 3
@@ -48,7 +48,7 @@ async def serve_monitor(
     *,
     user: str,
     any_port: bool = False,
-    encryption: Encryption | None = None,
+    application: Application | None = None,
 ) -> AsyncIterator[Served]:
     """Listen on an address.
 
@@ -57,7 +57,7 @@ async def serve_monitor(
         host, port: where to listen.
         user: whom the link signs in.
         any_port: whether to use another port if this one is taken.
-        encryption: as for `monitor_app`.
+        application: as for `monitor_app`.
 
     Raises:
         MonitorError: the address is in use, or open to others without sign-in; or the access file is
@@ -72,7 +72,7 @@ async def serve_monitor(
             "again: create a token with `tidelog monitor token NAME`; set TIDELOG_MONITOR_USER_HEADER and "
             "TIDELOG_MONITOR_TRUSTED_PROXIES for a sign-in proxy; or listen on 127.0.0.1."
         )
-    app = monitor_app(settings, is_local=is_local, encryption=encryption)
+    app = monitor_app(settings, is_local=is_local, application=application)
     with _listen(host, port, any_port=any_port) as listener:
         config = uvicorn.Config(
             app,

@@ -18,7 +18,7 @@ from tidelog.cli.exits import exit_code
 from tidelog.django.project import project_target
 from tidelog.settings import SettingsError
 
-_WITH_APP = ("up", "worker", "observe")
+_WITH_APP = ("up", "worker", "observe", "check")
 
 
 class Command(BaseCommand):

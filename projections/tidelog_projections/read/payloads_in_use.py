@@ -1,0 +1,81 @@
+"""The payloads that workers will get, and when each job type was last enqueued: for `tidelog check`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tidelog_events.identity import JobId, QueueName, ScheduleId
+from tidelog_events.instants import Instant
+from tidelog_events.jsontext import JsonBytes
+from tidelog_events.steps import StepKind, StepValue
+from tidelog_projections.tables.statistics import OTHER
+
+if TYPE_CHECKING:
+    from tidelog_projections.postgres.connection import Connection
+
+_LIVE: Final = """
+SELECT state_ordinal, at, job_id, queue, wire_name, payload FROM tidelog.jobs
+WHERE state_ordinal < 3 AND (state_ordinal, at, job_id) > ($1, $2, $3)
+ORDER BY state_ordinal, at, job_id LIMIT 200
+"""
+_STEPS: Final = (
+    "SELECT job_id, name, kind, value FROM tidelog.job_steps WHERE job_id = ANY($1) ORDER BY job_id, position"
+)
+_SCHEDULES: Final = """
+SELECT schedule_id, queue, wire_name, payload FROM tidelog.schedules
+WHERE schedule_id > $1 ORDER BY schedule_id LIMIT 200
+"""
+_LAST_ENQUEUES: Final = """
+SELECT queue, wire_name, max(window_start), max(window_seconds) FROM tidelog.queue_activity
+WHERE window_start >= $1 AND enqueued > 0 AND wire_name <> $2
+GROUP BY queue, wire_name ORDER BY sum(enqueued) DESC
+"""
+
+
+class LiveJob(NamedTuple):
+    """A job that has not ended."""
+
+    state_ordinal: int
+    at: Instant
+    job_id: JobId
+    queue: QueueName
+    wire_name: str
+    payload: JsonBytes
+    steps: list[StepValue]
+
+
+class SchedulePayload(NamedTuple):
+    """What a schedule enqueues."""
+
+    schedule_id: ScheduleId
+    queue: QueueName
+    wire_name: str
+    payload: JsonBytes
+
+
+class LastEnqueue(NamedTuple):
+    """The newest job of a queue and type was enqueued within `seconds` after `start`."""
+
+    queue: QueueName
+    wire_name: str
+    start: Instant
+    seconds: int
+
+
+async def live_jobs(connection: Connection, after: LiveJob | None) -> list[LiveJob]:
+    """The next page of the jobs that have not ended. One whose state changes may be missed or repeated."""
+    rows = await connection.fetch(_LIVE, *((-1, 0, "") if after is None else after[:3]))
+    jobs = {row["job_id"]: LiveJob(**dict(row), steps=[]) for row in rows}
+    for job_id, name, kind, value in await connection.fetch(_STEPS, list(jobs)):
+        jobs[job_id].steps.append(StepValue(name=name, kind=StepKind(kind), value=value))
+    return list(jobs.values())
+
+
+async def schedule_payloads(connection: Connection, after: str) -> list[SchedulePayload]:
+    """The next page of schedules, by id."""
+    return [SchedulePayload(*row) for row in await connection.fetch(_SCHEDULES, after)]
+
+
+async def last_enqueues(connection: Connection, since: Instant) -> list[LastEnqueue]:
+    """The job types of each queue since a time, the most frequent first."""
+    return [LastEnqueue(*row) for row in await connection.fetch(_LAST_ENQUEUES, since, OTHER)]

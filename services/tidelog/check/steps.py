@@ -1,0 +1,106 @@
+"""Finds the types of a handler's steps in its source code.
+
+Only calls in the handler itself are found, if their name is a literal or begins with one, and their function
+or type is a global or enclosing variable. Nothing else can be known without running the handler.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from tidelog.client.values import ValueType, return_hint, value_type
+from tidelog.handler.definitions import AnyJobDefinition
+from tidelog_events.steps import StepKind
+
+_KINDS: Final = {"step": StepKind.STEP, "sleep": StepKind.SLEEP, "wait_for": StepKind.SIGNAL}
+_VARIABLE: Final = "{…}"
+
+
+class StepCall(NamedTuple):
+    """A call of `ctx.step`, `ctx.sleep` or `ctx.wait_for`. `returns` is None if its type is not known.
+
+    `name` has `{…}` for the variable parts of an f-string. Stored names may have values of the payload there.
+    """
+
+    name: str
+    kind: StepKind
+    returns: ValueType | None
+
+    def matches(self, stored_name: str) -> bool:
+        """Whether the call may use this name."""
+        pattern = ".*".join(map(re.escape, self.name.split(_VARIABLE)))
+        return re.fullmatch(pattern, stored_name) is not None
+
+
+def step_calls(definition: AnyJobDefinition) -> list[StepCall]:
+    """The calls in a handler. Empty if its source code is not available."""
+    function = inspect.unwrap(definition.function)
+    try:
+        source = inspect.getsource(function)
+        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+        variables = {**function.__builtins__, **function.__globals__}
+        variables |= inspect.getclosurevars(function).nonlocals
+    except (AttributeError, OSError, SyntaxError, TypeError, ValueError):
+        return []
+    nodes = list(ast.walk(tree))
+    for name in (*function.__code__.co_varnames, *function.__code__.co_cellvars, *map(_bound_name, nodes)):
+        variables.pop(name, None)
+    calls = []
+    for node in nodes:
+        match node:
+            case ast.Call(ast.Attribute(ast.Name(owner), method), [first, *others], keywords) if (
+                owner == definition.signature.context_name
+                and (kind := _KINDS.get(method.removesuffix("_blocking")))
+                and (name := _name(first))
+            ):
+                others += [each.value for each in keywords if each.arg == "payload_type"]
+                calls.append(StepCall(name, kind, _returns(kind, others, variables)))
+    return calls
+
+
+def _bound_name(node: ast.AST) -> str:
+    """A local variable of an inner function hides the global one too."""
+    if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+        return node.id
+    return node.arg if isinstance(node, ast.arg) else ""
+
+
+def _name(node: ast.expr) -> str:
+    match node:
+        case ast.Constant(str(text)):
+            return text
+        case ast.JoinedStr([ast.Constant(), *_] as parts):
+            return "".join(_name(part) or _VARIABLE for part in parts)
+    return ""
+
+
+def _returns(kind: StepKind, arguments: list[ast.expr], variables: Mapping[str, Any]) -> ValueType | None:
+    if kind is StepKind.SLEEP or not arguments:
+        return value_type(Any)
+    with suppress(AttributeError, LookupError, TypeError, ValueError):
+        found = _resolve(arguments[0], variables)
+        return value_type(return_hint(found) if kind is StepKind.STEP else found)
+    return None
+
+
+def _resolve(node: ast.expr, variables: Mapping[str, Any]) -> Any:
+    """The value of an expression without calls, such as `billing.charge` or `list[Line] | None`."""
+    match node:
+        case ast.Name(name):
+            return variables[name]
+        case ast.Constant(value):
+            return value
+        case ast.Attribute(owner, name):
+            return getattr(_resolve(owner, variables), name)
+        case ast.Tuple(items):
+            return tuple(_resolve(item, variables) for item in items)
+        case ast.Subscript(left, right):
+            return _resolve(left, variables)[_resolve(right, variables)]
+        case ast.BinOp(left, ast.BitOr(), right):
+            return _resolve(left, variables) | _resolve(right, variables)
+    raise LookupError

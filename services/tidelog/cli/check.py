@@ -1,0 +1,101 @@
+"""`check`: is this deploy safe?"""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tidelog.cli.console import print_json, print_line
+from tidelog.cli.exits import ExitCode, UsageError
+from tidelog.cli.loading import load_app
+from tidelog.cli.options import AppArgument, JsonOption
+from tidelog.cli.session import catch_up
+from tidelog.runtime.connections import open_log, open_projection
+
+if TYPE_CHECKING:
+    from tidelog.check.shapes import Shapes
+
+
+async def check(
+    target: AppArgument,
+    queue: Annotated[
+        list[str] | None,
+        typer.Option("--queue", metavar="QUEUE", help="Its workers serve this queue too. Can be repeated."),
+    ] = None,
+    days: Annotated[int, typer.Option(min=0, max=400, help="Days of the log to sample.")] = 35,
+    ignore: Annotated[
+        list[str] | None,
+        typer.Option(metavar="WIRE_NAME", help="Ignore the ended jobs of this type. Can be repeated."),
+    ] = None,
+    save: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write the shapes of the payloads, without values.")
+    ] = None,
+    against: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Check saved shapes, without any connection.")
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Check that new code can decode waiting jobs, their steps, schedules, and a sample of the log.
+
+    Runs no handler, and prints no payload. Exits with 1 if there is a finding.
+    """
+    from tidelog.check.deploy import DAYS, Installation, check_deploy
+    from tidelog.client.encrypting import open_key_store
+    from tidelog.encryption.cipher import Cipher
+
+    if against is not None and (save is not None or queue or days != DAYS):
+        raise UsageError("--against excludes --save, --queue and --days. Use them when you save the file.")
+    app = load_app(target)
+    if against is not None:
+        result = await check_deploy(app, _read_shapes(against), ignored=ignore or ())
+    else:
+        settings = app.settings
+        async with (
+            open_projection(settings) as projection,
+            open_log(settings) as log,
+            open_key_store(app.encryption, settings.postgres) as store,
+        ):
+            await catch_up(settings, projection, None)
+            cipher = None if app.encryption is None else Cipher(app.encryption, store)
+            write = None if save is None else partial(_write_shapes, save)
+            installation = Installation(
+                log, settings.topics, projection, cipher, queue or (), days, save=write
+            )
+            result = await check_deploy(app, installation, ignored=ignore or ())
+    if as_json:
+        print_json(result)
+    else:
+        for finding in result.findings:
+            print_line(finding.message)
+        print_line(result.summary)
+        if result.not_checked:
+            print_line("Not checked:")
+        for note in result.not_checked:
+            print_line(f"- {note}")
+    if not result.is_safe:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+def _read_shapes(path: Path) -> Shapes:
+    import msgspec
+
+    from tidelog.check.shapes import Shapes
+
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Shapes)
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror}.") from None
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise UsageError(f"{path} is not a file of `tidelog check --save`: {error}.") from None
+
+
+def _write_shapes(path: Path, shapes: Shapes) -> None:
+    import msgspec
+
+    try:
+        path.write_bytes(msgspec.json.format(msgspec.json.encode(shapes)) + b"\n")
+    except OSError as error:
+        raise UsageError(f"{path} cannot be written: {error.strerror}.") from None

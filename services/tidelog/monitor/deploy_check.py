@@ -1,0 +1,36 @@
+"""Can the monitor's application decode the stored jobs? The operation of the API, and the page."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fastapi import Request
+from starlette.responses import Response
+
+from tidelog.check.result import DeployCheck
+from tidelog.monitor.api.common import V1, Viewer, connections_of, json_response, returns
+from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.problems import Problem
+
+_NO_APPLICATION: Final = (
+    "The check needs the code of the application. Start `tidelog monitor` or `tidelog mcp` with "
+    "`--app MODULE:APP`, or pass `application=app` to `monitor_app`."
+)
+
+
+@V1.get("/check", operation_id="check", responses=returns(DeployCheck))
+async def check(request: Request, _access: Viewer) -> Response:
+    """Whether the application that the monitor has loaded can decode waiting jobs, schedules and recent jobs.
+
+    At most a minute old. It reads for five seconds; `is_complete` says whether that was enough.
+    """
+    result = await connections_of(request).deploy_check()
+    if result is None:
+        raise Problem(409, _NO_APPLICATION)
+    return json_response(result)
+
+
+@page("/check", "check.html", interval=None)
+async def check_page(page: Page) -> Variables:
+    """The findings, and what was not checked."""
+    return {"result": await page.connections.deploy_check(), "no_application": _NO_APPLICATION}
