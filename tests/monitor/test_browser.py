@@ -57,9 +57,11 @@ def find_chromium() -> str:
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The sign-in link of a running demonstration."""
     folder: Path = tmp_path_factory.mktemp("incident")
-    installation = Installation(folder).having(monitor_access=f"{folder}/monitor.toml")
+    real = f"embedded:{folder}/real"
+    installation = Installation(folder).having(monitor_access=f"{folder}/monitor.toml", log=real)
     with installation.start("demo", "--incident") as process:
         postgres = process.expect("Projector started", seconds=100).rpartition("Postgres: ")[2]
+        assert not (folder / "real").exists(), "the demonstration has used the installation of the settings"
         asyncio.run(add_schedules(postgres.strip().removesuffix(".")))
         yield process.expect("Dashboard: ").split()[1]
         process.signal(signal.SIGTERM)

@@ -43,18 +43,21 @@ _TRANSACTION_BYTES: Final = 2_000_000
 async def run_incident(port: int | None = None) -> None:
     """Create an installation in a temporary folder, and run it until it is stopped."""
     home = await asyncio.to_thread(make_home)
+    # The user's settings may name a real installation. Only those of the dashboard stay.
+    os.chdir(home)
+    for name in list(os.environ):
+        if name.upper().startswith(PREFIX) and not name.upper().startswith(f"{PREFIX}MONITOR_"):
+            del os.environ[name]
     # In the environment, because the application and the dashboard read their own settings.
-    os.environ |= {
-        f"{PREFIX}POSTGRES": f"embedded:{home}/postgres",
-        f"{PREFIX}STORE": f"{home}/store",
-        f"{PREFIX}PARTITIONS": "1",
-    }
+    addresses = {f"{PREFIX}{name}": f"embedded:{home}/postgres" for name in ("POSTGRES", "LOG")}
+    os.environ |= addresses | {f"{PREFIX}STORE": f"{home}/store", f"{PREFIX}PARTITIONS": "1"}
     try:
         settings = Settings()
         await initialise(settings)
         print_line("Writing the jobs of the last 24 hours.")
         await _write_day(settings)
-        print_line(f"For commands in another terminal: export {PREFIX}POSTGRES={settings.postgres}")
+        exports = " ".join(f"{name}={value}" for name, value in addresses.items())
+        print_line(f"For commands in another terminal: export {exports}")
         print_line("The application is tidelog.demo.shop:app.")
         # A short grace time: at the end, all jobs are deleted.
         await up(
