@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
+from struct import pack_into
 from typing import TypeAlias
 
 from aiokafka import AIOKafkaProducer
@@ -16,11 +19,13 @@ from aiokafka.errors import (
     RecordListTooLargeError,
 )
 from aiokafka.producer.message_accumulator import BatchBuilder
+from aiokafka.record.util import calc_crc32c
 from aiokafka.structs import RecordMetadata
 
 from tidelog.log.adapter import check_sizes
 from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
+from tidelog.log.kafka.options import Compression
 from tidelog.log.kafka.topic_configs import MAX_MESSAGE_BYTES
 from tidelog.log.port import Fenced, LogError, NewRecord, OutcomeUnknown, Producer, RecordTooLarge
 
@@ -29,7 +34,9 @@ MAX_BATCH_BYTES = 1_000_000
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
 _COMPRESSED_BYTES = 4_096
 """Fewer bytes for a partition are not compressed: it would delay single commands, and save a quarter."""
-_NO_CODEC = 0
+_NO_CODEC, _GZIP = 0, 1
+_LENGTH_AT, _CRC_AT, _ATTRIBUTES_AT, _RECORDS_AT = 8, 17, 21, 61
+"""Where the fields of a record batch begin, in Kafka's format 2."""
 
 Batches: TypeAlias = "list[asyncio.Future[RecordMetadata]]"
 """Batches that were handed to aiokafka."""
@@ -77,7 +84,7 @@ class KafkaProducer(Producer):
                 await self._admin.check_records(records)
                 async with self._turn:
                     client = await self._connect()
-                    sent = await send(client, records, is_transactional=False)
+                    sent = await send(client, records, self._connection.compression, is_transactional=False)
                 await confirm(sent)
         except (TimeoutError, KafkaError) as error:
             if client is None:
@@ -125,7 +132,11 @@ class KafkaProducer(Producer):
 
 
 async def send(
-    producer: AIOKafkaProducer, records: Sequence[NewRecord], *, is_transactional: bool
+    producer: AIOKafkaProducer,
+    records: Sequence[NewRecord],
+    compression: Compression,
+    *,
+    is_transactional: bool,
 ) -> Batches:
     """Hand records to a producer in batches, which is 2.5 times faster than one by one. `confirm` them."""
     by_partition: defaultdict[tuple[str, int], list[NewRecord]] = defaultdict(list)
@@ -137,14 +148,13 @@ async def send(
     batches: Batches = []
     try:
         for (topic, partition), of_partition in by_partition.items():
-            if sum(len(record.value or b"") for record in of_partition) < _COMPRESSED_BYTES:
-                builder = BatchBuilder(MAX_BATCH_BYTES, _NO_CODEC, is_transactional=is_transactional)
-            else:
-                builder = producer.create_batch()
+            is_small = sum(len(record.value or b"") for record in of_partition) < _COMPRESSED_BYTES
+            new_batch = partial(_new_batch, producer, "none" if is_small else compression, is_transactional)
+            builder = new_batch()
             for record in of_partition:
                 if not _append(builder, record):
                     batches.append(await producer.send_batch(builder, topic, partition=partition))
-                    builder = producer.create_batch()
+                    builder = new_batch()
                     _append(builder, record)
             builder.close()
             batches.append(await producer.send_batch(builder, topic, partition=partition))
@@ -153,6 +163,29 @@ async def send(
         await confirm(batches)
         raise
     return batches
+
+
+def _new_batch(producer: AIOKafkaProducer, compression: Compression, is_transactional: bool) -> BatchBuilder:
+    if compression not in {"none", "gzip"}:
+        return producer.create_batch()
+    builder = _GzipBatchBuilder if compression == "gzip" else BatchBuilder
+    return builder(MAX_BATCH_BYTES, _NO_CODEC, is_transactional=is_transactional)
+
+
+class _GzipBatchBuilder(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
+    """Compresses at gzip's fastest level. aiokafka always takes the slowest."""
+
+    _compressed: bytearray | None = None
+
+    def _build(self) -> bytearray:
+        if self._compressed is None:
+            plain = super()._build()
+            batch = bytearray(plain[:_RECORDS_AT]) + gzip.compress(plain[_RECORDS_AT:], 1, mtime=0)
+            batch[_ATTRIBUTES_AT + 1] |= _GZIP
+            pack_into(">i", batch, _LENGTH_AT, len(batch) - _LENGTH_AT - 4)
+            pack_into(">I", batch, _CRC_AT, calc_crc32c(batch[_ATTRIBUTES_AT:]))
+            self._compressed = batch if len(batch) < len(plain) else plain
+        return self._compressed
 
 
 async def confirm(batches: Batches) -> None:

@@ -120,7 +120,7 @@ class KafkaWriter(Writer):
     async def _run_transaction(self, records: Sequence[NewRecord]) -> None:
         await self._client.begin_transaction()
         # aiokafka commits even if a broker has rejected a batch, so wait for all of them first.
-        sent = await send(self._client, records, is_transactional=True)
+        sent = await send(self._client, records, self._connection.compression, is_transactional=True)
         try:
             await confirm(sent)
         except KafkaError as error:
