@@ -52,7 +52,7 @@ _HOST: Final = re.compile(r"(?:\[[^\]]*+\]|[^:/?#@]*+)(?:(?!:)|:(?:\d++|\{\w*+\}
 _SECRETS: Final = (
     rf"(?i:authorization|cookie){_ASSIGNS}(?:{_QUOTED}|(?P<line>.++))",
     r"(?i:bearer)[ \t]{1,8}(?!tokens?\b|auth)(?P<token>[\w.~+/=-]++)",
-    rf"[?&](?i:key|sig|auth|(?:x-amz-|x-goog-)?signature)={_WORD}",
+    rf"[?&](?i:key|appid|sig|auth|(?:x-amz-|x-goog-)?signature)={_WORD}",
     r"PRIVATE KEY-----(?P<key>(?:(?!-----)[\s\S])++)(?:-----END [A-Z ]{0,20}PRIVATE KEY-----)?",
     r"(?<![\w-])(?P<jwt>eyJ[\w-]{8,}+\.[\w-]++\.[\w-]*+)",
     r"(?<![\w-])(?:[sr]k_(?:live|test)_|gh[opsur]_|github_pat_|xox[abprs]-)(?P<key>[\w-]{10,}+)",

@@ -27,6 +27,7 @@ REDACTED = [
         "for url 'https://crm.example/v1?api_key=hunter2&page=2'",
         "for url 'https://crm.example/v1?api_key=***&page=2'",
     ),
+    ("GET /weather?q=Oslo&appid=hunter2", "GET /weather?q=Oslo&appid=***"),
     ("for url 'https://maps.example/?key=hunter2'", "for url 'https://maps.example/?key=***'"),
     ("/a?X-Amz-Signature=hunter2&b=1", "/a?X-Amz-Signature=***&b=1"),
     ("next=%2F%3Ftoken%3Dhunter2", "next=%2F%3Ftoken%3D***"),
