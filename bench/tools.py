@@ -39,7 +39,7 @@ _KAFKA_AT_ONCE: Final = 200
 """For taskiq, which has no call for many jobs. It is much slower if 10,000 calls wait for aiokafka."""
 _TIMEOUT_SECONDS: Final = 120.0
 _STOP_SECONDS: Final = 5.0
-_WEEK_SECONDS: Final = 7 * 86_400
+_DAY_SECONDS: Final = 86_400
 _WITHOUT_REPLICAS: Final = "On a single broker, a power failure can lose the last confirmed jobs."
 
 app = App()
@@ -202,9 +202,10 @@ class Tidelog(Tool):
                 while not await self.shows_ended(0):  # noqa: ASYNC110  there is no event for it
                     await asyncio.sleep(0.1)
         if not self.uses_kafka:
-            later = time.time() + _WEEK_SECONDS + 3_600
-            async with await PostgresLog.open(self._setup.postgres, clock=lambda: later) as log:
-                await log.clean()
+            ahead = 0
+            async with await PostgresLog.open(self._setup.postgres, clock=lambda: time.time() + ahead) as log:
+                for ahead in (_DAY_SECONDS, 8 * _DAY_SECONDS):  # noqa: B007  the clock reads it
+                    await log.clean()
 
     def files(self, *, staying: bool = False) -> Iterable[Path]:
         if self.uses_kafka:
