@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from tidelog.scheduling.recurrence import daily, every, monthly, weekly
     from tidelog.settings import Settings, SettingsError
     from tidelog.why.answer import Reason, ReasonCode, Why
+    from tidelog.why.timeline import TimeKind, Timeline, TimePart
     from tidelog.worker.registry import CallNext
     from tidelog_events.errors import TidelogError
     from tidelog_events.record import JobRecord
@@ -140,6 +141,9 @@ __all__ = [
     "StepKind",
     "SyncClient",
     "TidelogError",
+    "TimeKind",
+    "TimePart",
+    "Timeline",
     "TooManyParents",
     "Transition",
     "TryAgain",
@@ -175,6 +179,7 @@ _PUBLIC_MODULES = (
     "tidelog.redaction",
     "tidelog.settings",
     "tidelog.why.answer",
+    "tidelog.why.timeline",
     "tidelog.handler.context",
     "tidelog.handler.signature",
     "tidelog.handler.failure",

@@ -79,6 +79,7 @@ def check_archive(running: Installation) -> None:
     why = running.run("why", child)
     assert why.exit_code == 0
     assert "- Succeeded at 2" in why.stdout
+    assert "running 1 attempt" in why.stdout
 
 
 def test_a_schedule_with_the_same_id_is_not_the_job(running: Installation) -> None:

@@ -12,6 +12,7 @@ from tests.projection.tables import Tables
 
 from tidelog import Client, JobContext, ObserverContext, ReasonCode
 from tidelog.testing import Harness
+from tidelog.why import TimeKind
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.replies import Result
 from tidelog_events.states import LEGAL_STEPS
@@ -80,6 +81,7 @@ def public(cls: type) -> set[str]:
     ("names", "pages"),
     [
         ({f"| `{code.value}` |" for code in ReasonCode}, ["why-is-my-job-not-running.md"]),
+        ({f"`{kind.value}`" for kind in TimeKind}, ["answers.md"]),
         (public(Harness), ["testing.md"]),
         (public(ObserverContext), ["observers.md"]),
         (
@@ -88,7 +90,7 @@ def public(cls: type) -> set[str]:
         ),
         (public(Client), ["*.md", "../contract.md", "../concepts.md", "../coming-from.md"]),
     ],
-    ids=["why", "Harness", "ObserverContext", "JobContext", "Client"],
+    ids=["why", "timeline", "Harness", "ObserverContext", "JobContext", "Client"],
 )
 def test_how_to_pages_mention_every_name(names: set[str], pages: list[str]) -> None:
     text = "".join(page.read_text(encoding="utf-8") for name in pages for page in HOW_TO.glob(name))

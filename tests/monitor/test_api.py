@@ -184,10 +184,15 @@ def test_a_user_without_sensitive_sees_sizes_instead_of_values(site: Site, api: 
 
 def test_a_token_for_one_queue_shows_nothing_of_others(site: Site, api: httpx.Client) -> None:
     enqueue(api, {"job_id": "hidden/parent"})
-    position = enqueue(api, {"job_id": "shown/child", "parents": ["hidden/parent"]})
+    position = enqueue(api, {"job_id": "shown/child", "parents": ["hidden/parent"], "due_time": None})
     with site.api("limited", "view:shown enqueue:shown") as limited:
         assert limited.get("/api/v1/jobs/shown/child", headers=position).json()["parents"] == []
         assert "hidden" not in limited.get("/api/v1/jobs/shown/child/why").text
+        [waited] = limited.get("/api/v1/jobs/shown/child/timeline").json()["before"]
+        assert (waited["phrase"], waited["jobs"], waited["job_count"]) == ("waiting for its parents", [], 0)
+        assert api.get("/api/v1/jobs/shown/child/timeline").json()["before"][0]["jobs"] == ["hidden/parent"]
+        assert limited.get("/api/v1/jobs/shown/none/timeline").status_code == 404
+        assert limited.get("/api/v1/jobs/hidden/parent/timeline").status_code == 403
         for path in ("/jobs/hidden/parent", "/queues", "/workers", "/schedules", "/schedules?queue=hidden"):
             assert limited.get(f"/api/v1{path}").status_code == 403, path
         for path in (

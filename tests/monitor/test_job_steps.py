@@ -37,6 +37,12 @@ def test_an_order_waits_fails_and_runs_again_from_a_step(site: Site) -> None:
 
         assert "Done." in submit(browser, page, "signal_job", name="<ok>", payload="false").text
         until("ended", 4)
+        timeline = api.get(f"{API}/timeline").json()
+        assert timeline == tidelog.json("why", JOB)["timeline"]
+        phrases = {part["phrase"] for part in timeline["after"]}
+        assert phrases >= {"running 4 attempts", "in 1 snooze", "waiting for the signal '<ok>'"}
+        bar = browser.get(f"/jobs/{JOB}/why-late").text
+        assert ("&lt;ok&gt;" in bar, '<rect class="sleeping"' in bar) == (True, True)
         late = api.post(f"{API}/signal", json={"name": "other"})
         assert (late.status_code, late.json()["result"]) == (409, "NotWaiting")
         submit(browser, browser.get(f"/jobs/{JOB}"), "requeue", 'value="nap"')

@@ -137,7 +137,7 @@ _LAST_ERROR: Final = (
     " ('lease_expired', 'quarantined')) ORDER BY ordinal DESC LIMIT 1"
 )
 _LEASED_AT: Final = "SELECT leased_at FROM tidelog.jobs WHERE job_id = $1"
-_QUEUE: Final = f"SELECT {names(QUEUE_COLUMNS)} FROM tidelog.queues WHERE queue = $1"
+QUEUE_QUERY: Final = f"SELECT {names(QUEUE_COLUMNS)} FROM tidelog.queues WHERE queue = $1"
 _LEASED: Final = (
     f"SELECT count FROM tidelog.queue_depths WHERE queue = $1 AND state = '{JobState.LEASED.value}'"
 )
@@ -186,7 +186,7 @@ async def diagnose(connection: Connection, job_id: JobId) -> JobDiagnostics:
 
 async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagnostics:
     # The record comes from Postgres, so its texts are storable.
-    queue = await connection.fetchrow(_QUEUE, job.queue)
+    queue = await connection.fetchrow(QUEUE_QUERY, job.queue)
     owner = job.lease_owner
     ahead = 0
     hanging: tuple[HangingHandler, ...] = ()

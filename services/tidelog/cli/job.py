@@ -131,17 +131,20 @@ def job_not_found(job_id: JobId) -> CommandFailed:
 
 
 async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
-    """Explain why a job is not running."""
+    """Explain why a job is not running. If it has started or ended, also where its time went."""
     from tidelog.client.checking import check_job_id
-    from tidelog.why import ReasonCode, ask_why
+    from tidelog.why import ReasonCode, ask_timeline, ask_why
 
     settings = read_settings()
     valid_id = check_job_id(job_id)
     async with open_log(settings) as log, open_projection(settings) as projection:
         answer = await ask_why(log, settings.topics, projection, valid_id)
-    exists = answer.state is not None or answer.has(ReasonCode.PURGED)
+        exists = answer.state is not None or answer.has(ReasonCode.PURGED)
+        record = await projection.job(valid_id) if exists else None
+        has_past = exists and (record is None or record.attempt > 0 or record.state.is_terminal)
+        timeline = await ask_timeline(log, settings.topics, projection, valid_id) if has_past else None
     if as_json:
-        print_json(answer.to_json())
+        print_json({**answer.to_json(), "timeline": None if timeline is None else timeline.to_json()})
         if not exists:
             raise typer.Exit(ExitCode.FAILED)
         return
@@ -151,6 +154,10 @@ async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
         print_line(f"{answer.job_id} is {answer.state}.")
     for reason in answer.reasons:
         print_line(f"- {reason.sentence}")
+    for heading, parts in () if timeline is None else timeline.sections():
+        print_line(heading)
+        for part in parts:
+            print_line(f"{part.duration:>13}  {part.phrase}")
 
 
 async def history(

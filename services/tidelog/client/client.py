@@ -52,7 +52,7 @@ from tidelog.encryption.cipher import Cipher, erase, store_of
 from tidelog.encryption.envelope import Place
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
-from tidelog.why import Why, ask_why
+from tidelog.why import Timeline, Why, ask_timeline, ask_why
 from tidelog_events.bounds import MAX_STEP_BYTES
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import (
@@ -106,6 +106,7 @@ from tidelog_projections.read.jobs import JobFilter
 
 RowT = TypeVar("RowT", JobRecord, ScheduleView)
 Explain: TypeAlias = Callable[[JobId], Awaitable[Why]]
+AskTimeline: TypeAlias = Callable[[JobId], Awaitable[Timeline | None]]
 CancelResult: TypeAlias = Literal[Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED]
 SignalResult: TypeAlias = Literal[Result.OK, Result.DUPLICATE, Result.NOT_WAITING]
 
@@ -134,12 +135,14 @@ class Client:
         *,
         key_store: KeyStore | None = None,
         explain: Explain | None = None,
+        timeline: AskTimeline,
         wait_in_thread: Callable[[Awaitable[Any], float], Any],
     ) -> None:
         self._dispatcher = dispatcher
         self._reads = reads
         self._key_store = key_store
         self._explain = explain
+        self._timeline = timeline
         self.cipher = dispatcher.cipher
         """The keys of the application. None without encryption."""
         self.wait_in_thread = wait_in_thread
@@ -197,6 +200,9 @@ class Client:
         async def explain(job_id: JobId) -> Why:
             return await ask_why(await exchange.log(), exchange.topics, await postgres.open(), job_id)
 
+        async def timeline(job_id: JobId) -> Timeline | None:
+            return await ask_timeline(await exchange.log(), exchange.topics, await postgres.open(), job_id)
+
         async with AsyncExitStack() as stack:
             stack.push_async_callback(exchange.close)
             stack.push_async_callback(postgres.close)
@@ -205,6 +211,7 @@ class Client:
                 Reads(postgres),
                 key_store=key_store,
                 explain=explain,
+                timeline=timeline,
                 wait_in_thread=partial(wait_in_thread, asyncio.get_running_loop()),
             )
 
@@ -1076,6 +1083,16 @@ class Client:
         if self._explain is None:
             raise NoProjection("`why` needs a log and Postgres, and this client was opened without them.")
         return await self._explain(known)
+
+    async def timeline(self, job_id: str) -> Timeline | None:
+        """Explain why a job was late: where its time went, until its end or now. None if it does not exist.
+
+        Reads Postgres, and the log for at most 10 seconds.
+
+        Raises:
+            LogUnavailable, ProjectionUnavailable, NoProjection: as for `why`.
+        """
+        return await self._timeline(check_job_id(job_id))
 
     def jobs(self, wanted: JobFilter | None = None, /, **filters: Unpack[JobFilters]) -> JobList:
         """The jobs that match all of these filters: to list them, or to apply an action to all of them.

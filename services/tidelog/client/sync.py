@@ -17,7 +17,7 @@ from tidelog.client.many import OnDuplicate
 from tidelog.client.newjob import JobOptions, NewJob
 from tidelog.client.schedule import Schedule
 from tidelog.client.workflow import Repair, Workflow
-from tidelog.why import Why
+from tidelog.why import Timeline, Why
 from tidelog_events.commands import Command, Enqueue
 from tidelog_events.identity import DEFAULT_QUEUE, ClientId
 from tidelog_events.record import JobRecord
@@ -817,6 +817,15 @@ class SyncClient(BlockingClient):
             LogUnavailable, ProjectionUnavailable: one of them does not respond.
             NoProjection: the client was opened without Postgres."""
         return self._call(Client.why, job_id=job_id)
+
+    def timeline(self, job_id: str) -> Timeline | None:
+        """Explain why a job was late: where its time went, until its end or now. None if it does not exist.
+
+        Reads Postgres, and the log for at most 10 seconds.
+
+        Raises:
+            LogUnavailable, ProjectionUnavailable, NoProjection: as for `why`."""
+        return self._call(Client.timeline, job_id=job_id)
 
     def jobs(self, wanted: JobFilter | None = None, /, **filters: Unpack[JobFilters]) -> SyncJobList:
         """The jobs that match all of these filters: to list them, or to apply an action to all of them.

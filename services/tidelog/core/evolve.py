@@ -306,9 +306,9 @@ def _set_queue(state: PartitionState, event: QueueEvent) -> None:
             settings.key_limit = event.limit
             _apply_key_settings(state, queue)
         case RateLimitSet():
-            settings.rate = _full_bucket(event)
+            settings.rate = full_bucket(event)
         case KeyRateLimitSet():
-            settings.key_rate = _full_bucket(event)
+            settings.key_rate = full_bucket(event)
             state.key_buckets.refill(event.queue)
             _apply_key_settings(state, queue)
         case FairnessSet():
@@ -323,7 +323,8 @@ def _set_queue(state: PartitionState, event: QueueEvent) -> None:
         state.settings[event.queue] = settings
 
 
-def _full_bucket(event: RateLimitSet | KeyRateLimitSet) -> TokenBucket | None:
+def full_bucket(event: RateLimitSet | KeyRateLimitSet) -> TokenBucket | None:
+    """The bucket of a limit that was just set. None if it was removed."""
     if event.limit is None or event.window_seconds is None or event.burst is None:
         return None
     return TokenBucket.full(event.limit, event.window_seconds, event.burst, event.at)

@@ -274,6 +274,7 @@ class Harness(Assertions):
     signal = _of_client(Client.signal)
     signal_job = _of_client(Client.signal_job)
     steps = _of_client(Client.steps)
+    timeline = _of_client(Client.timeline)
     pause = _of_client(Client.pause_queue)
     resume = _of_client(Client.resume_queue)
     limit = _of_client(Client.set_concurrency_limit)

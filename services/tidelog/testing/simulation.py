@@ -26,11 +26,16 @@ from tidelog.testing.observers import ObserverFailure, VirtualObservers
 from tidelog.testing.timers import VirtualTimers, current_attempt, install, uninstall
 from tidelog.testing.worker import VirtualWorker
 from tidelog.threads import is_running
+from tidelog.why.accounting import Span, account
+from tidelog.why.timeline import Timeline
 from tidelog.worker.lifespan import Lifespan
 from tidelog.worker.registry import JobRegistry
 from tidelog.worker.settings import WorkerSettings
+from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, Micros, from_seconds, later
 from tidelog_events.states import JobState
+from tidelog_projections.read.queue_past import QueuePast
+from tidelog_projections.tables.fold import QueueRow
 
 _LISTED = 10
 _CLOSE_SECONDS = 5.0
@@ -78,6 +83,7 @@ class Simulation:
             Dispatcher(VirtualChannel(self.engine), Topics().commands, partitions, cipher),
             Reads(VirtualReadModel(self.engine, self.pass_time_until)),
             key_store=key_store,
+            timeline=self._timeline,
             wait_in_thread=self.wait_in_thread,
         )
         self.ids = VirtualIds(lambda: self.engine.now)
@@ -119,6 +125,20 @@ class Simulation:
 
     async def _advance_to(self, instant: Instant) -> None:
         await self.advance(lambda: instant)
+
+    async def _timeline(self, job_id: JobId) -> Timeline | None:
+        """The ledger has all events, so nothing came before the span."""
+        job = self.engine.ledger.job(job_id)
+        if job is None:
+            return None
+        span = Span(job)
+        for event in self.engine.ledger.events:
+            span.add(event)
+        return account(
+            span,
+            QueuePast(job.enqueued_at, QueueRow(queue=job.queue, partition=job.partition)),
+            self.engine.now,
+        )
 
     async def pass_time_until(self, holds: Callable[[], bool], seconds: float) -> None:
         """Let time pass until a condition holds, for at most `seconds`."""

@@ -27,7 +27,7 @@ from tidelog.monitor.api.common import (
 )
 from tidelog.monitor.error_texts import visible_errors
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.visible import ask_why_as, may_view, visible
+from tidelog.monitor.visible import ask_timeline_as, ask_why_as, may_view, visible
 from tidelog.observer.dead_letters import request_redrive
 from tidelog.observer.errors import UnknownObserver
 from tidelog.observer.status import consumer_group, observer_statuses
@@ -135,6 +135,16 @@ async def why(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
     """Why a job is not running: the reasons, the most important first."""
     job_id = check_job_id(f"{queue}/{key}")
     return json_response(await ask_why_as(access, connections_of(request), job_id))
+
+
+@V1.get("/jobs/{queue}/{key}/timeline", operation_id="timeline", responses=returns())
+async def timeline(queue: Queue, key: Key, request: Request, access: Viewer) -> Response:
+    """Why a job was late or slow: where its time went before its first start, and after it."""
+    job_id = check_job_id(f"{queue}/{key}")
+    found = await ask_timeline_as(access, connections_of(request), job_id)
+    if found is None:
+        raise _no_job(job_id)
+    return json_response(found.to_json())
 
 
 @dataclass(frozen=True, slots=True)

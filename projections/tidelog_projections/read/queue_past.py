@@ -1,0 +1,155 @@
+"""Which events the timeline of a job needs, and what its queue was like before the first of them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from tidelog_events.identity import NO_SEQUENCE, JobId, Sequence
+from tidelog_events.instants import Instant, parse_instant
+from tidelog_events.jsontext import loads
+from tidelog_events.record import JobRecord
+from tidelog_events.states import STATE_ORDINALS, JobState
+from tidelog_projections.read import archive, queries
+from tidelog_projections.read.diagnostics import MAX_COUNTED, QUEUE_QUERY
+from tidelog_projections.tables.fold import QueueRow
+
+if TYPE_CHECKING:
+    from tidelog_projections.postgres.connection import Connection
+
+
+@dataclass(frozen=True, slots=True)
+class JobExtent:
+    """A job, and between which events its time depended on others.
+
+    Attributes:
+        due: its first due time, if it was delayed and nothing happened to it until then.
+        last: the sequence of the last event that matters. -1 if it still waits, so that all do.
+    """
+
+    job: JobRecord
+    due: Instant | None
+    last: Sequence
+
+
+@dataclass(frozen=True, slots=True)
+class QueuePast:
+    """A queue at an earlier time.
+
+    Attributes:
+        settings: its pause and limits. A pause that a worker asked for is missing, unless it still lasts.
+        running: the jobs that ran. Of those that have ended since, only the first `MAX_COUNTED` are checked.
+        keys: the concurrency keys of these and other jobs, unless they are purged.
+    """
+
+    at: Instant
+    settings: QueueRow
+    running: Collection[JobId] = ()
+    keys: Mapping[JobId, str | None] = field(default_factory=dict)
+
+
+# ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
+
+_LIMITS: Final = {
+    "set_concurrency_limit": {"concurrency_limit": "limit"},
+    "set_key_limit": {"key_limit": "limit"},
+    "set_rate_limit": {"rate_limit": "limit", "rate_window": "window_seconds", "rate_burst": "burst"},
+    "set_key_rate_limit": {
+        "key_rate_limit": "limit",
+        "key_rate_window": "window_seconds",
+        "key_rate_burst": "burst",
+    },
+}
+"""For each command, the columns of `queues` that it sets, and their names in the `detail` of the audit."""
+_TOUCHED: Final = "SELECT EXISTS (SELECT FROM tidelog.audit WHERE target = $1 AND at BETWEEN $2 AND $3)"
+_CHANGED_SINCE: Final = (
+    "SELECT DISTINCT action FROM tidelog.audit WHERE target = $1 AND at >= $2 AND sequence >= $3"
+)
+_LAST_BEFORE: Final = (
+    "SELECT action, actor, detail FROM tidelog.audit WHERE target = $1 AND at <= $2 AND sequence < $3"
+    " AND action = ANY($4) ORDER BY at DESC, partition DESC, sequence DESC LIMIT 1"
+)
+# A job that ran at $2 still runs, or has ended or become due since. Its history says whether it did. Without
+# one, only its last attempt is known, which need not have lasted until a cancellation.
+_CANDIDATES: Final = " UNION ALL ".join(
+    "(SELECT job_id, state, at, enqueue_sequence, first_leased_at, leased_at FROM tidelog.jobs"
+    f" WHERE queue = $1 AND state_ordinal = {ordinal}{'' if state is JobState.LEASED else ' AND at >= $2'}"
+    f" ORDER BY at LIMIT {MAX_COUNTED})"
+    for state, ordinal in STATE_ORDINALS.items()
+    if state is not JobState.AWAITING_PARENT
+)
+_RUNNING: Final = f"""
+SELECT job_id FROM ({_CANDIDATES}) AS j
+WHERE enqueue_sequence < $3 AND leased_at IS NOT NULL AND coalesce(first_leased_at, $2) <= $2 AND coalesce(
+    (
+        SELECT t.state = 'Leased' FROM tidelog.job_transitions t
+        WHERE t.job_id = j.job_id AND t.sequence < $3 ORDER BY t.ordinal DESC LIMIT 1
+    ),
+    leased_at <= $2 AND (state = 'Leased' OR state NOT IN ('Scheduled', 'Cancelled') AND at > $2)
+)
+"""
+_KEYS: Final = "SELECT job_id, concurrency_key FROM tidelog.jobs WHERE job_id = ANY($1)"
+
+
+async def job_extent(connection: Connection, job_id: JobId) -> JobExtent | None:
+    """None if there is no such job, not even in the archive. Without a history, all its events matter."""
+    async with connection.transaction(isolation="repeatable_read", readonly=True):
+        job = await queries.job(connection, job_id)
+        if job is None:
+            archived = await archive.newest_archived(connection, job_id)
+            return None if archived is None else JobExtent(archived.record, None, archived.record.sequence)
+        steps = await queries.history(connection, job_id)
+        due = None
+        if steps and steps[0].type == "enqueued" and steps[0].state is JobState.SCHEDULED:
+            first = steps[0].due_time or job.enqueued_at
+            is_delayed = first > job.enqueued_at and len(steps) > 1 and steps[1].at >= first
+            if is_delayed and not await connection.fetchval(_TOUCHED, job_id, job.enqueued_at, first):
+                due = first
+    if not job.state.is_terminal and job.state is not JobState.LEASED:
+        return JobExtent(job, due, NO_SEQUENCE)
+    # The last attempt lasts until the job's end, or until now.
+    leases = [step for step in steps[-2:] if step.state is JobState.LEASED]
+    return JobExtent(job, due, leases[-1].sequence if leases else job.sequence)
+
+
+async def queue_past(
+    connection: Connection, job: JobRecord, sequence: Sequence, at: Instant, keys_of: Collection[JobId]
+) -> QueuePast:
+    """The queue of a job before the event with this sequence and time, and the keys of some other jobs."""
+    async with connection.transaction(isolation="repeatable_read", readonly=True):
+        rows = await connection.fetch(_RUNNING, job.queue, at, sequence)
+        running = [row[0] for row in rows if row[0] != job.job_id]
+        keys = {row[0]: row[1] for row in await connection.fetch(_KEYS, [*running, *keys_of])}
+        return QueuePast(at, await _settings_before(connection, job, sequence, at), running, keys)
+
+
+async def _settings_before(
+    connection: Connection, job: JobRecord, sequence: Sequence, at: Instant
+) -> QueueRow:
+    """Start from the present, because the audit of rebuilt tables only goes back as far as the log."""
+    row = await connection.fetchrow(QUEUE_QUERY, job.queue)
+    queue = QueueRow(queue=job.queue, partition=job.partition) if row is None else QueueRow(**dict(row))
+    if queue.sequence < sequence:
+        is_paused = queue.paused
+    else:
+        is_paused = queue.paused_at is not None and queue.paused_at < at
+    changes: dict[str, Any] = {}
+    for (action,) in await connection.fetch(_CHANGED_SINCE, job.queue, at, sequence):
+        if action in _LIMITS:
+            detail = _detail(await connection.fetchrow(_LAST_BEFORE, job.queue, at, sequence, [action]))
+            changes |= {column: detail.get(name) for column, name in _LIMITS[action].items()}
+    if not is_paused:
+        last = await connection.fetchrow(
+            _LAST_BEFORE, job.queue, at, sequence, ["pause_queue", "resume_queue"]
+        )
+        until = _detail(last).get("until")
+        changes |= {"paused": False, "paused_by": None}
+        if last is not None and last["action"] == "pause_queue" and (not until or parse_instant(until) > at):
+            changes |= {"paused": True, "paused_by": last["actor"]}
+    return replace(queue, **changes)
+
+
+def _detail(entry: Any) -> Any:
+    """What an entry of the audit has set. Empty if there is none."""
+    return {} if entry is None or entry["detail"] is None else loads(entry["detail"])
