@@ -299,3 +299,30 @@ async def test_the_monitor_checks_its_application_within_a_time(settings, tmp_pa
     monkeypatch.setattr(connections, "_CHECK_SECONDS", 0)
     api, _ = await get(release(settings))
     assert not api.json()["is_complete"]
+
+
+def test_signals_and_steps_in_branches_are_found_in_the_source(check, tmp_path) -> None:
+    app = App()
+
+    @app.job("approve")
+    def approve(job: JobContext, is_new: bool = False) -> None:
+        job.step_blocking("either", receipt) if is_new else job.step_blocking("either", charge)
+        job.wait_for_blocking("answer", list[Renamed] | None, timeout=1)
+        job.sleep_blocking("rest", 1)
+
+    steps = [
+        ("either", "Step", "integer"),
+        ("answer", "Timeout", None),
+        ("answer", "Signal", None),
+        ("answer", "Signal", [{}]),
+        ("rest", "Step", "string"),
+    ]
+    job = {"source": "waiting", "queue": "default", "wire_name": "approve", "payload": None}
+    jobs = [job | {"steps": [dict(zip(("name", "kind", "value"), step, strict=True))]} for step in steps]
+    shapes = {"tidelog_shapes": 1, "saved_at": "", "is_complete": True, "not_checked": [], "jobs": jobs}
+    (tmp_path / "shapes.json").write_bytes(orjson.dumps(shapes))
+    findings = check(app, "--against", tmp_path / "shapes.json").findings
+    assert [(each["waiting"], each["outcome"], each["cause"]) for each in findings] == [
+        (1, "quarantined", "in the step `answer`, `*.client_number` is missing"),
+        (1, "dead-lettered", "in the step `rest`, a step is recorded, not a sleep"),
+    ]
