@@ -25,12 +25,13 @@ from rich.table import Table
 
 from tidelog.cli.admin import initialise
 from tidelog.monitor.app import monitor_app
+from tidelog.monitor.arguments import payload_test
 from tidelog.settings import Settings
 from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.projection import Projection
-from tidelog_projections.read import audit, jobs, queries, queues, upcoming
+from tidelog_projections.read import audit, jobs, payloads, queries, queues, upcoming
 from tidelog_projections.read.audit import AuditFilter
 from tidelog_projections.read.diagnostics import diagnose
 from tidelog_projections.read.jobs import JobFilter, JobTab
@@ -79,6 +80,11 @@ def _page(tab: JobTab = JobTab.ALL, **filters: Any) -> Query:
     return lambda connection, now: jobs.page(connection, tab.narrow(JobFilter(**filters), now))
 
 
+def _search(**filters: Any) -> Query:
+    """A search that finds nothing, and so goes as far as it may."""
+    return lambda connection, _: payloads.search(connection, JobFilter(**filters), payload_test("to=nobody"))
+
+
 _MAIL: Final = QueueName("mail")
 _DEAD: Final = (JobState.DEAD_LETTERED,)
 _LISTS: Final[dict[str, Query]] = {
@@ -107,6 +113,14 @@ async def _failed(connection: Connection, _: Instant) -> object:
 
 QUERIES: Final[dict[str, Query]] = _LISTS | {
     "jobs: failure group, dead-lettered": _failed,
+    "arguments": _search(),
+    "arguments: queue": _search(queue=_MAIL),
+    "arguments: type, queue": _search(wire_name="type-7", queue=_MAIL),
+    "arguments: of a page": lambda connection, _: jobs.values(
+        connection, [JobId(f"mail/{2 * number}") for number in range(50)], ["payload"]
+    ),
+    "counts by state": lambda connection, _: jobs.count_by_state(connection),
+    "tab: frequent tag": lambda connection, _: jobs.count(connection, JobFilter(any_tag=(("tenant", "3"),))),
     "tabs": lambda connection, now: jobs.tabs(connection, JobFilter(), now),
     "tabs: queue": lambda connection, now: jobs.tabs(connection, JobFilter(queue=_MAIL), now),
     "job": lambda connection, _: diagnose(connection, JobId("mail/1000")),
@@ -115,6 +129,10 @@ QUERIES: Final[dict[str, Query]] = _LISTS | {
         f"failures: {state}": lambda connection, _, state=state: failures.groups(connection, state)
         for state in FailureState
     },
+    "failures: by count": lambda connection, _: failures.groups(
+        connection, FailureState.DEAD_LETTERED, by_count=True
+    ),
+    "failures: number retrying": lambda connection, _: failures.count_retrying(connection),
     "failures: last": lambda connection, _: failures.last(connection),
     "workflows": lambda connection, _: workflows.page(connection),
     "failures: reason": lambda connection, _: failures.reason(connection, "0123456789abcdef"),
@@ -131,6 +149,9 @@ QUERIES: Final[dict[str, Query]] = _LISTS | {
     "audit: actor": lambda connection, _: audit.page(connection, AuditFilter(actor="ann")),
     "audit: target": lambda connection, _: audit.page(connection, AuditFilter(target="mail/1000")),
     "audit: bulk": lambda connection, _: audit.page(connection, AuditFilter(bulk="bulk-1-")),
+    "audit: queues": lambda connection, now: audit.of_queues(
+        connection, [f"q-{number}" for number in range(50)], Instant(now - _DAY)
+    ),
     "last hour": lambda connection, now: statistics.activity(
         connection, since=Instant(now - _DAY // 24), until=now, step=60, histograms=True
     ),
@@ -154,6 +175,7 @@ _MOST_BUFFERS: Final = {
     "jobs: frequent tag": 5_200,
     "jobs: frequent tag, queue": 5_200,
     "jobs: schedule": 60,
+    "tab: frequent tag": 10_100,
     "tabs": 10_100,
     "tabs: queue": 10_100,
     "job": 10_100,

@@ -9,7 +9,7 @@ import pytest
 
 from tidelog.doctor.engines import GroupRole, judge_engine_clocks, judge_owners, judge_postgres_clock
 from tidelog.doctor.examine import judge_postgres
-from tidelog.doctor.findings import Finding, Health, worst
+from tidelog.doctor.findings import Finding, Health, Remedy, worst
 from tidelog.doctor.queues import (
     judge_batches,
     judge_failing,
@@ -235,6 +235,7 @@ def test_the_problems_of_an_observer() -> None:
     assert failing.message == "alerts fails in partition 2: try 2 of event 2-7 failed: ValueError: no"
     assert letters.message == "alerts has 2 dead letters. The newest: ValueError: no"
     assert "tidelog observers redrive alerts" in (letters.advice or "")
+    assert (letters.remedy, letters.observer) == (Remedy.REDRIVE, "alerts")
 
 
 BILLING = QueueName("billing")
@@ -290,6 +291,8 @@ def test_jobs_that_wait_much_longer_than_usual_are_a_warning() -> None:
     assert "the oldest for 1 min 30 s; usually they start within" in finding.message
     assert "2 jobs at once, which is its limit" in finding.message
     assert finding.advice == "Raise the limit: `tidelog limit billing N`."
+    assert finding.remedy is Remedy.RAISE_LIMIT
+    assert (finding.title or "").endswith("backed up in billing")
     # Jobs of a busy queue may always wait this long.
     assert judge_queues([limited], workers, NOW, [usual(wait_seconds=60.0)])[0].health is Health.OK
 

@@ -300,7 +300,7 @@ async def test_pages_are_useful_if_each_customer_has_a_queue(
     assert (of_customer.count("/nightly</a>"), "<option selected>customer-7" in of_customer) == (1, True)
     assert (await browser.get("/failures")).text.count(">See jobs<") == 60
     monkeypatch.setattr("tidelog.monitor.pages.failures._MAX_GROUPS", 5)
-    assert "These are the last 5 reasons." in (await browser.get("/failures")).text
+    assert "These are the 5 most frequent reasons." in (await browser.get("/failures")).text
     monkeypatch.setattr("tidelog.monitor.pages.queues._MAX_QUEUES", 50)
     assert "These are 50 of 60 queues" in (await browser.get("/queues")).text
     problems = [Finding("queues", Health.ERROR, f"queue {number}: no worker") for number in range(999)]
@@ -483,7 +483,7 @@ async def test_a_long_workflow_is_drawn_only_where_it_is(projection, browser):
     await projection.apply(batch_of(story.events))
     page = (await browser.get("/workflows/w")).text
     assert re.findall(r"<title>(\d+): ", page) == [str(step) for step in range(298, 398)]
-    assert page.count("<path") == 99
+    assert page.partition("<main")[2].count("<path") == 99
     assert "These are the steps 299 to 498 of 2,000." in page
     assert len(page) < 120_000
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from tidelog.monitor.drawing import Outcomes, activity_chart, attempts
 from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import SECOND, Instant
@@ -41,6 +43,15 @@ def test_bars_stand_on_each_other_and_quiet_minutes_are_columns_too() -> None:
     assert [column.outcomes.enqueued for column in chart.columns] == [8, 0, 10, 0]
     assert chart.line == "100.0,20.0 350.0,100.0 600.0,0.0 850.0,100.0"
     assert chart.total == Outcomes(enqueued=18, succeeded=5, retried=2, failed=1)
+
+
+def test_the_scale_is_round_and_changes_in_one_column_share_a_flag():
+    tops = {0: 2, 3: 4, 10: 10, 11: 20, 57: 60, 137: 200, 801: 1_000}
+    for highest, top in tops.items():
+        chart = activity_chart([window(0, enqueued=highest)], since=Instant(0), step=60, count=4)
+        assert chart.top == top
+    changes = [SimpleNamespace(at=seconds * SECOND) for seconds in (-1, 60, 119, 180)]
+    assert chart.flags(changes) == [(35.0, changes[1:3]), (85.0, changes[3:])]
 
 
 def step(

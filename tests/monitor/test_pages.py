@@ -92,6 +92,15 @@ def test_the_page_of_a_job_links_to_its_trace(site: Site, browser: httpx.Client)
     assert f'<a href="https://traces.example/{trace}">{trace}</a>' in page.text
 
 
+def test_the_form_for_dead_letters_names_an_unknown_observer(browser):
+    page = browser.get("/queues/waiting")
+    form = {"csrf": csrf_of(page), "observer": "none"}
+    assert (
+        "There is no observer"
+        in browser.post("/system/redrive", data=form, headers={"Referer": str(page.url)}).text
+    )
+
+
 def test_metrics_need_their_scope(site: Site) -> None:
     with site.api("prometheus", "metrics") as prometheus, site.api("ann", "view") as ann:
         metrics = prometheus.get("/metrics").text
@@ -194,7 +203,8 @@ def test_the_front_page_names_problems_and_what_to_do(browser: httpx.Client) -> 
         lines = stream.iter_lines()
         while not re.search(r"wait in paused queues: .*waiting \(1\)", message := next_message(lines)):
             pass
-    assert "<code>tidelog resume QUEUE</code>" in message
+    assert re.search(r"<strong>\d+ due jobs? in \d+ paused queues?</strong>", message)
+    assert re.search("Resume waiting|Choose one to resume", message)
     assert re.search(r'<data id="problems" value="\d+"', message)
     queue = browser.get("/queues/waiting")
     assert "<title>(" in queue.text

@@ -17,6 +17,8 @@ from tidelog_projections.postgres.paging import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from tidelog_projections.postgres.connection import Connection
 
 _LAST_CHARACTER: Final = "\U0010ffff"
@@ -109,3 +111,19 @@ async def page(
         return AuditPage(entries, None)
     key = rows[limit - 1]
     return AuditPage(entries, write_cursor((key[order], key["partition"], key["sequence"]), filters))
+
+
+_MAX_CHANGES: Final = 10
+_NEWEST: Final = f"ORDER BY at DESC, partition DESC, sequence DESC LIMIT {_MAX_CHANGES}"
+_OF_QUEUES: Final = f"""
+SELECT {_COLUMNS} FROM (
+    SELECT a.* FROM unnest($1::text[]) AS q (queue)
+    CROSS JOIN LATERAL (SELECT * FROM tidelog.audit WHERE target = q.queue AND at >= $2 {_NEWEST}) AS a
+    {_NEWEST}
+) AS a ORDER BY at, partition, sequence
+"""  # noqa: S608  our own names
+
+
+async def of_queues(connection: Connection, queues: Iterable[str], since: Instant) -> list[AuditEntry]:
+    """The last ten changes to the settings of some queues, the oldest first."""
+    return [AuditEntry(**dict(row)) for row in await connection.fetch(_OF_QUEUES, list(queues), since)]

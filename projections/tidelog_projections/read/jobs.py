@@ -33,7 +33,7 @@ from tidelog_projections.postgres.paging import (
 from tidelog_projections.tables.rows import tag_parts
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterable
 
     import asyncpg
 
@@ -149,6 +149,12 @@ class JobCount:
     def __str__(self) -> str:
         return f"{self.number:,}{'' if self.is_exact else '+'}"
 
+    @classmethod
+    def total(cls, counts: Iterable[JobCount]) -> JobCount:
+        """The sum of some numbers."""
+        each = list(counts)
+        return cls(sum(count.number for count in each), all(count.is_exact for count in each))
+
     def of(self, noun: str) -> str:
         """`1 job`, `10,000+ jobs`."""
         return f"{self} {noun}{'' if self.number == 1 else 's'}"
@@ -190,7 +196,7 @@ _WITHOUT_STATE: Final = frozenset({"job_id", "workflow_id", "member_of", "schedu
 
 
 @dataclass(frozen=True, slots=True)
-class _Scan:
+class Scan:
     """How to find the jobs of a filter.
 
     Attributes:
@@ -238,7 +244,7 @@ def has_tag(tags: tuple[Tag, ...], arguments: Arguments) -> str:
     return f"({' OR '.join(wanted)})"
 
 
-async def _plan(connection: Connection, filters: JobFilter) -> _Scan:
+async def plan_scan(connection: Connection, filters: JobFilter) -> Scan:
     """Choose the index for a filter."""
     arguments = Arguments()
     conditions = equalities(filters, arguments)
@@ -277,7 +283,7 @@ async def _plan(connection: Connection, filters: JobFilter) -> _Scan:
         if len(ordinals) < len(JobState):
             conditions["state"] = f"state_ordinal = ANY({arguments.add(ordinals)}::smallint[])"
         ordinals = []
-    return _Scan(arguments, indexed, ordinals, list(conditions.values()), max_scanned)
+    return Scan(arguments, indexed, ordinals, list(conditions.values()), max_scanned)
 
 
 _FEWER: Final = """
@@ -303,7 +309,7 @@ async def page(
         InvalidQuery: the limit is out of bounds, or the cursor is invalid or of another filter or order.
     """
     check_limit(limit)
-    scan = await _plan(connection, filters)
+    scan = await plan_scan(connection, filters)
     comparison, direction = ("<", "DESC") if filters.order is JobOrder.LATEST else (">", "ASC")
     timeless = replace(filters, since=None, until=None)  # "due now" has another time on each page
     if after is not None:
@@ -357,7 +363,7 @@ async def count(connection: Connection, filters: JobFilter) -> JobCount:
     ):
         counts = await count_by_state(connection, filters.queue, filters.wire_name)
         return JobCount(sum(counts.get(state, 0) for state in set(filters.states or JobState)))
-    scan = await _plan(connection, filters)
+    scan = await plan_scan(connection, filters)
     # Reading the tags of so many jobs would take too long.
     limit = MAX_COUNTED if scan.max_scanned == MAX_SCANNED else scan.max_scanned
     [row] = await connection.fetch(

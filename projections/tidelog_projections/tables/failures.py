@@ -228,7 +228,8 @@ _MAX_SAMPLES: Final = 100
 """How many of a group's newest jobs to search for one of a queue."""
 
 
-def _groups_query(state: FailureState) -> str:
+def _groups_query(state: FailureState, *, by_count: bool) -> str:
+    order = f"{f'{state} DESC, ' if by_count else ''}last_at DESC, failure_group"
     last_at = "max(last_at)"
     if state is not FailureState.RETRYING:
         # During an upgrade, older projectors write no `last_ended_at`.
@@ -247,18 +248,29 @@ SELECT g.*, sample.job_id AS sample_job_id, sample.last_error AS sample_error FR
         {", ".join(f"sum({name})::bigint AS {name}" for name in _COUNTS)}
     FROM tidelog.failure_groups WHERE $2::text IS NULL OR queue = $2
     GROUP BY failure_group HAVING bool_or({state} > 0)
-    ORDER BY last_at DESC, failure_group LIMIT $1
+    ORDER BY {order} LIMIT $1
 ) AS g LEFT JOIN LATERAL (SELECT * FROM ({samples}) AS newest ORDER BY at DESC LIMIT 1) AS sample ON true
-ORDER BY g.last_at DESC, g.failure_group
+ORDER BY {order}
 """
 
 
 async def groups(
-    connection: Connection, state: FailureState, *, queue: QueueName | None = None, limit: int = 50
+    connection: Connection,
+    state: FailureState,
+    *,
+    queue: QueueName | None = None,
+    limit: int = 50,
+    by_count: bool = False,
 ) -> list[FailureGroup]:
-    """The groups that have jobs in a state, the newest `last_at` first."""
-    rows = await connection.fetch(_groups_query(state), limit, storable(queue))
+    """The groups that have jobs in a state, the newest `last_at` first, or those with most such jobs."""
+    rows = await connection.fetch(_groups_query(state, by_count=by_count), limit, storable(queue))
     return [FailureGroup(**dict(row)) for row in rows]
+
+
+async def count_retrying(connection: Connection) -> int:
+    """How many jobs have failed and get another attempt."""
+    found: int | None = await connection.fetchval("SELECT sum(retrying)::bigint FROM tidelog.failure_groups")
+    return found or 0
 
 
 class LastFailure(NamedTuple):

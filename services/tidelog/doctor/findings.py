@@ -11,7 +11,7 @@ from tidelog.clock import Clock, wall_clock
 from tidelog.log.kafka.options import KafkaReplication
 from tidelog.log.port import Log, TopicPartition
 from tidelog.log.topics import Topics
-from tidelog_events.identity import QueueName
+from tidelog_events.identity import JobId, QueueName
 from tidelog_projections.read.inspection import Inspection
 
 if TYPE_CHECKING:
@@ -31,6 +31,18 @@ class Health(StrEnum):
     """It does not work, or will soon stop working."""
 
 
+class Remedy(StrEnum):
+    """What a user can do about a finding with one command. The dashboard has a form for each."""
+
+    RAISE_LIMIT = "raise_limit"
+    RAISE_RATE = "raise_rate"
+    RESUME = "resume"
+    TAKE_TURNS = "take_turns"
+    REQUEUE_OR_SKIP = "requeue_or_skip"
+    CLOSE_BATCH = "close_batch"
+    REDRIVE = "redrive"
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """One line of the report.
@@ -42,6 +54,8 @@ class Finding:
         unreachable: whether a service did not answer.
         queue, failure_group: the queue or the failures that it is about, if it is about one.
         error: the text of an application that the message ends with, if it quotes one.
+        title: the message in a few words, if it is long. It never quotes an error.
+        remedy: what the advice recommends for the queue, the job `job_id` or the `observer`.
     """
 
     check: str
@@ -52,6 +66,10 @@ class Finding:
     queue: QueueName | None = None
     failure_group: str | None = None
     error: str | None = None
+    title: str | None = None
+    remedy: Remedy | None = None
+    job_id: JobId | None = None
+    observer: str | None = None
 
 
 def worst(findings: Collection[Finding]) -> Health:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from tidelog.doctor.findings import CheckContext, Finding, Health, worst
+from tidelog.doctor.findings import CheckContext, Finding, Health, Remedy, worst
 from tidelog.formatting import ago, first_few, plural, seconds, span
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
 from tidelog.shell import plain, suggest
@@ -16,6 +16,7 @@ from tidelog_events.states import JobState
 from tidelog_projections.read.batches import IdleBatch
 from tidelog_projections.read.diagnostics import HangingHandler
 from tidelog_projections.read.inspection import MIN_FAILURES, RECENT_SECONDS, USUAL_SECONDS, count_failures
+from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.read.order import MAX_IN_LINE, StoppedKey
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables.failures import FailureReason
@@ -100,6 +101,7 @@ def judge_queues(
     ]
     if paused:
         waiting = [f"{load.settings.queue} ({load.due})" for load in paused]
+        due = JobCount.total(load.due for load in paused)
         findings.append(
             Finding(
                 QUEUES,
@@ -107,6 +109,8 @@ def judge_queues(
                 f"due jobs wait in paused queues: {first_few(waiting)}",
                 "See who paused them: `tidelog queues`. To resume one: `tidelog resume QUEUE`.",
                 queue=paused[0].settings.queue if len(paused) == 1 else None,
+                title=f"{due.of('due job')} in {plural(len(paused), 'paused queue')}",
+                remedy=Remedy.RESUME,
             )
         )
     return findings or [Finding(QUEUES, Health.OK, "no overdue jobs")]
@@ -144,6 +148,7 @@ def judge_failing(
                 f"See the jobs: {suggest('jobs', failure=reason.failure_group)}.",
                 failure_group=reason.failure_group,
                 error=reason.error.rstrip("."),
+                title=f"{plural(failed, 'failed attempt')} of {wire_name}",
             )
         )
     return _summarise(findings, "job types fail more often than usual")
@@ -170,6 +175,7 @@ def judge_rates(loads: Collection[QueueLoad], recent: Collection[Activity]) -> l
                 f"partition {partition} started {rate:,.0f} jobs/s in the last {seconds(RECENT_SECONDS)}, "
                 f"{most / RECENT_SECONDS:,.0f} of them in queue {queue}. A single CPU core decides them all",
                 "Spread the jobs over several queues by a key, before that core is busy: docs/scale.md.",
+                title=f"{rate:,.0f} jobs a second in one partition",
                 queue=queue,
             )
         )
@@ -205,6 +211,7 @@ def judge_hanging(handler: HangingHandler, now: Instant) -> Finding:
         "Find what it waits for (a socket, a lock, a child process) and give it a timeout. Then restart the "
         "workers of this queue.",
         queue=handler.queue,
+        title=f"{plural(handler.attempts, 'hanging attempt')} of {handler.wire_name}",
     )
 
 
@@ -219,6 +226,9 @@ def judge_batches(batches: Sequence[IdleBatch], now: Instant) -> list[Finding]:
             Health.WARNING,
             f"batches are open, and got their last member more than a day ago: {named}",
             "If all members are there: `tidelog batch ID --close`. Otherwise: `tidelog cancel ID`.",
+            title=f"{plural(len(batches), 'batch', 'batches')} left open",
+            remedy=Remedy.CLOSE_BATCH,
+            job_id=batches[0].job_id,
         )
     ]
 
@@ -244,6 +254,9 @@ def judge_stopped_keys(keys: Sequence[StoppedKey]) -> list[Finding]:
                 f"Fix the cause and run {suggest('requeue', first)}, or continue without the job: "
                 f"{suggest('skip', first)}.",
                 queue=queue,
+                title=f"{plural(len(stopped), 'order key')} stopped in {queue}",
+                remedy=Remedy.REQUEUE_OR_SKIP,
+                job_id=first,
             )
         )
     return _summarise(findings, "queues have stopped order keys")
@@ -258,6 +271,7 @@ def judge_dropped(dropped: Mapping[QueueName, int]) -> list[Finding]:
             f"queue {queue}: {plural(count, 'job')} did not start before the deadline in the last hour",
             f"See them: {suggest('jobs', queue=queue, state=JobState.CANCELLED.value)}. Start more workers, "
             "or allow the jobs more time.",
+            title=f"{plural(count, 'missed deadline')} in {queue}",
             queue=queue,
         )
         for queue, count in Counter(dropped).most_common()
@@ -275,6 +289,8 @@ def judge_ignored_keys(queues: Sequence[QueueName]) -> list[Finding]:
             f"Let the keys take turns: {suggest('fair', queue, 'on')}. Or limit each: "
             f"{suggest('limit', queue, 'N', per_key=True)}.",
             queue=queue,
+            title=f"Concurrency keys have no effect in {queue}",
+            remedy=Remedy.TAKE_TURNS,
         )
         for queue in queues
     ]
@@ -308,6 +324,7 @@ def judge_schedules(
                 Health.ERROR,
                 f"schedules create no more jobs: {named}",
                 "Correct their cron expression or time zone where your application declares them.",
+                title=plural(len(broken), "broken schedule"),
             )
         )
     if skipping:
@@ -324,6 +341,7 @@ def judge_schedules(
                 f"schedules skip runs: {named}",
                 "Either no engine ran at that time, or the last job has not ended and the schedule does not "
                 "allow two at once. See its jobs and skipped runs: `tidelog schedule ID`.",
+                title=f"{plural(len(skipping), 'schedule')} with skipped runs",
             )
         )
     return findings or [Finding(SCHEDULES, Health.OK, "all schedules run")]
@@ -351,6 +369,7 @@ def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
         f"{span(oldest, now)}",
         f"Start a worker: {suggest('worker', 'MODULE:APP', queues=queue)}. The others do not serve "
         "this queue, or are busy with queues that they prefer. If its name is a typo, cancel the jobs.",
+        title=f"{load.due.of('job')} without a worker in {queue}",
         queue=queue,
     )
 
@@ -367,7 +386,9 @@ def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Acti
         f"queue {settings.queue}: {load.due.of('due job')}, the oldest for "
         f"{span(oldest, now)}{'' if normal is None else f'; usually they start within {seconds(normal)}'}"
     )
+    remedy: Remedy | None = Remedy.RAISE_RATE
     if limit is not None and running >= limit:
+        remedy = Remedy.RAISE_LIMIT
         message += f". It runs {plural(limit, 'job')} at once, which is its limit"
         advice = f"Raise the limit: {suggest('limit', settings.queue, 'N')}."
     elif settings.key_rate_limit is not None:
@@ -375,8 +396,12 @@ def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Acti
     elif settings.rate_limit is not None:
         advice = f"Check its rate limit: {suggest('rate', settings.queue, 'N/min')}. Or start more workers."
     else:
+        remedy = None
         advice = "Start more workers, or raise their `--concurrency`."
-    return [Finding(QUEUES, Health.WARNING, message, advice, queue=settings.queue)]
+    title = f"{load.due.of('job')} backed up in {settings.queue}"
+    return [
+        Finding(QUEUES, Health.WARNING, message, advice, queue=settings.queue, title=title, remedy=remedy)
+    ]
 
 
 def _failed(load: QueueLoad) -> str | None:

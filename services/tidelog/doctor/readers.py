@@ -8,7 +8,7 @@ from typing import Final
 
 from tidelog.clock import gather
 from tidelog.doctor.engines import check_engine_lag, group_roles
-from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health
+from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health, Remedy
 from tidelog.formatting import listed, plural
 from tidelog.inspection.lag import PartitionLag, committed_lag, partition_lag, sequence_and_time
 from tidelog.inspection.mismatches import find_mismatches
@@ -233,6 +233,7 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
             "Fix the cause. Later events of this partition wait until this one is delivered or becomes a "
             "dead letter.",
             error=(position.failing or "")[:_ERROR_CHARS],
+            title=f"The observer {observer} fails",
         )
         for position in status.failing
     ]
@@ -245,6 +246,9 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
                 f"{(status.last_error or '')[:_ERROR_CHARS]}",
                 f"Fix the cause, then deliver them again: {suggest('observers redrive', observer)}.",
                 error=(status.last_error or "")[:_ERROR_CHARS],
+                title=f"{plural(status.dead_letters, 'dead letter')} of the observer {observer}",
+                remedy=Remedy.REDRIVE,
+                observer=observer,
             )
         )
     return findings

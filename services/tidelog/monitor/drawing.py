@@ -11,6 +11,7 @@ from tidelog_events.states import JobState
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from tidelog_projections.read.audit import AuditEntry
     from tidelog_projections.read.queries import HistoryStep
     from tidelog_projections.tables.statistics import Activity
 
@@ -60,7 +61,7 @@ class ActivityChart:
     Attributes:
         columns: by time, also those in which nothing happened.
         line: the points of the line.
-        top: the number of jobs at the upper edge.
+        top: the number of jobs at the upper edge. It is round, and so is its half.
         total: the sum of all columns.
     """
 
@@ -68,6 +69,14 @@ class ActivityChart:
     line: str
     top: int
     total: Outcomes
+
+    def flags(self, changes: Sequence[AuditEntry]) -> list[tuple[float, list[AuditEntry]]]:
+        """The changes in each column that has any, with the column's middle in percent of the width."""
+        return [
+            (100 * (column.x + column.width / 2) / _WIDTH, within)
+            for column in self.columns
+            if (within := [change for change in changes if column.start <= change.at < column.end])
+        ]
 
 
 def activity_chart(windows: Iterable[Activity], *, since: Instant, step: int, count: int) -> ActivityChart:
@@ -82,7 +91,7 @@ def activity_chart(windows: Iterable[Activity], *, since: Instant, step: int, co
     found = {window.start: _outcomes(window) for window in windows}
     starts = [Instant(since + number * step * SECOND) for number in range(count)]
     outcomes = [found.get(start, Outcomes()) for start in starts]
-    top = max(1, *(max(each.ended, each.enqueued) for each in outcomes))
+    top = _round_up(max(max(each.ended, each.enqueued) for each in outcomes))
     width = _WIDTH / count
     columns = []
     for number, (start, each) in enumerate(zip(starts, outcomes, strict=True)):
@@ -100,6 +109,13 @@ def activity_chart(windows: Iterable[Activity], *, since: Instant, step: int, co
     )
     total = Outcomes(*(sum(getattr(each, name) for each in outcomes) for name in Outcomes.__slots__))
     return ActivityChart(columns, " ".join(points), top, total)
+
+
+def _round_up(number: int) -> int:
+    """The end of a scale that includes a number."""
+    power = 10 ** (len(str(number)) - 1)
+    ends: list[int] = [power * tenths // 10 for tenths in (10, 20, 30, 40, 60, 80, 100)]
+    return next(end for end in ends if end >= number and end % 2 == 0)
 
 
 def _outcomes(window: Activity) -> Outcomes:

@@ -10,9 +10,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from tidelog.client.checking import check_command, check_job_id
 from tidelog.client.errors import UNUSED_SIGNAL, WITHOUT_EFFECT, Duplicate, InvalidCommand, ScheduleNotFound
 from tidelog.client.rerun import copy_of
+from tidelog.clock import wall_clock
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.gate import refuse
 from tidelog.monitor.problems import STATUS_OF_RESULT, Problem
+from tidelog.observer.dead_letters import request_redrive
+from tidelog.observer.errors import UnknownObserver
+from tidelog.observer.status import consumer_group
 from tidelog_events import commands
 from tidelog_events.commands import Command, JobCommand, ScheduleCommand
 from tidelog_events.identity import queue_of
@@ -166,3 +170,15 @@ async def submit(connections: Connections, command: Command) -> Reply:
         ):
             raise Problem(STATUS_OF_RESULT.get(reply.result, 409), message, result=reply.result)
     return reply
+
+
+async def redrive_dead_letters(
+    connections: Connections, access: Access, observer: str, limit: int | None = None
+) -> int:
+    """Ask an observer to deliver dead letters again, and return their number. The caller checks the scope."""
+    log, topics = await connections.log(), connections.settings.topics
+    try:
+        await consumer_group(log, topics, observer)
+    except UnknownObserver as error:
+        raise Problem(404, str(error)) from None
+    return await request_redrive(log, topics, observer, actor=access.actor, at=wall_clock(), limit=limit)

@@ -26,11 +26,10 @@ from tidelog.monitor.api.common import (
     returns,
 )
 from tidelog.monitor.error_texts import visible_errors
+from tidelog.monitor.operations import redrive_dead_letters
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.visible import ask_timeline_as, ask_why_as, may_view, visible
-from tidelog.observer.dead_letters import request_redrive
-from tidelog.observer.errors import UnknownObserver
-from tidelog.observer.status import consumer_group, observer_statuses
+from tidelog.observer.status import observer_statuses
 from tidelog.views import (
     DoctorView,
     ObserverView,
@@ -293,13 +292,7 @@ async def redrive(
     limit: Annotated[int | None, Query(ge=1)] = None,
 ) -> Response:
     """Deliver an observer's dead letters again, the oldest first."""
-    connections = connections_of(request)
-    log, topics = await connections.log(), connections.settings.topics
-    try:
-        await consumer_group(log, topics, observer)
-    except UnknownObserver as error:
-        raise Problem(404, str(error)) from None
-    count = await request_redrive(log, topics, observer, actor=access.actor, at=wall_clock(), limit=limit)
+    count = await redrive_dead_letters(connections_of(request), access, observer, limit)
     return json_response(Redriven(observer, count))
 
 

@@ -24,7 +24,7 @@ from tidelog.monitor.access import Scope
 from tidelog.monitor.gate import require
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
 from tidelog.monitor.page import Page, Variables, action, page
-from tidelog.monitor.pages.job_list import filters_in_words, read_tab, selected
+from tidelog.monitor.pages.job_list import arguments_of, filters_in_words, read_tab, selected
 from tidelog.monitor.problems import Problem
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
@@ -90,6 +90,8 @@ def _filters(page: Page, bulk: BulkAction) -> JobFilter:
     at = page.request.query_params.get("at", "")
     if not _NUMBER.fullmatch(at):
         raise Problem(422, "This address is incomplete. Choose the action above the list of jobs.")
+    if page.request.query_params.get("arguments", "").strip():
+        raise Problem(422, "This would ignore the search for arguments. Tick the jobs that it has found.")
     filters = selected(page.request.query_params, Instant(int(at)))
     if replace(filters, order=JobOrder.LATEST) == JobFilter():
         raise Problem(422, "Choose at least one filter. This would affect all jobs.")
@@ -116,11 +118,13 @@ def _declare(kind: str, bulk: BulkAction) -> None:
         positions = {each: position.sequence for each, position in (await projection.positions()).items()}
         count = await projection.read(jobs.count, filters)
         snapshot = BulkSnapshot.take(kind, filters, positions, count=count.number if count.is_exact else None)
+        examples = (await projection.read(jobs.page, filters, limit=_MAX_EXAMPLES)).jobs
         return {
             "verb": _VERBS[kind],
             "count": count,
             "filters": await _in_words(page),
-            "examples": (await projection.read(jobs.page, filters, limit=_MAX_EXAMPLES)).jobs,
+            "examples": examples,
+            "arguments": arguments_of(page, examples),
             "progress": BulkProgress(count.number, str(snapshot), bulk_id=new_id()),
             "is_confirmed": False,
             "is_running": False,

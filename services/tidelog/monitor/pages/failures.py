@@ -15,7 +15,7 @@ _MAX_GROUPS: Final = 200
 
 @page("/failures", "failures.html")
 async def list_failures(page: Page) -> Variables:
-    """Jobs of one type that failed for the same reason, in tabs."""
+    """Jobs of one type that failed for the same reason, in tabs. The largest group comes first."""
     query = page.request.query_params
     state = (
         FailureState(query["state"])
@@ -28,7 +28,8 @@ async def list_failures(page: Page) -> Variables:
         "state": state,
         "tabs": list(FailureState),
         "counts": projection.read(jobs.count_by_state),
-        "groups": projection.read(failures.groups, state, limit=_MAX_GROUPS),
+        "groups": projection.read(failures.groups, state, limit=_MAX_GROUPS, by_count=True),
+        "retrying": projection.read(failures.count_retrying),
         "max_groups": _MAX_GROUPS,
         "last": projection.read(failures.last),
     }

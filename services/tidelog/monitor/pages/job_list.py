@@ -3,22 +3,32 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from starlette.datastructures import QueryParams
 
 from tidelog.client.job_query import ACTIONS
 from tidelog.clock import wall_clock
+from tidelog.monitor.access import Scope
 from tidelog.monitor.api.lists import job_filter
+from tidelog.monitor.arguments import ShortArguments, payload_test, shorten
 from tidelog.monitor.error_texts import visible_error
+from tidelog.monitor.gate import require
 from tidelog.monitor.operations import scope_of
 from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
-from tidelog_projections.read import jobs
-from tidelog_projections.read.jobs import JobFilter, JobOrder, JobTab
+from tidelog_projections.read import jobs, payloads
+from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobPage, JobSummary, JobTab
 from tidelog_projections.tables import failures
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from tidelog_events.identity import JobId
+    from tidelog_projections.postgres.connection import Connection
+    from tidelog_projections.read.payloads import PayloadSearch
 
 FILTERS: Final = {
     "queue": "queue",
@@ -69,23 +79,63 @@ async def filters_in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
     return found
 
 
+async def arguments_of(page: Page, listed: list[JobSummary]) -> dict[JobId, ShortArguments]:
+    """The arguments of those jobs whose payloads the user may see."""
+    job_ids = [job.job_id for job in listed if page.allows(Scope.SENSITIVE, job.queue)]
+    if not job_ids:
+        return {}
+    found = await (await page.connections.projection()).read(jobs.values, job_ids, ["payload"])
+    return {job_id: shorten(values["payload"] or b"") for job_id, values in found.items()}
+
+
+class Listing(NamedTuple):
+    """A page of jobs, and their arguments."""
+
+    found: JobPage | PayloadSearch
+    arguments: dict[JobId, ShortArguments]
+
+
+async def with_arguments(page: Page, reading: Awaitable[JobPage | PayloadSearch]) -> Listing:
+    """Read a page of jobs, and then their arguments."""
+    found = await reading
+    return Listing(found, await arguments_of(page, found.jobs))
+
+
+async def _counts(
+    connection: Connection, filters: JobFilter, tab: JobTab, now: Instant
+) -> dict[JobTab, JobCount]:
+    """How many jobs each tab has. Only the open one, if the filters make counting slow."""
+    found = await jobs.tabs(connection, filters, now)
+    return found or {tab: await jobs.count(connection, tab.narrow(filters, now))}
+
+
 @page("/jobs", "jobs.html", has_queue_filter=True)
 async def list_jobs(page: Page) -> Variables:
-    """The jobs that match the filters, in tabs."""
+    """The jobs that match the filters and the search for `arguments`, in tabs."""
     query, now = page.request.query_params, wall_clock()
     tab, filters = read_tab(query), read_filter(query)
     shown = tab.narrow(filters, now)
     projection = await page.connections.projection()
     after = query.get("after") or None
-    is_all = replace(shown, order=JobOrder.LATEST) == JobFilter()
+    search, words = query.get("arguments", "").strip(), await filters_in_words(page)
+    reading: Awaitable[JobPage | PayloadSearch]
+    if search:
+        require(page.request, Scope.SENSITIVE, has_queue_filter=True)  # or its hits would reveal payloads
+        page.is_live = False  # it would search again each second
+        reading = projection.read(payloads.search, shown, payload_test(search), after=after)
+    else:
+        reading = projection.read(jobs.page, shown, after=after)
+    is_all = not search and replace(shown, order=JobOrder.LATEST) == JobFilter()
     states = frozenset(shown.states or JobState)
     return {
         "now": now,
         "tab": tab,
         "tabs": list(JobTab),
-        "counts": projection.read(jobs.tabs, filters, now),
-        "filters": await filters_in_words(page),
-        "found": projection.read(jobs.page, shown, after=after),
+        "counts": {} if search else projection.read(_counts, filters, tab, now),
+        "filters": words,
+        "search": search,
+        "may_search": page.allows(Scope.SENSITIVE, shown.queue),
+        "listing": with_arguments(page, reading),
         "actions": [
             kind
             for kind, action in ACTIONS.items()

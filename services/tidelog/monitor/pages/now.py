@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog.clock import wall_clock
 from tidelog.inspection.active_workers import all_active_workers
 from tidelog.log.port import LogError
 from tidelog.monitor.page import Page, Variables, page
-from tidelog.monitor.pages.queues import busiest, chart_of
+from tidelog.monitor.pages.job_list import with_arguments
+from tidelog.monitor.pages.queues import busiest, chart_of, chart_start
 from tidelog.monitor.problems import problem_of
 from tidelog_events.states import JobState
-from tidelog_projections.errors import ProjectionError
-from tidelog_projections.read import jobs, queues
-from tidelog_projections.read.jobs import JobFilter, JobOrder
+from tidelog_projections.errors import ProjectionError, QueryTimeout
+from tidelog_projections.read import audit, jobs, queues
+from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder
 from tidelog_projections.tables import failures
 from tidelog_projections.tables.failures import FailureState
 
 if TYPE_CHECKING:
     from tidelog_events.instants import Instant
+    from tidelog_projections.read.audit import AuditEntry
     from tidelog_projections.read.queues import QueueLoad
 
 _MAX_QUEUES: Final = 10
+_MAX_MARKED: Final = 50
+"""The chart marks the changes to so many queues, the busiest ones."""
 _MAX_FAILURES: Final = 5
 _MAX_RUNNING: Final = 5
 
@@ -41,22 +46,40 @@ async def now(page: Page) -> Variables:
         has_jobs = await projection.read(queues.exist)
         has_worker = has_jobs or await _has_worker(page)
     except (LogError, ProjectionError) as error:
-        return {"unavailable": problem_of(error).detail}
+        return {"now": moment, "unavailable": problem_of(error).detail}
     running = JobFilter(states=(JobState.LEASED,), order=JobOrder.EARLIEST)
     return {
         "now": moment,
         "unavailable": None,
         "has_jobs": has_jobs,
         "has_worker": has_worker,
-        "queues": _with_work(page, moment),
+        "work": _work(page, moment),
         "chart": chart_of(page, moment),
-        "running": projection.read(jobs.page, running, limit=_MAX_RUNNING),
-        "running_count": projection.read(jobs.count, running),
-        "failures": projection.read(failures.groups, FailureState.DEAD_LETTERED, limit=_MAX_FAILURES),
+        "running": with_arguments(page, projection.read(jobs.page, running, limit=_MAX_RUNNING)),
+        "counts": projection.read(jobs.count_by_state),
+        "retrying": projection.read(failures.count_retrying),
+        "failures": projection.read(
+            failures.groups, FailureState.DEAD_LETTERED, limit=_MAX_FAILURES, by_count=True
+        ),
     }
 
 
-async def _with_work(page: Page, moment: Instant) -> list[QueueLoad]:
-    """The queues that have due or running jobs."""
-    found = (await busiest(page, moment)).loads
-    return [queue for queue in found if queue.due.number or queue.depths[JobState.LEASED]][:_MAX_QUEUES]
+class _Work(NamedTuple):
+    """The first queues with due or running jobs, the due jobs of all, and who changed queues lately."""
+
+    queues: list[QueueLoad]
+    due: JobCount
+    changes: list[AuditEntry]
+
+
+async def _work(page: Page, moment: Instant) -> _Work:
+    loads, total = await busiest(page, moment)
+    due = JobCount.total(queue.due for queue in loads)
+    if total > len(loads) and loads[-1].due.number:  # those that are left out may have due jobs too
+        due = JobCount(due.number, is_exact=False)
+    names = [queue.settings.queue for queue in loads[:_MAX_MARKED]]
+    projection, changes = await page.connections.projection(), []
+    with suppress(QueryTimeout):  # the queues matter more than the flags in the chart
+        changes = await projection.read(audit.of_queues, names, chart_start(page, moment))
+    with_work = [queue for queue in loads if queue.due.number or queue.depths[JobState.LEASED]]
+    return _Work(with_work[:_MAX_QUEUES], due, changes)

@@ -9,6 +9,7 @@ from tidelog.clock import wall_clock
 from tidelog.monitor.access import Scope
 from tidelog.monitor.drawing import ActivityChart, activity_chart
 from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
@@ -43,11 +44,20 @@ class Chart(NamedTuple):
     longest_wait: float | None
 
 
+def _step(page: Page) -> int:
+    return _STEPS.get(page.request.query_params.get("last", ""), _MINUTE)
+
+
+def chart_start(page: Page, now: Instant) -> Instant:
+    """When the first column of the page's chart begins."""
+    step = _step(page) * SECOND
+    return Instant(now - now % step - (_COLUMNS - 1) * step)
+
+
 async def chart_of(page: Page, now: Instant, queue: QueueName | None = None) -> Chart:
     """What happened in the last hour, or in the period of the query parameter `last`."""
     shown = page.request.query_params.get("last", "")
-    step = _STEPS.get(shown, _MINUTE)
-    since = Instant(now - now % (step * SECOND) - (_COLUMNS - 1) * step * SECOND)
+    step, since = _step(page), chart_start(page, now)
     projection = await page.connections.projection()
     windows = await projection.read(
         statistics.activity,
@@ -95,7 +105,8 @@ async def queue(page: Page) -> Variables:
         "now": now,
         "queue": found[0],
         "chart": chart_of(page, now, name),
-        "running_now": projection.read(jobs.page, running, limit=20),
+        "flagged": projection.read(audit.of_queues, [name], chart_start(page, now)),
+        "running_now": with_arguments(page, projection.read(jobs.page, running, limit=20)),
         "keys": projection.read(queues.busiest_keys, name, now),
         "changes": projection.read(audit.page, AuditFilter(target=name), limit=5),
     }

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from starlette.responses import Response
+
 from tidelog.clock import wall_clock
 from tidelog.doctor.findings import Health, worst
+from tidelog.formatting import plural
 from tidelog.log.port import LogError
-from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.access import Scope
+from tidelog.monitor.operations import redrive_dead_letters
+from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.observer.status import observer_statuses
 from tidelog_projections.errors import ProjectionError
 
@@ -27,9 +32,19 @@ async def system(page: Page) -> Variables:
     except ProjectionError:
         positions = {}
     return {
+        "now": now,
         "findings": sorted(findings, key=lambda finding: -order.index(finding.health)),
         "health": worst(findings),
         "partitions": partitions,
         "positions": positions,
         "observers": [(observer, observer.lag_seconds(now)) for observer in observers],
     }
+
+
+@action("/system/redrive", scope=Scope.OBSERVERS)
+async def redrive(page: Page) -> Response:
+    """Deliver an observer's dead letters again."""
+    count = await redrive_dead_letters(
+        page.connections, page.visit.access, page.visit.form.get("observer", "")
+    )
+    return page.back(f"{plural(count, 'dead letter')} will be delivered again.")
