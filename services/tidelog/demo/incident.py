@@ -11,6 +11,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Final
 
+from tidelog import NewJob
 from tidelog.cli.admin import initialise
 from tidelog.cli.console import print_line
 from tidelog.cli.roles import up
@@ -25,7 +26,15 @@ from tidelog.handler.failure import failure_text
 from tidelog.runtime.connections import open_log
 from tidelog.settings import PREFIX, Settings
 from tidelog.worker.outcomes import failed, succeeded
-from tidelog_events.commands import Claim, Command, Outcome, Report, SetConcurrencyLimit
+from tidelog_events.commands import (
+    Claim,
+    Command,
+    Outcome,
+    PauseQueue,
+    Report,
+    ResumeQueue,
+    SetConcurrencyLimit,
+)
 from tidelog_events.identity import Partition, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant, from_seconds
 from tidelog_events.jsontext import NULL
@@ -36,6 +45,12 @@ _BUSY_SECONDS: Final = 10_800.0
 """How long ago the first customers came. Before that, only schedules enqueued jobs."""
 _WORKERS: Final = {"mail": 4, "billing": 3, "images": 4, "reports": 2, "imports": 2}
 """How many workers served each queue. Each ran one job at a time."""
+_LATE_JOB: Final = "invoice-acme"
+_QUESTIONS: Final = {
+    "Why was it late?": f"why billing/{_LATE_JOB}",
+    "Is this deploy safe?": "check tidelog.demo.next_release:app",
+    "What if?": "what-if --queue billing --since 2h --limit 3",
+}
 _PARTITION: Final = Partition(0)
 _TRANSACTION_BYTES: Final = 2_000_000
 
@@ -58,7 +73,9 @@ async def run_incident(port: int | None = None) -> None:
         await _write_day(settings)
         exports = " ".join(f"{name}={value}" for name, value in addresses.items())
         print_line(f"For commands in another terminal: export {exports}")
-        print_line("The application is tidelog.demo.shop:app.")
+        print_line("The application is tidelog.demo.shop:app. Three questions to try:")
+        for question, command in _QUESTIONS.items():
+            print_line(f"  {question:<21} tidelog {command}")
         # A short grace time: at the end, all jobs are deleted.
         await up(
             "tidelog.demo.shop:app",
@@ -81,11 +98,15 @@ async def _write_day(settings: Settings) -> None:
     for job in shop.nightly_import().jobs:
         day.plan(_DAY - 7_000, job.command())
     for wire_name, per_minute in shop.PER_MINUTE.items():
-        moment = _DAY - _BUSY_SECONDS
+        moment, numbers = _DAY - _BUSY_SECONDS, count(1)
         while (moment := moment + random.expovariate(per_minute / 60)) < _DAY:
-            day.plan(moment, shop.order(wire_name).command())
+            key = f"invoice-{next(numbers)}" if wire_name == "send-invoice" else None
+            day.plan(moment, shop.order(wire_name, key).command())
     for moment, limit in ((_DAY - 9_000, 3), (_DAY - 3_000, 1)):
         day.plan(moment, SetConcurrencyLimit(queue=QueueName("billing"), limit=limit, actor="ann"))
+    day.plan(_DAY - 3_720, PauseQueue(queue=QueueName("billing"), actor="ann"))
+    day.plan(_DAY - 3_540, NewJob(shop.send_invoice.job(order=1017, amount=49.0), key=_LATE_JOB).command())
+    day.plan(_DAY - 3_000, ResumeQueue(queue=QueueName("billing"), actor="ann"))
 
     async with open_log(settings) as log:
         replies = await log.partitions(settings.topics.replies)

@@ -108,7 +108,7 @@ app.schedule("images/clean-up", "15 3 * * *", resize_image.job(file="*", width=0
 app.schedule("mail/newsletter", "0 18 * * FRI", send_mail.job(to="subscribers@shop.example"))
 
 
-def order(wire_name: str) -> NewJob:
+def order(wire_name: str, key: str | None = None) -> NewJob:
     """A job that a customer causes."""
     number = random.randrange(10_000, 99_999)
     customer = f"customer-{number % 700}"
@@ -118,7 +118,7 @@ def order(wire_name: str) -> NewJob:
         "resize-image": resize_image.job(file=f"review-{number}.jpg", width=800),
         "build-report": build_report.job(about=customer),
     }[wire_name]
-    return NewJob(job, tags=[("customer", customer)])
+    return NewJob(job, key=key, tags=[("customer", customer)])
 
 
 def nightly_import() -> Workflow:
