@@ -26,7 +26,7 @@ class CancelKind(Enum):
     REPLACED = "replaced-by:"
     """A job with the same unique key replaced it. The detail is the id of that job."""
     DEADLINE_PASSED = "deadline-passed"
-    """The job did not start before its deadline."""
+    """The job had not started at its deadline, or waited for another attempt."""
     NAMED = ""
     """The detail is the actor of a command, or the cause that a worker gave."""
 
@@ -109,6 +109,16 @@ def no_time_for_retry(attempt: int) -> str:
 def is_lease_expiry(error: str) -> bool:
     """Whether an error is one of the three above."""
     return error.startswith(LEASE_EXPIRED)
+
+
+def data_key_erased(name: str) -> str:
+    """The terminal cause of a job that was quarantined because nobody can decrypt it."""
+    return f"its data key {name!r} was erased"
+
+
+def is_erasure(cause: str | None) -> bool:
+    """Whether a terminal cause is the one above."""
+    return cause is not None and cause.startswith("its data key ") and cause.endswith(" was erased")
 
 
 _HANGS: Final = ", and its handler did not stop"

@@ -163,6 +163,7 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
                     assert ("encrypted with data key user-1" in page, ERASED in page) == (True, False)
                 assert message in run("job", failed, "--app", "vault:app").stdout
                 assert "--app" in run("job", failed).output
+                assert f"found {ERASED}" in run("steps", failed, "--app", "vault:app").stdout
 
                 client.enqueue("export", {"name": "x"}, data_key="user/3", delay=3_600)
                 erase = {"url": "/api/v1/erase", "params": {"data_key": "user/3"}}

@@ -373,6 +373,12 @@ async def test_erase_makes_all_that_inherits_a_data_key_unreadable_and_nothing_e
         assert (await h.client.get("default/other-True")).output_value["data_key"] == "user-2"
 
 
+async def test_a_secret_in_a_signal_is_refused_without_a_claim_that_nothing_is_encrypted():
+    async with Harness(shop()) as h:
+        with pytest.raises(InvalidCommand, match="payload is a secret, which a step or a signal cannot hold"):
+            await h.client.signal_job("default/a", "token", SecretStr(NAME))
+
+
 async def test_a_key_store_that_is_away_never_looks_like_an_erasure(monkeypatch):
     async def fail(*_):
         raise OSError("password=hunter2")

@@ -201,6 +201,22 @@ async def test_a_broken_rule_dead_letters_the_job_even_if_it_is_caught(wrong, ca
         assert h.job(JOB).terminal_cause == f"tidelog.InvalidStep: {raised.value}"
 
 
+@pytest.mark.parametrize(
+    ("wrong", "error"),
+    [
+        (lambda ctx: ctx.step("x", int()), "The step 'x' needs a function, not a value of type int."),  # noqa: UP018
+        (lambda ctx: ctx.wait_for("x", timeout=None), "The timeout of ctx.wait_for must be seconds or a"),
+        (lambda ctx: ctx.sleep("x", date(2030, 1, 1)), "The duration of ctx.sleep must be seconds or a"),
+    ],
+)
+async def test_an_argument_of_the_wrong_type_is_named(wrong, error: str) -> None:
+    async def handler(ctx: JobContext) -> None:
+        await wrong(ctx)
+
+    async with await started(handler) as h:
+        assert str(h.failures[0].error).startswith(error)
+
+
 async def test_a_value_that_no_longer_fits_returns_the_job_and_the_step_does_not_run_again() -> None:
     calls = []
 

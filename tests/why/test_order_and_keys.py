@@ -47,7 +47,7 @@ async def test_dropped_jobs_and_settings_for_keys_are_explained(session):
     await client.wait(dropped)
     assert "because its deadline passed" in (await client.why(late)).sentence
     assert await messages(session) == [
-        "queue sms: 2 jobs did not start before the deadline in the last hour",
+        "queue sms: 2 jobs missed the deadline in the last hour",
         "queue sms: jobs have a concurrency key, but it has no effect",
     ]
     now = (await client.get(waiting[-1])).due_time

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from tidelog.app import App
     from tidelog.encryption import Encryption
     from tidelog.settings import Settings
+    from tidelog_events.record import JobRecord
+    from tidelog_events.steps import StepRecord
     from tidelog_projections.read.diagnostics import JobDiagnostics
 
 AppOption: TypeAlias = Annotated[
@@ -55,6 +57,20 @@ async def decrypted(
         return replace(
             found, job=await readable(found.job), last_error=await readable(found.last_error, found.job)
         )
+
+
+async def decrypted_steps(
+    steps: list[StepRecord], job: JobRecord | None, encryption: Encryption | None, settings: Settings
+) -> list[StepRecord]:
+    """The steps of a job, decrypted as far as the application has the keys."""
+    from tidelog.client.encrypting import open_key_store
+    from tidelog.encryption.cipher import Cipher
+
+    if encryption is None:
+        return steps
+    async with open_key_store(encryption, settings.postgres) as store:
+        cipher = Cipher(encryption, store)
+        return [await cipher.readable(step, job) for step in steps]
 
 
 async def erase(

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from tidelog.cli.console import format_time, print_json, print_result, print_table, truncate
+from tidelog.cli.encryption import AppOption, decrypted_steps, settings_and_encryption
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.job import job_not_found
 from tidelog.cli.options import (
@@ -21,18 +22,20 @@ from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_projection
 
 
-async def steps(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
-    """Show the steps, sleeps and signals that a job has recorded."""
+async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption = False) -> None:
+    """Show the steps, sleeps and signals that a job has recorded. With --app, they are decrypted."""
     from tidelog.client.checking import check_job_id
     from tidelog_events.identity import queue_of
 
-    settings = read_settings()
+    settings, encryption = settings_and_encryption(app)
     valid_id = check_job_id(job_id)
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(valid_id))
         found = await projection.steps(valid_id)
-        if not found and await projection.job(valid_id) is None:
-            raise job_not_found(valid_id)
+        job = await projection.job(valid_id)
+    if not found and job is None:
+        raise job_not_found(valid_id)
+    found = await decrypted_steps(found, job, encryption, settings)
     if as_json:
         print_json({"job_id": valid_id, "steps": found})
         return

@@ -6,12 +6,17 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from functools import lru_cache, partial
 from types import SimpleNamespace
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
-from tidelog.client.roundtrip import first_error, is_json, omission
+from tidelog.client.roundtrip import NOT_ENCRYPTED, first_error, is_json, omission
 from tidelog_events.jsontext import JsonBytes, NotStorable, from_python, loads
+
+_MASKED: Final = (
+    "is a secret, which a step or a signal cannot hold. Use its name or id, and look it up where it is needed"
+)
+"""Takes the place of `NOT_ENCRYPTED`, since this is so with encryption, too."""
 
 
 class UnfitValue(ValueError):
@@ -40,7 +45,8 @@ class ValueType:
         except Exception as error:  # noqa: BLE001  serializers may be the application's
             raise UnfitValue(f"is not valid JSON: {error}") from None
         if loss is not None:
-            raise UnfitValue(f"at {loss.path} {loss.reason}" if loss.path else loss.reason)
+            reason = _MASKED if loss.reason == NOT_ENCRYPTED else loss.reason
+            raise UnfitValue(f"at {loss.path} {reason}" if loss.path else reason)
         return text
 
     def decode(self, text: bytes) -> Any:

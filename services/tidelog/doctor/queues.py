@@ -268,7 +268,7 @@ def judge_dropped(dropped: Mapping[QueueName, int]) -> list[Finding]:
         Finding(
             QUEUES,
             Health.WARNING,
-            f"queue {queue}: {plural(count, 'job')} did not start before the deadline in the last hour",
+            f"queue {queue}: {plural(count, 'job')} missed the deadline in the last hour",
             f"See them: {suggest('jobs', queue=queue, state=JobState.CANCELLED.value)}. Start more workers, "
             "or allow the jobs more time.",
             title=f"{plural(count, 'missed deadline')} in {queue}",

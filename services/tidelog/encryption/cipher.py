@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from tidelog.encryption.envelope import KEY_BYTES, Envelope, Key, Place, Undecryptable
 from tidelog.encryption.keys import Encryption
 from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, PostgresKeyStore, asking
+from tidelog_events.causes import data_key_erased
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.specs import JobSignal
 from tidelog_events.steps import StepKind, StepValue
@@ -121,7 +122,7 @@ class Cipher:
             wrapped = (await self._store.get([name])).get(name)
         key = None if wrapped is None else self._unwrap(name, wrapped)
         if key is None or key.id != envelope.key:
-            raise DataKeyErased(f"its data key {name!r} was erased")
+            raise DataKeyErased(data_key_erased(name))
         self._cache[name, key.id] = _Cached(key, now + self._encryption.cache_seconds, erasure)
         return key
 

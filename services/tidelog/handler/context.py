@@ -364,7 +364,7 @@ class JobContext(Generic[StateT_co]):
         Raises:
             InvalidStep: the name is in use, the value cannot be stored, or this is within another step.
         """
-        return await self._steps.step(name, function, partial(function, *args, **kwargs))
+        return await self._steps.step(name, function, _bound_call(name, function, *args, **kwargs))
 
     @overload
     def step_blocking(
@@ -376,7 +376,7 @@ class JobContext(Generic[StateT_co]):
     ) -> T: ...
     def step_blocking(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """As `step`, for handlers in threads."""
-        return self._steps.step_blocking(name, function, partial(function, *args, **kwargs))
+        return self._steps.step_blocking(name, function, _bound_call(name, function, *args, **kwargs))
 
     @property
     def cursor(self) -> Any:
@@ -493,3 +493,14 @@ def _is_storable(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def _bound_call(name: str, function: Callable[..., T], /, *args: object, **kwargs: object) -> Callable[[], T]:
+    """The function of a step with its arguments."""
+    given: object = function
+    if not callable(given):
+        raise TypeError(
+            f"The step {name!r} needs a function, not a value of type {type(given).__name__}. "
+            "Write ctx.step(name, function, argument), not ctx.step(name, function(argument))."
+        )
+    return partial(function, *args, **kwargs)

@@ -223,13 +223,13 @@ class Steps:
         if isinstance(duration, datetime):
             end = DueTime.of("ctx.sleep", None, duration)
         else:  # the time until some date is negative when the handler runs again after it
-            end = DueTime.of("ctx.sleep", max(in_seconds(duration), 0), None)
+            end = DueTime.of("ctx.sleep", _seconds(duration, "duration of ctx.sleep"), None)
         self._wait(WaitKind.SLEEP, name, "ctx.sleep", end)
         self._value_of(name, StepKind.SLEEP, _PLAIN)
 
     def wait_for(self, name: str, hint: Any, timeout: float | timedelta) -> Any:
         """The payload of a signal. Raises `SignalTimeout`, or `Waiting` if neither is recorded."""
-        end = DueTime.of("ctx.wait_for", max(in_seconds(timeout), 0), None)
+        end = DueTime.of("ctx.wait_for", _seconds(timeout, "timeout of ctx.wait_for"), None)
         with self._refusing_unfit(name):
             expected = value_type(hint)
         self._wait(WaitKind.SIGNAL, name, "ctx.wait_for", end)
@@ -363,6 +363,13 @@ class Steps:
     def _running_futures(self) -> list[asyncio.Future[None]]:
         with self._lock:
             return [asyncio.wrap_future(ended) for ended in self._running]
+
+
+def _seconds(duration: float | timedelta, what: str) -> float:
+    try:
+        return max(in_seconds(duration), 0)
+    except TypeError:
+        raise TypeError(f"The {what} must be seconds or a timedelta, not {duration!r}.") from None
 
 
 def _refuse_event_loop() -> None:

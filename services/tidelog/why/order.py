@@ -5,6 +5,7 @@ from __future__ import annotations
 from tidelog.formatting import plural
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
+from tidelog_events.causes import is_erasure
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_projections.read.order import MAX_IN_LINE, OrderLine
@@ -20,10 +21,12 @@ def order_reason(job: JobRecord, line: OrderLine) -> Reason:
     }
     if line.first_state.is_terminal:
         culprit = "this job" if first == job.job_id else first
+        is_unreadable = first == job.job_id and is_erasure(job.terminal_cause)
+        requeue = "" if is_unreadable else f" To continue in order: {suggest('requeue', first)}."
         return Reason(
             ReasonCode.ORDER_STOPPED,
-            f"The order key {key} is stopped, because {culprit} is {line.first_state}. To continue in order: "
-            f"{suggest('requeue', first)}. To continue without it: {suggest('skip', first)}.",
+            f"The order key {key} is stopped, because {culprit} is {line.first_state}.{requeue} "
+            f"To continue without it: {suggest('skip', first)}.",
             details,
         )
     ahead = f"{'at least ' if line.ahead == MAX_IN_LINE else ''}{plural(line.ahead, 'earlier job')}"

@@ -13,7 +13,7 @@ from tidelog.inspection.lag import PartitionLag
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
 from tidelog.why.order import order_reason
-from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.causes import CancelCause, CancelKind, is_erasure
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import SECOND, Instant, to_seconds
 from tidelog_events.jsontext import Json
@@ -444,6 +444,8 @@ def _ended(snapshot: Evidence, job: JobRecord) -> Reason:
     next_step = ""
     if job.state is JobState.DEAD_LETTERED:
         next_step = f"{_traceback(snapshot)} To run it again: {suggest('requeue', job.job_id)}."
+    elif job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
+        next_step = f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
     elif job.state is JobState.QUARANTINED:
         next_step = (
             f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
@@ -494,7 +496,7 @@ _BECAUSE: Final = {
     CancelKind.MEMBER_FAILURE: "a member ended as {}",
     CancelKind.NO_MEMBER_FAILED: "no member failed, and the batch was to run after a failure",
     CancelKind.REPLACED: "a job with the same unique key replaced it: {}",
-    CancelKind.DEADLINE_PASSED: "its deadline passed before it could start",
+    CancelKind.DEADLINE_PASSED: "its deadline passed",
 }
 
 
