@@ -31,7 +31,7 @@ async def look_and_cancel(settings: Settings, job_id: str) -> None:
         async with Client(mcp_server(app, Access("ann", Grants.parse("view")))) as client:
             tools = {tool.name: tool for tool in (await client.list_tools()).tools}
             assert all(tool.annotations and tool.annotations.read_only_hint for tool in tools.values())
-            assert {"job", "why", "queues", "problems"} <= tools.keys()
+            assert {"job", "why", "timeline", "queues", "problems"} <= tools.keys()
             assert tools["job"].input_schema["required"] == ["job_id"]
             assert '"hidden":{"payload":' in await call(client, "job", job_id=job_id)
             assert "error: There is no tool 'cancel'" in await call(client, "cancel", job_id=job_id)
