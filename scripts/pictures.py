@@ -22,7 +22,7 @@ PICTURES: Final = {
     "dashboard": "/",
     "jobs": "/jobs?queue=mail&tab=failed",
     "requeue": "/jobs?queue=mail&tab=failed > /bulk/requeue",
-    "job": "/jobs?queue=mail&tab=failed > /jobs/",
+    "job": "/jobs/billing/invoice-acme",
     "failures": "/failures",
     "upcoming": "/upcoming",
     "queues": "/queues",
@@ -37,7 +37,7 @@ PICTURES: Final = {
 }
 """The page of each picture. After `>`: the first link on the page with this start."""
 WIDTH: Final = 1280
-MAX_HEIGHT: Final = 800
+MAX_HEIGHT: Final = 900
 HEIGHT: Final = """
 max => {
   const parts = document.querySelectorAll("nav.pages a, main > :not(h2, table), main > table tbody tr");
@@ -79,7 +79,7 @@ def main() -> None:
                     page.goto(page.locator(f"main a[href^='{start}']").first.get_attribute("href") or "")
                 if name != "requeue":  # the only page without live updates
                     page.locator("#freshness").wait_for()
-                page.locator("#why:empty").wait_for(state="detached")
+                page.wait_for_function("() => !document.querySelector('#why:empty, .time-spent:empty')")
                 height = page.evaluate(HEIGHT, MAX_HEIGHT)
                 clip = {"x": 0, "y": 0, "width": WIDTH, "height": height, "scale": 1}
                 # Lossless with this quality, and a quarter of the size of a PNG.
