@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from django.apps import apps
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils import timezone
 
@@ -116,12 +117,20 @@ class Backend(BaseTaskBackend):
             None, (self._problem(what, queue, None) for queue in sorted(self.queues) or [DEFAULT_QUEUE])
         )
         found = [checks.Error(problem, id="tidelog.E002") for problem in dict.fromkeys(problems)]
-        if not apps.is_installed("tidelog.django"):
-            found.append(checks.Error(f'{what} needs "tidelog.django" in INSTALLED_APPS.', id="tidelog.E003"))
+        if problem := self._missing_app():
+            found.append(checks.Error(problem, id="tidelog.E003"))
         return found
+
+    def _missing_app(self) -> str | None:
+        """Without the app, `TIDELOG` and `DATABASES` are not read, so jobs would go to another address."""
+        if apps.is_installed("tidelog.django"):
+            return None
+        return f'TASKS[{self.alias!r}] needs "tidelog.django" in INSTALLED_APPS.'
 
     def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
         """Enqueue a task. Inside `atomic`, it only exists if the transaction commits."""
+        if problem := self._missing_app():
+            raise ImproperlyConfigured(problem)
         self.validate_task(task)
         payload = payload_of(task, as_json(args), as_json(kwargs))
         due = task.run_after

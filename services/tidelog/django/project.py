@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from functools import cache
 from importlib import import_module
 from pkgutil import resolve_name
@@ -9,7 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from django.apps import apps
-from django.conf import settings
+from django.conf import global_settings, settings
 from django.urls import get_resolver
 from django.utils.module_loading import import_string, module_has_submodule
 
@@ -17,11 +18,14 @@ from tidelog.app import App
 from tidelog.django.configuration import configured
 from tidelog.settings import SettingsError
 
+logger = logging.getLogger("tidelog.django")
+
 app: Final = App()
 """The project's application, unless it has created its own."""
 
 _SHARED: Final = "tidelog.django:app"
 _MODULES: Final = ("jobs", "tasks")
+_TASK_MODULES: Final = ("django.tasks.base", "django_tasks.base")
 
 
 @cache
@@ -67,6 +71,12 @@ def project_app() -> App:
 def complete(loaded: App) -> None:
     """Import all handlers. If this is the project's application, add the tasks of `django.tasks` to it."""
     job_modules()
+    if (path := _task_without_setting()) is not None:
+        logger.warning(
+            "Tasks such as %s run at once in the process that enqueues them, because TASKS is not set. To "
+            'run them as jobs, set TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}.',
+            path,
+        )
     if (aliases := _backend_aliases()) and loaded is project_app():
         from tidelog.django.task_jobs import add_tasks
 
@@ -88,6 +98,20 @@ def _found_apps() -> dict[App, str]:
             if issubclass(type(value), App):  # `isinstance` would evaluate Django's lazy objects
                 found.setdefault(value, f"{module.__name__}:{name}")
     return found
+
+
+def _task_without_setting() -> str | None:
+    """The path of a task, if the project has not set `TASKS`. django-tasks need not be installed."""
+    default = getattr(global_settings, "TASKS", None)
+    if getattr(settings, "TASKS", default) is not default:
+        return None
+    values = (value for module in job_modules() for value in vars(module).values())
+    tasks = (
+        value
+        for value in values
+        if any(cls.__name__ == "Task" and cls.__module__ in _TASK_MODULES for cls in type(value).__mro__)
+    )
+    return next((task.module_path for task in tasks), None)
 
 
 def _backend_aliases() -> list[str]:

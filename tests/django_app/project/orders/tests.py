@@ -13,8 +13,10 @@ from io import StringIO
 from unittest import mock, skipIf
 
 import django
+from django.conf import settings
 from django.contrib.auth.models import Permission
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
@@ -222,14 +224,14 @@ class Tasks(SimpleTestCase):
 
 
 class Configuration(SimpleTestCase):
-    def found(self, **settings):
-        with override_settings(**settings):
+    def found(self, **changes):
+        with override_settings(**changes):
             return "\n".join(f"{each.id} {each.msg} {each.hint}" for each in checks.run_checks())
 
     def test_system_checks(self):
         backend = {"BACKEND": "tidelog.django.Backend"}
         assert self.found() == ""
-        for settings, expected in [
+        for changes, expected in [
             ({"TIDELOG": {"PARTITIONS": 0}}, "E001 .*partitions in Django's TIDELOG"),
             ({"TIDELOG": "postgresql://"}, "E001 TIDELOG must be a dict"),
             (
@@ -245,7 +247,17 @@ class Configuration(SimpleTestCase):
                 "E003 .*INSTALLED_APPS",
             ),
         ]:
-            self.assertRegex(self.found(**settings), expected)
+            self.assertRegex(self.found(**changes), expected)
+        with self.modify_settings(INSTALLED_APPS={"remove": "tidelog.django"}):  # web servers run no checks
+            self.assertRaisesRegex(ImproperlyConfigured, "INSTALLED_APPS", tasks.echo.enqueue, "lost")
+
+    def test_tasks_without_the_setting_are_reported(self):
+        with override_settings(TASKS={}), self.assertNoLogs("tidelog"):
+            harness()
+        with override_settings(), self.assertLogs("tidelog", "WARNING") as logs:
+            del settings.TASKS
+            harness()
+        self.assertRegex(logs.output[0], "orders.tasks.* TASKS = .*tidelog.django.Backend")
 
     def test_a_project_with_several_applications_names_one(self):
         found = project._found_apps  # noqa: SLF001
