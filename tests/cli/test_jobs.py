@@ -105,8 +105,12 @@ def test_jobs_are_rerun_by_their_id_and_by_filters(running: Installation) -> Non
     copy = running.json("rerun", "greetings/twice-a")
     assert (copy["result"], planned) == ("Ok", f"{copy['job_id']} would be enqueued\n")
     assert running.ended(copy["job_id"])["output"] == "hello a"
-    assert running.run("rerun", "--tag", "rerun", "--dry-run").stdout == "1 job would be rerun, 2 refused\n"
-    assert running.run("rerun", "--tag", "rerun").stdout == "1 rerun, 0 had changed, 2 refused\n"
+    counted, done = (running.run("rerun", "--tag", "rerun", *flags) for flags in (["--dry-run"], []))
+    assert counted.stdout == "1 job would be rerun, 2 refused\n"
+    assert done.stdout == "1 rerun, 0 had changed, 2 refused\n"
+    for result in (counted, done):
+        assert "greetings/twice-a: Duplicate" in result.stderr
+        assert "raise --generation" in result.stderr
     assert running.json("rerun", "--tag", "rerun", "--generation", "2")["done"] == 2
     missing = running.run("rerun", "greetings/twice-c")
     assert (missing.exit_code, "does not exist" in missing.stderr) == (1, True)

@@ -234,6 +234,7 @@ def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: boo
 
         refused = f", {result.refused:,} refused" if result.refused else ""
         print_line(f"{plural(result.matched - result.refused, 'job')} would be {done}{refused}")
+        _print_skipped(result)
         if result.matched > result.refused:
             print_message(f"To touch no others, replace --dry-run with: --snapshot {result.snapshot}")
         return
@@ -242,7 +243,13 @@ def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: boo
         print_message(
             f"Not touched, because they are new or have changed since the dry run: {result.newer:,}"
         )
+    _print_skipped(result)
+
+
+def _print_skipped(result: BulkResult) -> None:
     for job_id, reason in result.skipped[:_SHOWN]:
         print_message(f"{job_id}: {reason}")
     if len(result.skipped) > _SHOWN:
         print_message(f"… and {result.changed + result.refused - _SHOWN:,} more")
+    if any(reason == "Duplicate" for _, reason in result.skipped):
+        print_message("Duplicate: the job has its copy already. For another one, raise --generation.")
