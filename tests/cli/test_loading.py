@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.cli.running import SHOP
+from tests.cli.running import SHOP, Installation
 
 from tidelog.app import App
 from tidelog.cli.exits import UsageError
@@ -75,6 +75,20 @@ def test_django_is_set_up_for_a_module_that_imports_models(folder: Path) -> None
     (folder / "store.py").write_text(f"from django.contrib.contenttypes.models import ContentType\n{SHOP}")
     load = [sys.executable, "-c", "from tidelog.cli.loading import load_app; load_app('store:app')"]
     subprocess.run(load, env=os.environ | {"DJANGO_SETTINGS_MODULE": "site_settings"}, check=True)
+
+
+def test_errors_in_the_folder_of_a_django_project_name_its_script(folder: Path) -> None:
+    """Messages suggest plain `tidelog` commands, which do not know the project's database."""
+    (folder / "models.py").write_text("raise RuntimeError('settings are not configured')")
+    for script, variable, is_named in [
+        ("os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')", None, True),
+        ("os.environ.setdefault('DJANGO_SETTINGS_MODULE', 'shop.settings')", "", False),
+        ("import flask", None, False),
+    ]:
+        (folder / "manage.py").write_text(script)
+        here = Installation(folder, {"DJANGO_SETTINGS_MODULE": variable}).having(postgres="embedded:none")
+        for result, code in ((here.run("jobs"), 3), (here.run("worker", "models:app"), 2)):
+            assert (result.exit_code, "`python manage.py tidelog …`" in result.stderr) == (code, is_named)
 
 
 def test_a_django_project_without_the_app_changes_nothing(folder: Path) -> None:

@@ -13,6 +13,7 @@ import typer
 
 from tidelog.cli.console import print_json, print_line, print_message
 from tidelog.cli.exits import ExitCode, UsageError, exit_code, result_of
+from tidelog.cli.loading import note_unread_project
 from tidelog.formatting import first_few
 from tidelog_events.errors import TidelogError
 
@@ -73,7 +74,9 @@ def _prepare_system() -> None:
 def print_error(error: TidelogError, *, as_json: bool) -> int:
     """Print an error, and its result if it has one. Returns the exit code."""
     logger.debug("Command failed", exc_info=error)
-    result = result_of(error)
+    result, code = result_of(error), exit_code(error)
+    if code == ExitCode.UNREACHABLE:
+        note_unread_project(error)
     if result is not None and as_json:
         print_json({"result": result, "message": str(error)})
     elif result is not None:
@@ -81,7 +84,7 @@ def print_error(error: TidelogError, *, as_json: bool) -> int:
     print_message(f"tidelog: {error}", level=logging.ERROR)
     for note in getattr(error, "__notes__", ()):
         print_message(note)
-    return exit_code(error)
+    return code
 
 
 def _run(coroutine: Coroutine[None, None, None]) -> None:

@@ -56,7 +56,9 @@ def load_app(target: str) -> App:
             ) from error
         raise UsageError(_import_failed(module_name, error)) from error
     except Exception as error:
-        raise UsageError(_import_failed(module_name, error)) from error
+        failed = UsageError(_import_failed(module_name, error))
+        note_unread_project(failed)
+        raise failed from error
     for name in attribute.split("."):
         if not hasattr(found, name):
             raise UsageError(
@@ -86,6 +88,19 @@ def django_project() -> Project | None:
         return None
     project: Project = import_module(f"{_DJANGO_APP}.configuration").DjangoProject()
     return project
+
+
+def note_unread_project(error: TidelogError) -> None:
+    """Add a note if the working directory has a Django project, whose settings this command did not read."""
+    try:
+        script = Path("manage.py").read_bytes()
+    except OSError:
+        return
+    if _DJANGO_VARIABLE not in os.environ and _DJANGO_VARIABLE.encode() in script:
+        error.add_note(
+            "The settings of the Django project in this folder were not read. If it has the app "
+            f"{_DJANGO_APP}, run `python manage.py tidelog …`, or set {_DJANGO_VARIABLE}."
+        )
 
 
 def ignore_django_project() -> None:
