@@ -164,7 +164,7 @@ class Recorder:
         """A job without an enqueue that starts now, or that was running at the start of the period."""
         if isinstance(event, events.Leased):
             return self._begin(event.job_id, RecordedJob(event.at, event.at, event.at))
-        if isinstance(event, events.JobTransition) and getattr(event, "worker_id", None) is not None:
+        if getattr(event, "worker_id", None) is not None:
             since = self._recording.since
             self._running += 1
             return self._begin(event.job_id, RecordedJob(since, since, None, attempts=[Attempt(0, 0)]))
@@ -172,7 +172,7 @@ class Recorder:
 
     def _changed(self, job: RecordedJob, event: events.JobEvent) -> None:
         at = int(event.at)
-        if isinstance(event, events.JobPaused | events.JobResumed):
+        if type(event) in {events.JobPaused, events.JobResumed}:
             job.is_paused = isinstance(event, events.JobPaused)
             job.due = job.due and max(job.due, at)
         elif isinstance(event, events.Leased) and job.due is not None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, merge
+from itertools import count
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from tidelog.core.installation import Installation
+from tidelog.core.decide import decide, fire_timers
+from tidelog.core.state import PartitionState
 from tidelog.core.retention import Retention
 from tidelog_events.causes import is_dropped
 from tidelog_events.commands import (
@@ -22,7 +24,7 @@ from tidelog_events.commands import (
     ReturnedOutcome,
     Success,
 )
-from tidelog_events.identity import JobId, WorkerId
+from tidelog_events.identity import JobId, Partition, WorkerId
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.transitions import Cancelled, Enqueued, Leased
 
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 _WORKER: Final = WorkerId("simulated")
 _NO_RETENTION: Final = Retention(succeeded=Micros(0), cancelled=Micros(0))
 _JOBS_PER_UPDATE: Final = 1_000
+_STEPS_PER_PURGE: Final = 1_000
+"""Only deadlines affect a wait. Firing every timer on time, as `Installation` does, takes much longer."""
 
 
 @dataclass(slots=True)
@@ -88,7 +92,8 @@ class Simulation:
         progress: Callable[[int], None],
     ) -> None:
         self._recording, self._slots, self._changes, self._progress = recording, slots, changes, progress
-        self._core = Installation(now=recording.since, retention=_NO_RETENTION)
+        self._now = recording.since
+        self._state = PartitionState(Partition(0), 1, _NO_RETENTION, self._now)
         self._run = Run()
         self._waiting: dict[int, int] = {}
         """Since when each job that waits is due, by its index in the recording."""
@@ -99,30 +104,36 @@ class Simulation:
 
     def run(self) -> Run:
         """Simulate the period."""
-        core, queue, until = self._core, self._recording.queue, self._recording.until
+        state, name, until = self._state, self._recording.queue, self._recording.until
         lease = Micros(until - self._recording.since + 1)
         agenda = self._agenda()
         at, command = next(agenda, (until, None))
-        while True:
-            times = [until, at, self._ends[0][0] if self._ends else until]
-            if len(self._ends) < self._slots:
-                # A timer may cancel a job at its deadline, and so release the next one of its order key.
-                times += filter(None, (core.next_due(queue), core.next_timer()))
-            now = Instant(max(min(times), core.now))
-            self._take(core.pass_time(now))
+        grant: int | None = None
+        for step in count(1):
+            deadline = state.deadline_timers.first() or until
+            end = self._ends[0][0] if self._ends else until
+            now = self._now = Instant(max(min(until, at, end, deadline, grant or until), self._now))
+            if deadline <= now or step % _STEPS_PER_PURGE == 0:
+                self._take(fire_timers(state, now).outputs)
             if now >= until:
                 break
             while command is not None and at <= now:
                 self._decide(command)
                 at, command = next(agenda, (until, None))
             self._report(now)
-            free = self._slots - len(self._ends)
-            if free and (due := core.next_due(queue)) is not None and due <= now:
-                self._decide(Claim(worker_id=_WORKER, queue=queue, max_jobs=free, lease_seconds=lease))
+            while (grant := self._next_grant()) is not None and grant <= now:
+                free = self._slots - len(self._ends)
+                self._decide(Claim(worker_id=_WORKER, queue=name, max_jobs=free, lease_seconds=lease))
         for index, since in self._waiting.items():
             if (job := self._recording.jobs[index]).is_counted:
                 self._run.add(job.key, until - since, has_started=False)
         return self._run
+
+    def _next_grant(self) -> Instant | None:
+        """When a job can start. None if another one has to arrive or to end first."""
+        if len(self._ends) >= self._slots:
+            return None
+        return self._state.queue(self._recording.queue).next_grant(self._now)
 
     def _agenda(self) -> Iterator[tuple[int, Command | None]]:
         """What clients and operators send, in the order of time."""
@@ -173,13 +184,13 @@ class Simulation:
         return JobId(f"{self._recording.queue}/{index}")
 
     def _decide(self, command: Command) -> None:
-        self._take(self._core.command(command, ()))
+        self._take(decide(self._state, command, self._now, ()).outputs)
 
     def _take(self, outputs: Iterable[Output]) -> None:
         for event in outputs:
             if type(event) is Leased:
                 self._start(event)
-            elif isinstance(event, Cancelled | Enqueued) and event.state.is_terminal:
+            elif type(event) is Cancelled or (type(event) is Enqueued and event.state.is_terminal):
                 self._waiting.pop(_index(event.job_id), None)
                 self._run.missed_deadlines += is_dropped(event)
 
