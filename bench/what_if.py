@@ -41,7 +41,9 @@ def _burst(core: Installation, number: int) -> Iterator[object]:
         outputs = list(core.command(Claim(worker_id=_WORKER, queue=_QUEUE), ()))
         yield from outputs
         yield from core.pass_time(Instant(core.now + 50_000 + 97 * job))
-        done: list[Outcome] = [Success(job_id=each.job_id, attempt=1) for each in outputs if type(each) is Leased]
+        done: list[Outcome] = [
+            Success(job_id=each.job_id, attempt=1) for each in outputs if type(each) is Leased
+        ]
         yield from core.command(Report(worker_id=_WORKER, outcomes=done), ())
 
 

@@ -10,6 +10,14 @@ from tests.cli.running import Installation, wait_until
 from tests.monitor.conftest import Site
 from tests.providers.postgres import server_folder
 
+from tidelog.clock import wall_clock
+from tidelog.log.address import open_log
+from tidelog.log.topics import Topics
+from tidelog.whatif.answer import what_if
+from tidelog.whatif.question import Question
+from tidelog_events.spellings import parse_time
+from tidelog_projections.projection import Projection
+
 APP = """\
 import asyncio
 
@@ -29,7 +37,7 @@ BIG, SMALL = 12, 2
 
 @pytest.fixture(scope="module")
 def mail():
-    """One job ran at a time, those of a big tenant first, and the limit has been raised since.
+    """One job ran at a time, those of a big tenant first, and the settings have changed since.
 
     The worker has spare slots, so its next claim is parked when a job ends. All waits come from the pause and
     the limit. Load on the machine makes the recorded run times longer, which the simulation then uses.
@@ -61,6 +69,7 @@ def mail():
             assert installation.run("resume", "mail").exit_code == 0
             wait_until(lambda: installation.json("queues")["queues"][0]["depths"]["Succeeded"] > BIG + SMALL)
             assert installation.run("limit", "mail", "5").exit_code == 0
+            assert installation.run("fair", "mail", "on").exit_code == 0
             yield site, since
 
 
@@ -88,6 +97,16 @@ def test_the_command_reproduces_the_run_and_tries_changes(mail):
     text = site.installation.run(*asking, "--fair").stdout
     assert all(part in text for part in ("14 jobs arrived", "what if", "<small>", "do not change with load"))
     assert "secret" not in text + str(fair)
+
+
+async def test_a_period_with_too_many_jobs_ends_early(mail):
+    site, since = mail
+    address = site.installation.variables["TIDELOG_LOG"]
+    question = Question("mail", parse_time(since), wall_clock())
+    async with await open_log(address) as log, await Projection.connect(address) as projection:
+        found = await what_if(log, Topics(), projection, question, max_attempts=5)
+    assert (found.jobs, found.until < question.until) == (5, True)
+    assert any("too many events" in note for note in found.notes)
 
 
 @pytest.mark.parametrize(
@@ -119,3 +138,14 @@ def test_the_monitor_runs_one_simulation_at_a_time(mail):
         assert api.get(path, params={"since": "yesterday"}).status_code == 422
         assert api.get(path.replace("mail", "post")).status_code == 404
         assert api.get(path.replace("mail", "other")).status_code == 403
+
+
+def test_the_page_draws_the_answer(mail):
+    site, since = mail
+    with site.browser() as browser:
+        assert 'action="/queues/mail/what-if"' in browser.get("/queues/mail").text
+        form = {"since": since, "slots": "", "limit": "", "fair": "true"}
+        html = browser.get("/queues/mail/what-if", params=form).text
+        assert all(part in html for part in ("14 jobs", "p95 of &lt;small&gt;", "do not change with load"))
+        assert (html.count("<svg"), "secret" in html) == (5, False)
+        assert browser.get("/queues/mail/what-if", params={"slots": "many"}).status_code == 422

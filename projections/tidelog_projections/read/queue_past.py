@@ -121,27 +121,33 @@ async def queue_past(
         rows = await connection.fetch(_RUNNING, job.queue, at, sequence)
         running = [row[0] for row in rows if row[0] != job.job_id]
         keys = {row[0]: row[1] for row in await connection.fetch(_KEYS, [*running, *keys_of])}
-        return QueuePast(at, await _settings_before(connection, job, sequence, at), running, keys)
+        row = await connection.fetchrow(QUEUE_QUERY, job.queue)
+        queue = QueueRow(queue=job.queue, partition=job.partition) if row is None else QueueRow(**dict(row))
+        return QueuePast(at, await settings_before(connection, queue, sequence, at), running, keys)
 
 
-async def _settings_before(
-    connection: Connection, job: JobRecord, sequence: Sequence, at: Instant
+async def settings_before(
+    connection: Connection, queue: QueueRow, sequence: Sequence, at: Instant
 ) -> QueueRow:
-    """Start from the present, because the audit of rebuilt tables only goes back as far as the log."""
-    row = await connection.fetchrow(QUEUE_QUERY, job.queue)
-    queue = QueueRow(queue=job.queue, partition=job.partition) if row is None else QueueRow(**dict(row))
+    """The pause, limits and fairness of a queue before an event.
+
+    It starts from the present, `queue`, because the audit of rebuilt tables only goes back as far as the log.
+    """
     if queue.sequence < sequence:
         is_paused = queue.paused
     else:
         is_paused = queue.paused_at is not None and queue.paused_at < at
     changes: dict[str, Any] = {}
-    for (action,) in await connection.fetch(_CHANGED_SINCE, job.queue, at, sequence):
+    for (action,) in await connection.fetch(_CHANGED_SINCE, queue.queue, at, sequence):
         if action in _LIMITS:
-            detail = _detail(await connection.fetchrow(_LAST_BEFORE, job.queue, at, sequence, [action]))
+            detail = _detail(await connection.fetchrow(_LAST_BEFORE, queue.queue, at, sequence, [action]))
             changes |= {column: detail.get(name) for column, name in _LIMITS[action].items()}
+        elif action == "set_fairness":
+            detail = _detail(await connection.fetchrow(_LAST_BEFORE, queue.queue, at, sequence, [action]))
+            changes["fair"] = detail.get("fair", False)
     if not is_paused:
         last = await connection.fetchrow(
-            _LAST_BEFORE, job.queue, at, sequence, ["pause_queue", "resume_queue"]
+            _LAST_BEFORE, queue.queue, at, sequence, ["pause_queue", "resume_queue"]
         )
         until = _detail(last).get("until")
         changes |= {"paused": False, "paused_by": None}

@@ -10,12 +10,12 @@ from math import ceil
 from typing import TYPE_CHECKING, Final
 
 from tidelog.formatting import at, plural, seconds
-from tidelog.whatif.recording import Progress, Recording, record, settings_at
+from tidelog.whatif.recording import Progress, Recording, initial_settings, record
 from tidelog.whatif.simulation import Run, Simulation, as_recorded
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
-from tidelog_projections.read import queue_changes, queues
+from tidelog_projections.read import queue_past, queues
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
@@ -135,8 +135,9 @@ async def what_if(
     """
     now = await find_queue(projection, question.queue)
     recording = await record(log, topics, question, max_attempts, progress)
-    changes = await projection.read(queue_changes.last_changes, question.queue, recording.since)
-    recording.settings[:0] = settings_at(recording.since, now, changes)
+    if recording.first is not None:
+        before = await projection.read(queue_past.settings_before, now, *recording.first)
+        recording.settings[:0] = initial_settings(recording.since, before)
     return compare(recording, question, progress)
 
 
@@ -189,6 +190,8 @@ def _warnings(recording: Recording, recorded: float, unchanged: float) -> Iterat
             f"The model does not fit this period: with unchanged settings its p95 is {seconds(unchanged)}, "
             f"but {seconds(recorded)} was recorded. Compare the two simulations with each other."
         )
+    if recording.guesses_slots and recording.jobs:
+        yield f"The log does not say how many slots the workers had, so {recording.slots} is a guess."
     if recording.lacks_start:
         yield f"The log has deleted older events, so the period starts at {at(recording.since)}."
     if recording.is_cut:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -25,9 +25,9 @@ from tidelog_events.commands import (
     SetKeyRateLimit,
     SetRateLimit,
 )
-from tidelog_events.identity import JobId, QueueName, partition_of
+from tidelog_events.identity import JobId, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.jsontext import Json, loads
+from tidelog_events.jsontext import Json
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
 from tidelog_events.wire import to_wire
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
     from tidelog.whatif.question import Question
-    from tidelog_projections.read.queue_changes import Change
     from tidelog_projections.tables.fold import QueueRow
 
 Progress: TypeAlias = Callable[[str, int, int], None]
@@ -91,7 +90,9 @@ class Recording:
 
     Attributes:
         settings: the commands that pause or limit the queue, in order, each with its time.
-        slots: those of the workers that served the queue at its busiest. `peak` if the log does not say.
+        first: the sequence and time of the queue's first event.
+        slots: those of the workers that served the queue at its busiest.
+        guesses_slots: whether the log does not say. `slots` are then those of today, or at least `peak`.
         peak: the most jobs that ran at once, which was at `peak_at`.
         is_cut: whether `until` is earlier than was asked, because the period has too many events.
         lacks_start: whether `since` is later than was asked, because the log has deleted older events.
@@ -102,7 +103,9 @@ class Recording:
     until: Instant
     settings: list[tuple[int, QueueCommand]] = field(default_factory=list)
     jobs: list[RecordedJob] = field(default_factory=list)
+    first: tuple[Sequence, Instant] | None = None
     slots: int = 0
+    guesses_slots: bool = False
     peak: int = 0
     peak_at: int = 0
     is_cut: bool = False
@@ -126,8 +129,11 @@ class Recorder:
 
     def add(self, event: events.Transition) -> None:
         """Take the next event."""
+        if self._recording.first is None:
+            self._recording.first = event.sequence, event.at
         if isinstance(event, events.QueueEvent) and event.AUDIT is not None:
-            self._recording.settings += _setting(event.at, event.queue, event.AUDIT.action, to_wire(event))
+            command = _setting(event.queue, event.AUDIT.action, to_wire(event))
+            self._recording.settings.append((event.at, command))
             self.size += 1
         elif isinstance(event, events.Enqueued):
             self._enqueued(event)
@@ -203,48 +209,34 @@ class Recorder:
             job.due = max(int(event.due_time), at)
 
 
-def _setting(
-    at: int, queue: QueueName, action: str, fields: Mapping[str, Json]
-) -> Iterator[tuple[int, QueueCommand]]:
+def _setting(queue: QueueName, action: str, fields: Mapping[str, Json]) -> QueueCommand:
     """The command for a change of a queue. A timed pause needs no duration, since its end is an event."""
     given = {name: fields[name] for name in ("limit", "window_seconds", "burst", "fair") if name in fields}
     command = parse_command({"type": action, "queue": queue, **given})
-    if isinstance(command, QueueCommand):
-        yield at, command
+    if not isinstance(command, QueueCommand):
+        raise TypeError(f"a recorded setting is not valid: {command}")
+    return command
 
 
-def settings_at(
-    since: Instant, now: QueueRow, changes: Mapping[str, Change]
-) -> list[tuple[int, QueueCommand]]:
-    """The settings that a queue had: by `last_changes`, or as now if the audit does not say."""
+def initial_settings(since: Instant, row: QueueRow) -> list[tuple[int, QueueCommand]]:
+    """The commands that give a queue the settings of a row."""
     settings: dict[str, Mapping[str, Json]] = {
-        SetConcurrencyLimit.TYPE: {"limit": now.concurrency_limit},
-        SetKeyLimit.TYPE: {"limit": now.key_limit},
+        (PauseQueue if row.paused else ResumeQueue).TYPE: {},
+        SetConcurrencyLimit.TYPE: {"limit": row.concurrency_limit},
+        SetKeyLimit.TYPE: {"limit": row.key_limit},
         SetRateLimit.TYPE: {
-            "limit": now.rate_limit,
-            "window_seconds": now.rate_window,
-            "burst": now.rate_burst,
+            "limit": row.rate_limit,
+            "window_seconds": row.rate_window,
+            "burst": row.rate_burst,
         },
         SetKeyRateLimit.TYPE: {
-            "limit": now.key_rate_limit,
-            "window_seconds": now.key_rate_window,
-            "burst": now.key_rate_burst,
+            "limit": row.key_rate_limit,
+            "window_seconds": row.key_rate_window,
+            "burst": row.key_rate_burst,
         },
-        SetFairness.TYPE: {"fair": now.fair},
+        SetFairness.TYPE: {"fair": row.fair},
     }
-    for action in settings.keys() & changes.keys():
-        if changes[action].at >= since:
-            del settings[action]
-        elif isinstance(detail := loads(changes[action].detail or b"null"), dict):
-            settings[action] = detail
-    switches = [(changes[name].at, name) for name in (PauseQueue.TYPE, ResumeQueue.TYPE) if name in changes]
-    if earlier := [switch for switch in switches if switch[0] < since]:
-        settings[max(earlier)[1]] = {}
-    elif now.paused and not switches:
-        settings[PauseQueue.TYPE] = {}
-    return [
-        each for action, fields in settings.items() for each in _setting(since, now.queue, action, fields)
-    ]
+    return [(since, _setting(row.queue, action, fields)) for action, fields in settings.items()]
 
 
 async def record(
@@ -258,38 +250,52 @@ async def record(
     end = await log.end_offset(source)
     recording = Recording(queue, question.since, question.until)
     recording.lacks_start = 0 < await log.start_offset(source) >= begin
-    recorder, own, prefix = Recorder(recording), queue.encode(), f"{queue}/".encode()
-    room = max_attempts * _EVENTS_PER_ATTEMPT
-    async with aclosing(scan(log, source, end, begin=begin)) as parts:
-        async for records, offset in parts:
-            progress("Reading the log", offset - begin, end - begin)
-            for number, each in enumerate(records):
-                is_own = each.key == own or (each.key or b"").startswith(prefix)
-                # The first event of each part tells the time, also if it is of another queue.
-                event = _event_in(each.value) if is_own or number == 0 else None
-                if event is None or event.at < question.since:
-                    continue
-                if recording.lacks_start and recording.since == question.since:
-                    recording.since = min(event.at, question.until)
-                if event.at >= question.until or recorder.size >= max_attempts or room <= 0:
-                    recording.is_cut = event.at < question.until
-                    recording.until = min(event.at, question.until)
-                    break
-                if is_own:
-                    recorder.add(event)
-            else:
-                room -= len(records)
+    recorder = Recorder(recording)
+    async with aclosing(_events(log, source, range(begin, end), queue, progress)) as found:
+        async for event, is_own, read in found:
+            if event.at < question.since:
                 continue
-            break
+            if recording.lacks_start and recording.since == question.since:
+                recording.since = min(event.at, question.until)
+            if event.at >= question.until:
+                break
+            if max(recorder.size, read // _EVENTS_PER_ATTEMPT) >= max_attempts:
+                recording.until, recording.is_cut = event.at, True
+                break
+            if is_own:
+                recorder.add(event)
     recorder.finish()
+    commands = TopicPartition(topics.commands, partition)
     if recording.peak:
-        commands = TopicPartition(topics.commands, partition)
-        workers = await active_workers(log, commands, until=Instant(recording.peak_at + SECOND))
-        serving = {*workers.claiming.get(queue, ()), *workers.running.get(queue, ())}
-        if serving <= workers.slots.keys():
-            recording.slots = sum(workers.slots[worker] for worker in serving)
-    recording.slots = recording.slots or max(recording.peak, 1)
+        recording.slots = await _slots(log, commands, queue, Instant(recording.peak_at + SECOND))
+    if not recording.slots:
+        recording.slots = max(await _slots(log, commands, queue, None), recording.peak, 1)
+        recording.guesses_slots = True
     return recording
+
+
+async def _events(
+    log: Log, source: TopicPartition, offsets: range, queue: QueueName, progress: Progress
+) -> AsyncGenerator[tuple[events.Transition, bool, int], None]:
+    """Yield each event, whether it is of the queue, and how many offsets were read before it.
+
+    Of other queues it decodes only one event of each read, which tells the time.
+    """
+    own, prefix = queue.encode(), f"{queue}/".encode()
+    async with aclosing(scan(log, source, offsets.stop, begin=offsets.start)) as parts:
+        async for records, after in parts:
+            progress("Reading the log", after - offsets.start, len(offsets))
+            for each in records:
+                is_own = each.key == own or (each.key or b"").startswith(prefix)
+                if (is_own or each is records[0]) and (event := _event_in(each.value)) is not None:
+                    yield event, is_own, each.offset - offsets.start
+
+
+async def _slots(log: Log, commands: TopicPartition, queue: QueueName, at: Instant | None) -> int:
+    """The slots of the workers that served a queue at a time, or now. 0 if one of them did not say."""
+    workers = await active_workers(log, commands, until=at)
+    serving = {*workers.claiming.get(queue, ()), *workers.running.get(queue, ())}
+    return sum(workers.slots[worker] for worker in serving) if serving <= workers.slots.keys() else 0
 
 
 def _event_in(value: bytes | None) -> events.Transition | None:

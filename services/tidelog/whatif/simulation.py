@@ -10,8 +10,8 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from tidelog.core.decide import decide, fire_timers
-from tidelog.core.state import PartitionState
 from tidelog.core.retention import Retention
+from tidelog.core.state import PartitionState
 from tidelog_events.causes import is_dropped
 from tidelog_events.commands import (
     Cancel,

@@ -14,6 +14,7 @@ from tidelog.monitor.pages import (
     system,
     timeline,
     upcoming,
+    what_if,
     workers,
     workflows,
 )
@@ -32,6 +33,7 @@ __all__ = [
     "system",
     "timeline",
     "upcoming",
+    "what_if",
     "workers",
     "workflows",
 ]
