@@ -30,6 +30,9 @@ READING = [
     ["schedules"],
     ["schedule", "q/s"],
     ["observers"],
+    ["steps", "q/k"],
+    ["what-if", "--queue", "q"],
+    ["check", "tidelog.demo.hashing:app"],
 ]
 CHANGING = [
     ["enqueue", "w"],
@@ -47,6 +50,11 @@ CHANGING = [
     ["rate", "q", "3/min"],
     ["trigger", "q/s"],
     ["unschedule", "q/s"],
+    ["pause-schedule", "q/s"],
+    ["resume-schedule", "q/s"],
+    ["signal-job", "q/k", "approval"],
+    ["skip", "q/k"],
+    ["fair", "q", "on"],
 ]
 ROLES = {"up", "engine", "worker", "projector", "observe", "monitor", "mcp"}
 """They wait for missing services, except `up`, which creates them."""

@@ -27,9 +27,9 @@ def test_a_job_runs_and_is_shown(running: Installation) -> None:
     assert "Succeeded" in shown
     assert "urgent customer=42 greeted=ann" in shown
     assert "unique_key" not in shown  # it has none
-    [worker] = running.json("workers")["workers"]
+    [worker] = [each for each in running.json("workers")["workers"] if "greetings" in each["queues"]]
     assert worker["succeeded"] >= 1
-    assert (worker["slots"], "greetings" in worker["queues"]) == (10, True)
+    assert worker["slots"] == 10
     assert worker["worker_id"] in running.run("workers").stdout
 
 
