@@ -145,6 +145,23 @@ def test_every_page_is_accessible_fits_on_screens_and_reports_no_error(page: Pag
         assert found.violations_count == 0, f"{path}, dark, on a phone: {found.generate_report()}"
 
 
+def test_the_deploy_check_fits_on_a_phone(page: Page) -> None:
+    page.set_viewport_size(PHONE)  # type: ignore[arg-type]
+    page.goto("/check")
+    expect(page.get_by_text("jobs from the log")).to_be_visible()
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def test_the_bars_of_a_simulation_are_readable_on_a_phone(page: Page) -> None:
+    page.set_viewport_size(PHONE)  # type: ignore[arg-type]
+    page.goto("/queues/billing")
+    page.get_by_role("button", name="Simulate").click()
+    bars = page.locator("#what-if-answer svg").first.bounding_box(timeout=60_000)
+    assert bars is not None
+    assert bars["width"] > PHONE["width"] / 2
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
 def test_a_phone_has_the_main_pages_at_the_bottom_and_the_others_one_step_away(page: Page) -> None:
     page.set_viewport_size(PHONE)  # type: ignore[arg-type]
     page.goto("/jobs")
