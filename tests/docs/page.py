@@ -35,6 +35,7 @@ from tests.providers.packages import find_program
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
+from tidelog.client.background import ClientThread
 from tidelog.monitor.access import AccessRules
 from tidelog.settings import Settings
 from tidelog_events.commands import COMMANDS_BY_TYPE
@@ -134,6 +135,14 @@ class Page:
         assert unused == [], f"files that no other block of the page runs, imports or names: {unused}"
 
     def __enter__(self) -> Self:
+        connect = ClientThread.client
+
+        def connect_and_close_later(thread: ClientThread, timeout: float):
+            # The script of a reader would end. Here its client would go on, and log into later pages.
+            self._roles.callback(thread.close)
+            return connect(thread, timeout)
+
+        self._monkeypatch.setattr(ClientThread, "client", connect_and_close_later)
         return self
 
     def __exit__(self, *_: object) -> None:

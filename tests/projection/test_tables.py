@@ -100,6 +100,7 @@ async def test_a_job_has_a_row_with_tags_and_parents(projection: Projection, tab
     )
     start = datetime(2026, 1, 1, tzinfo=UTC)
     unset = ("output", "lease_owner", "lease_expiry", "leased_at", "terminal_at", "terminal_cause")
+    unset += ("deadline", "order_key", "order_position", "wait")
     row = {name: value for name, value in row.items() if not name.startswith("first_")}
     assert row == dict.fromkeys((*unset, "last_error", "failure_group", "batch", "member_of", "progress")) | {
         "job_id": JOB,
@@ -313,6 +314,9 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
     story.enqueue("default/signalled", signal={"key": "paid"})
     story.do("signal", queue="default", key="paid", actor="fay")
     story.enqueue("default/batch", batch=True)
+    story.enqueue("ordered/stops", order_key="account")
+    story.do("claim", worker_id="w", queue="ordered")
+    story.report("ordered/stops", "Failure", error="no", next_due=None)
     job, queue, schedule = ("job_id", "default/signalled"), ("queue", "default"), ("schedule_id", "default/s")
     others = [
         ("pause_job", job, {}),
@@ -324,13 +328,19 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         ("set_rate_limit", queue, {"limit": 1}),
         ("put_schedule", schedule, {"cron": "0 3 * * *", "wire_name": "work"}),
         ("trigger_schedule", schedule, {}),
+        ("pause_schedule", schedule, {}),
+        ("resume_schedule", schedule, {}),
+        ("set_key_rate_limit", queue, {"limit": 1}),
+        ("set_fairness", queue, {"fair": True}),
+        ("signal_job", job, {"name": "approval"}),
+        ("skip", ("job_id", "ordered/stops"), {}),
         ("remove_schedule", schedule, {}),
     ]
     for action, (field, target), fields in others:
         story.do(action, actor="gus", **{field: target}, **fields)
     await projection.apply(batch_of(story.events))
     audit = await tables.tuples("SELECT actor, action, target FROM audit ORDER BY sequence")
-    of_clients_and_workers = {"enqueue", "claim", "heartbeat", "report"}
+    of_clients_and_workers = {"enqueue", "claim", "heartbeat", "report", "record_step"}
     assert {action for _, action, _ in audit} == COMMANDS_BY_TYPE.keys() - of_clients_and_workers
     assert audit == [
         ("ann", "cancel", "default/waiting"),
