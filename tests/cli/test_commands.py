@@ -14,6 +14,7 @@ from tests.cli.running import Installation
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
+from tidelog.demo import hashing
 
 READING = [
     ["retention"],
@@ -59,6 +60,12 @@ CHANGING = [
 ROLES = {"up", "engine", "worker", "projector", "observe", "monitor", "mcp"}
 """They wait for missing services, except `up`, which creates them."""
 OTHERS = {"init", "doctor", "rebuild", "move-log", "replay", "demo", "outbox", "stats"}
+
+
+@pytest.fixture(autouse=True)
+def new_application(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An application reads its settings once in a process, and these commands all run in this one."""
+    monkeypatch.setattr(hashing.app, "_settings", None)
 
 
 def test_the_lists_above_are_complete() -> None:
