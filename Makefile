@@ -2,7 +2,7 @@
 # PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest django test kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz upgrade release
+.PHONY: help venv lock check lowest django test test-long kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz upgrade release
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -37,8 +37,11 @@ lowest: $(READY) ## Install the lowest versions that pyproject.toml allows, and 
 django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PYTHON=… names a Python 3.12+; ARGS="-k wheel"
 	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
-test: $(READY) ## Run every test in two processes; starts the services that it needs
-	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal
+test: $(READY) ## Run the tests in two processes; starts the services that it needs
+	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal -m "not long"
+
+test-long: $(READY) ## Run the few long tests that `make test` leaves out
+	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal -m long
 
 kafka: $(READY) ## Run a Kafka broker until Ctrl-C, for trying things out
 	@$(BIN)/python -m tests.providers.kafka_broker

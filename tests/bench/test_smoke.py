@@ -8,10 +8,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from tests.providers.kafka import ADDRESS_VARIABLE, GivenBroker
 from tests.providers.kafka_broker import Broker
 
 
+@pytest.mark.long
 def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     file = tmp_path / "results.json"
     options = ["--log=kafka", "--only=core", "--only=drain", "--jobs=50", f"--json={file}"]

@@ -50,6 +50,7 @@ def test_errors_have_an_exit_code_and_advice(installation: Installation) -> None
     assert "no engine runs, so jobs cannot start or end -> Start one: `tidelog engine`." in result.stdout
 
 
+@pytest.mark.long
 def test_the_health_check_fails_for_a_frozen_worker(
     installation: Installation, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -130,6 +130,7 @@ def test_jobs_that_do_not_finish_in_time_are_returned(installation: Installation
     assert installation.job("naps/stubborn")["state"] == "Scheduled"
 
 
+@pytest.mark.long
 def test_a_worker_with_too_many_hanging_handlers_exits(installation: Installation) -> None:
     with (
         installation.start("engine"),

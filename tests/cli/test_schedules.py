@@ -8,6 +8,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import pytest
 from tests.cli.running import Installation, wait_until
 from tests.projection.story import Story, batch_of
 from tests.projection.tables import Rows, Tables
@@ -128,6 +129,7 @@ UNION ALL SELECT extract(epoch FROM tick)::bigint FROM schedule_skips ORDER BY t
 """
 
 
+@pytest.mark.long
 def test_a_restart_after_sigkill_loses_and_repeats_no_tick(installation: Installation) -> None:
     def rows(query: str) -> Rows:
         async def read() -> Rows:

@@ -190,6 +190,7 @@ async def test_jobs_that_were_cancelled_because_of_others_say_so_and_can_wait_ag
     assert "A parent ended as Cancelled" in (await browser.get("/jobs?queue=mail")).text
 
 
+@pytest.mark.long
 async def test_the_monitor_keeps_nothing_of_jobs_that_have_run(
     projection: Projection, monitor: FastAPI, browser: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

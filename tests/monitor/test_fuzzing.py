@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from tests.monitor.conftest import Site
 
 SECONDS = int(os.environ.get("TIDELOG_TEST_FUZZING_SECONDS", "0"))
@@ -15,6 +16,7 @@ SHORT = ["--phases", "fuzzing", "--max-examples", "3"]
 LONG = ["--phases", "coverage,fuzzing,stateful", "--max-time", str(SECONDS)]
 
 
+@pytest.mark.long
 def test_generated_requests_find_no_error(site: Site) -> None:
     done = subprocess.run(
         [

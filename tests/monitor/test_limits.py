@@ -109,6 +109,7 @@ def routes(folder):
     )
 
 
+@pytest.mark.long
 def test_no_request_to_any_route_takes_much_or_fails(monitor, tmp_path):
     found = routes(tmp_path)
     assert len(found) > 70

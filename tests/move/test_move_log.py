@@ -81,6 +81,7 @@ def processes() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.long
 def test_everything_continues_on_kafka(
     tmp_path: Path, postgres_dsn: str, kafka: Broker | GivenBroker, processes: ExitStack
 ) -> None:

@@ -34,6 +34,7 @@ async def test_kafka_under_torture(tmp_path: Path, postgres: Postgres, own_kafka
     assert outcome.counts["leases: lease_expired"] > 0, "no worker was killed in the middle of a job"
 
 
+@pytest.mark.long
 async def test_the_embedded_log_under_torture(tmp_path: Path, postgres: Postgres) -> None:
     outcome = await check_run(Options(1, 15.0, gap=(1.0, 1.8), repacks=True), tmp_path, postgres, None)
     assert outcome.counts["cleaners: records rewritten"] > outcome.counts["events"]
