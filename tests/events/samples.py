@@ -23,7 +23,11 @@ def _read_lines(name: str) -> list[bytes]:
 
 TRANSITIONS: Final = _read_folder("transitions")
 REPLIES: Final = _read_folder("replies")
-COMMANDS: Final[list[dict[str, Any]]] = [json.loads(line) for line in _read_lines("commands.jsonl")]
+COMMANDS: Final[list[dict[str, Any]]] = [
+    json.loads(line)
+    for file in sorted(_GOLDEN.glob("commands*"), key=lambda file: file.stem)
+    for line in _read_lines(file.name)
+]
 RECORD: Final[dict[str, Any]] = json.loads((_GOLDEN / "record.json").read_bytes())
 LIFE: Final = [
     event for line in _read_lines("life.jsonl") if isinstance(event := decode_transition(line), JobEvent)
