@@ -80,7 +80,9 @@ async def create_database(server: str, template: str | None = None) -> str:
     source = "template0 ENCODING 'UTF8'" if template is None else urlsplit(template).path[1:]
     connection = await asyncpg.connect(server)
     try:
-        await connection.execute(f"CREATE DATABASE {name} TEMPLATE {source}")
+        # The default strategy since Postgres 15 takes five times the CPU time.
+        strategy = "STRATEGY FILE_COPY" if connection.get_server_version().major >= 15 else ""
+        await connection.execute(f"CREATE DATABASE {name} TEMPLATE {source} {strategy}")
     finally:
         await connection.close()
     return in_database(server, name)
