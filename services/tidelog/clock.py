@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
+from tidelog_events.backoff import ExponentialDelay
 from tidelog_events.instants import SECOND, Instant, Micros
 
 Clock = Callable[[], Instant]
@@ -107,40 +108,16 @@ class Reminder:
         return logging.WARNING
 
 
-class Backoff(Reminder):
-    """Pauses between retries. Each is twice as long as the one before.
-
-    Args:
-        first: the first pause, in seconds.
-        longest: the longest pause, in seconds.
-
-    Attributes:
-        seconds: the next pause.
-    """
+class Backoff(ExponentialDelay, Reminder):
+    """Pauses between retries, in seconds. Each is twice as long as the one before."""
 
     def __init__(self, first: float = 0.1, longest: float = 5.0) -> None:
-        super().__init__()
-        self._first = first
-        self._longest = longest
-        self.seconds = first
-
-    @property
-    def is_reset(self) -> bool:
-        """Whether there was no pause since the last success."""
-        return self.seconds == self._first
-
-    def take(self) -> float:
-        """The seconds of the next pause, for a caller that waits in its own way."""
-        seconds, self.seconds = self.seconds, min(self.seconds * 2, self._longest)
-        return seconds
+        ExponentialDelay.__init__(self, first, longest)
+        Reminder.__init__(self)
 
     async def pause(self, stop: asyncio.Event) -> None:
         """Wait before the next retry, or until `stop` is set."""
         await pause(stop, self.take())
-
-    def reset(self) -> None:
-        """Start again with the first pause, after a success."""
-        self.seconds = self._first
 
 
 async def gather(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 import asyncpg
 
+from tidelog_events.backoff import ExponentialDelay
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
@@ -187,15 +188,14 @@ class Postgres:
 async def _retry(attempt: Callable[[], Awaitable[T]], seconds: float) -> T:
     """Repeat `attempt` while it fails with a transient error, for at most `seconds`."""
     deadline = time.monotonic() + seconds
-    delay = _FIRST_DELAY
+    delay = ExponentialDelay(_FIRST_DELAY, _LAST_DELAY)
     while True:
         try:
             return await attempt()
         except ERRORS as error:
-            if not is_transient(error) or time.monotonic() + delay > deadline:
+            if not is_transient(error) or time.monotonic() + delay.seconds > deadline:
                 raise
-        await asyncio.sleep(delay)
-        delay = min(delay * 2, _LAST_DELAY)
+        await asyncio.sleep(delay.take())
 
 
 def _is_lost(connection: Connection) -> bool:

@@ -69,7 +69,7 @@ class ServerFolder:
             self.data.mkdir(_PRIVATE, exist_ok=True)
             self._postgres = _find_server(self.data)
             if {entry.name for entry in folder.iterdir()} <= {self.data.name, USERS_LOCK}:
-                _make_private(folder, keep=_TRAVERSAL if os.geteuid() == 0 else 0)
+                _restrict_mode(folder, keep=_TRAVERSAL if os.geteuid() == 0 else 0)
         except (OSError, RuntimeError, ValueError) as error:
             raise EmbeddedPostgresError(
                 f"the embedded Postgres cannot use the folder {folder}: {error}"
@@ -87,7 +87,7 @@ class ServerFolder:
                     self._pg_ctl("start", "-o", options, "-l", str(self._postgres.log))
                 self._postgres.ensure_postgres_running()  # waits for a server that is still recovering
                 found = Path(self._postgres.get_uri().partition("?host=")[2])
-                _make_private(found)  # an earlier release may have started the server
+                _restrict_mode(found)  # an earlier release may have started the server
         # The package checks existing files with assertions.
         except (subprocess.SubprocessError, OSError, RuntimeError, AssertionError) as error:
             hint = f". See {self._postgres.log}" if os.path.exists(self._postgres.log) else ""  # noqa: PTH110  never raises
@@ -222,7 +222,7 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _make_private(folder: Path, keep: int = 0) -> None:
+def _restrict_mode(folder: Path, keep: int = 0) -> None:
     found = folder.stat()
     if found.st_mode & 0o077 & ~keep and os.geteuid() in {0, found.st_uid}:
         folder.chmod(found.st_mode & (_PRIVATE | keep))

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
+from tidelog_events.backoff import ExponentialDelay
 from tidelog_projections.errors import ProjectionUnavailable
 
 _FIRST_DELAY: Final = 0.002
@@ -81,7 +82,8 @@ class SharedPoll(Generic[K, V]):
             self._fail_all(error)
 
     async def _poll(self) -> None:
-        delay, next_poll, pause_ends = _FIRST_DELAY, 0.0, 0.0
+        delay = ExponentialDelay(_FIRST_DELAY, _LAST_DELAY, _GROWTH)
+        next_poll, pause_ends = 0.0, 0.0
         while self._new or self._waiters:
             new, self._new = self._new, []
             self._waiters += new
@@ -93,13 +95,12 @@ class SharedPoll(Generic[K, V]):
                 self._waiters = [waiter for waiter in self._waiters if not waiter.value.done()]
                 ended = time.monotonic()
                 pause_ends = ended + _PAUSE_FACTOR * (ended - now)
-                next_poll = max(pause_ends, ended + delay)
-                delay = min(delay * _GROWTH, _LAST_DELAY)
+                next_poll = max(pause_ends, ended + delay.take())
             elif new:
                 # Poll for new callers at once: their row may exist already.
                 await self._poll_for(new)
-                delay = _FIRST_DELAY
-                next_poll = min(next_poll, max(pause_ends, time.monotonic() + delay))
+                delay.reset()
+                next_poll = min(next_poll, max(pause_ends, time.monotonic() + delay.seconds))
             else:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(next_poll - now):
