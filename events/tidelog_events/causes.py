@@ -6,6 +6,7 @@ writes or parses them. All other code uses `CancelCause`, or the functions at th
 
 from __future__ import annotations
 
+import re
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -129,3 +130,11 @@ HANGING_PATTERN: Final = f"TimedOut: %{_HANGS}."
 def attempt_timed_out(seconds: float, *, hangs: bool) -> str:
     """The error of an attempt that took longer than its timeout. If `hangs`, its handler still runs."""
     return f"TimedOut: the attempt took longer than {seconds:g} s{_HANGS if hangs else ''}."
+
+
+_EXCEPTION: Final = re.compile(r"[\w.<>]+(?=: |$)")
+
+
+def exception_class(error: str) -> str | None:
+    """The class with which the error of an exception begins. None for other errors."""
+    return found[0] if (found := _EXCEPTION.match(error)) else None

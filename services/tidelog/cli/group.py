@@ -1,4 +1,4 @@
-"""What all commands share: `--env-file`, and the look of flags in the help."""
+"""What all commands share: `--env-file`, and the look of flags and arguments in the help."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final, TypeAlias
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperArgument, TyperGroup
 
 from tidelog_events.spellings import decode_text
 
@@ -75,6 +75,10 @@ class RootGroup(TyperGroup):
         if command is not None:
             for each in (command, *getattr(command, "commands", {}).values()):
                 _hide_types_of_flags(each, ctx)
+            defaults = (ctx.default_map or {}).get(cmd_name, ())  # `manage.py tidelog` has some
+            for parameter in command.params:
+                if isinstance(parameter, TyperArgument) and parameter.name in defaults:
+                    parameter.required = parameter.show_default = False
         return command
 
 

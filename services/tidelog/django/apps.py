@@ -39,6 +39,6 @@ class TidelogConfig(AppConfig):
 
     def complete(self, app: App) -> None:
         """Import the project's handlers and add its tasks, for the command line."""
-        from tidelog.django.project import complete
+        from tidelog.django.completion import complete
 
         complete(app)

@@ -10,9 +10,11 @@ from functools import partial
 from typing import Any, Final
 
 from django.apps import apps
+from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.urls import get_resolver
 from django.utils import timezone
 
 from tidelog import outbox
@@ -21,7 +23,7 @@ from tidelog.client.ids import now
 from tidelog.client.invalid import InvalidCommand
 from tidelog.client.newjob import NewJob
 from tidelog.django.configuration import is_in_databases, is_testing, outbox_aliases
-from tidelog.django.project import project_app
+from tidelog.django.project import job_modules, project_app
 from tidelog.django.task_api import (
     BaseTaskBackend,
     InvalidTask,
@@ -30,14 +32,12 @@ from tidelog.django.task_api import (
     as_json,
     signals,
 )
-from tidelog.django.task_jobs import declared, find_tasks
 from tidelog.django.task_results import ResultId, digest, new_result, payload_of, result_of
 from tidelog.handler.definitions import declare
 from tidelog.handler.signature import DefinitionError
 from tidelog.retry import Retry
 from tidelog.transactions import Transaction, TransactionState, atomic_blocks, follow
 from tidelog_events.identity import DEFAULT_QUEUE
-from tidelog_events.instants import from_seconds
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import DEFAULT_PRIORITY
 from tidelog_events.spellings import in_seconds
@@ -49,6 +49,8 @@ _SECOND_STEP: Final = 10
 """From this priority of Django on, a job is `critical` instead of `high`; negative ones likewise."""
 _REMEMBERED: Final = 128
 
+_declared: Final[dict[str, Any]] = {}
+"""The tasks by their paths, which are the wire names. A path from a job is looked up here, never imported."""
 _recent: Final[dict[str, tuple[dict[str, Any], Transaction]]] = {}
 """The payloads and transactions of this process's latest enqueues, by job id."""
 _recent_lock: Final = threading.Lock()
@@ -93,7 +95,7 @@ class Backend(BaseTaskBackend):
         super().validate_task(task)
         if problem := self._problem(task.module_path, task.queue_name, task):
             raise InvalidTask(problem)
-        declared.setdefault(task.module_path, task)
+        _declared.setdefault(task.module_path, task)
 
     def _problem(self, path: str, queue: str, task: object) -> str | None:
         try:
@@ -158,12 +160,23 @@ class Backend(BaseTaskBackend):
         parsed = ResultId.parse(str(result_id))
         job, history = _read(str(result_id) if parsed is None else parsed.job_id)
         if job is not None:
-            task = declared.get(job.wire_name) or find_tasks().get(job.wire_name)
+            task = _declared.get(job.wire_name) or find_tasks().get(job.wire_name)
             if task is not None:
                 return result_of(task, job, history)
         elif parsed is not None and (result := _on_its_way(parsed)) is not None:
             return result
         raise TaskResultDoesNotExist(result_id)
+
+
+def find_tasks() -> dict[str, Any]:
+    """All tasks of the project. Those of other backends count too: `using` can send them here."""
+    if getattr(settings, "ROOT_URLCONF", None):
+        _ = get_resolver().url_patterns  # imports the views, which may declare tasks
+    for module in job_modules():
+        for value in vars(module).values():
+            if issubclass(type(value), Task):
+                _declared.setdefault(value.module_path, value)
+    return _declared
 
 
 def _priority(priority: int) -> int:
@@ -222,14 +235,10 @@ def _on_its_way(parsed: ResultId) -> Any:
     payload, transaction = _recent.get(parsed.job_id, ({}, None))
     if transaction is not None and transaction.state is TransactionState.ROLLED_BACK:
         return None
-    settings = project_app().settings
-    kept = min(
-        settings.retention_succeeded,
-        settings.retention_cancelled,
-        settings.retention_dead_lettered,
-        settings.retention_quarantined,
-    )
-    if abs(now() - parsed.enqueued_at) >= from_seconds(kept):
+    kept = project_app().settings.retention
+    if abs(now() - parsed.enqueued_at) >= min(
+        kept.succeeded, kept.cancelled, kept.dead_lettered, kept.quarantined
+    ):
         return None
     tasks = (task for path, task in list(find_tasks().items()) if digest(path) == parsed.task)
     return next((new_result(task, parsed.job_id, payload) for task in tasks), None)

@@ -1,22 +1,21 @@
-"""The tasks that this process has found, and the handlers that run them.
-
-The wire name of a task is its path. It is only ever looked up here, and never imported.
-"""
+"""The handlers that run the tasks of `django.tasks`."""
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 from collections.abc import Callable
 from functools import partial, wraps
 from inspect import Signature, iscoroutinefunction, signature
 from traceback import format_exception
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
+from tidelog.app import App
 from tidelog.client.ids import now
-from tidelog.django.project import import_tasks
+from tidelog.django.backend import Backend, find_tasks
+from tidelog.django.project import project_app
 from tidelog.django.task_api import (
-    Task,
     TaskContext,
     TaskError,
     TaskResultStatus,
@@ -29,24 +28,11 @@ from tidelog.django.task_results import django_time, new_result
 from tidelog.handler.context import JobContext
 from tidelog.handler.failure import next_due
 from tidelog.handler.signature import DefinitionError
+from tidelog.handler.tracebacks import attach_error
+from tidelog.handler.waits import wait_in
+from tidelog.redaction import WithoutMessages
 from tidelog.retry import BY_POLICY, Retry
 from tidelog_events.identity import queue_name
-
-if TYPE_CHECKING:
-    from tidelog.app import App
-    from tidelog.django.backend import Backend
-
-declared: Final[dict[str, Any]] = {}
-"""The tasks by their paths. Backends add each one that they validate, which they do at its declaration."""
-
-
-def find_tasks() -> dict[str, Any]:
-    """All tasks of the project. Those of other backends count too: `using` can send them here."""
-    for module in import_tasks():
-        for value in vars(module).values():
-            if issubclass(type(value), Task):
-                declared.setdefault(value.module_path, value)
-    return declared
 
 
 def add_tasks(app: App, aliases: list[str]) -> None:
@@ -66,6 +52,16 @@ def add_tasks(app: App, aliases: list[str]) -> None:
     app.registry.other_queues = sorted(
         {queue_name(name) for each in backends.values() for name in each.queues}
     )
+    signals.logger.addFilter(_redact_error)
+
+
+def _redact_error(record: logging.LogRecord) -> bool:
+    """Django logs the exception of a task itself. Remove from that what the worker's own record lacks."""
+    if record.exc_info and (error := record.exc_info[1]) is not None:
+        app = project_app()
+        redact = app.registry.redact
+        attach_error(record, error, redact if app.encryption is None else WithoutMessages(redact))
+    return True
 
 
 def _signature(task: Any) -> Signature:
@@ -150,6 +146,9 @@ class _Attempt:
         return output
 
     def _failed(self, error: BaseException) -> None:
+        if wait_in(error) is not None:  # `Snooze` is no failure
+            update(self._result, status=TaskResultStatus.READY)
+            return
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         traceback = "".join(format_exception(error))
         self._result.errors.append(TaskError(exception_class_path=path, traceback=traceback))

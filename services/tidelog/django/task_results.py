@@ -14,6 +14,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from tidelog.django.task_api import TaskError, TaskResult, TaskResultStatus, update
+from tidelog_events.causes import exception_class
 from tidelog_events.identity import is_generated
 from tidelog_events.instants import Instant, to_datetime
 from tidelog_events.record import JobRecord
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from tidelog_projections.read.queries import HistoryStep
 
 _ID: Final = re.compile(r"(?P<queue>[\w.-]+)-(?P<key>[0-9a-f]{32})-(?P<task>[0-9a-f]{8})", re.ASCII)
-_CLASS: Final = re.compile(r"[\w.<>]+(?=: |$)")
 _NO_EXCEPTION: Final = "tidelog.TidelogError"
 """The class of an error that no task raised, such as a timeout or a cancellation."""
 _STATUSES: Final = {
@@ -133,8 +133,7 @@ def result_of(task: Any, job: JobRecord, history: Sequence[HistoryStep]) -> Any:
 
 def _error(error: str, detail: str | None) -> Any:
     """A `TaskError` from a stored error, which begins with the class of its exception if there was one."""
-    found = _CLASS.match(error)
-    path = found[0] if found else ""
+    path = exception_class(error) or ""
     if "." not in path:
         path = f"builtins.{path}" if hasattr(builtins, path) else _NO_EXCEPTION
     return TaskError(exception_class_path=path, traceback=detail or error)

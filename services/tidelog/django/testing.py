@@ -5,7 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from tidelog.django.project import complete, project_app
+from tidelog.django.completion import complete
+from tidelog.django.project import project_app
 from tidelog.testing import SyncHarness
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import traceback
 from dataclasses import dataclass
 from typing import Final
@@ -41,6 +42,14 @@ def redact_error(error: BaseException, redact: Redact) -> RedactedError | None:
         return RedactedError(stand_in if copies.differ else error, text)
     except BaseException:  # noqa: BLE001  every attribute may be the handler's code
         return None
+
+
+def attach_error(record: logging.LogRecord, error: BaseException, redact: Redact) -> None:
+    """Give a log record an exception without its secrets, or none if they cannot be removed."""
+    record.exc_info = record.exc_text = None
+    if shown := redact_error(error, redact):
+        record.exc_info = (type(shown.exception), shown.exception, shown.exception.__traceback__)
+        record.exc_text = shown.traceback  # formatters use it, instead of reading the source again
 
 
 class _StandIns:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
@@ -12,6 +11,7 @@ from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES
 from tidelog.metrics.serving import Limited, counter, gauge, histogram
 from tidelog.retry import BY_POLICY
 from tidelog.worker.outcomes import is_last
+from tidelog_events.causes import exception_class
 from tidelog_events.commands import Failure
 from tidelog_projections.tables.statistics import OTHER
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _MAX_FAILURES: Final = 500
 """How many combinations of queue, job type and exception are counted separately."""
-_EXCEPTION: Final = re.compile(r"[\w.<>]{1,100}(?=:|$)", re.ASCII)
+_MAX_CLASS_CHARS: Final = 100
 
 
 class WorkerMetrics:
@@ -45,7 +45,8 @@ class WorkerMetrics:
         self._running.dec()
         self._run.labels(grant.queue, grant.wire_name).observe(seconds)
         if isinstance(outcome, Failure):
-            name = _EXCEPTION.match(outcome.error)
+            name = exception_class(outcome.error)
+            label = name if name and name.isascii() and len(name) <= _MAX_CLASS_CHARS else OTHER
             due = BY_POLICY if outcome.next_due is UNSET else outcome.next_due
             final = "yes" if is_last(grant, due) else "no"
-            self._failures.labels(grant.queue, grant.wire_name, name[0] if name else OTHER, final).inc()
+            self._failures.labels(grant.queue, grant.wire_name, label, final).inc()

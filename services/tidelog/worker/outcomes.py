@@ -13,7 +13,7 @@ from tidelog.client.ids import now
 from tidelog.formatting import escape
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.failure import FailureText
-from tidelog.handler.tracebacks import redact_error
+from tidelog.handler.tracebacks import attach_error
 from tidelog.handler.waits import Waiting
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog.retry import BY_POLICY, NextDue
@@ -92,9 +92,8 @@ def log_failure(
             logger.name, level, path, line, message, arguments, None, function, job_fields(grant)
         )
         has_traceback = level == logging.ERROR or logger.isEnabledFor(logging.DEBUG)
-        if exception is not None and has_traceback and (shown := redact_error(exception, redact)):
-            record.exc_info = (type(shown.exception), shown.exception, shown.exception.__traceback__)
-            record.exc_text = shown.traceback  # formatters use it, instead of reading the source again
+        if exception is not None and has_traceback:
+            attach_error(record, exception, redact)
         logger.handle(record)
 
 

@@ -2,6 +2,7 @@ import asyncio
 
 from orders.api import task
 from orders.models import Order
+from tidelog import Snooze
 
 
 @task
@@ -43,6 +44,13 @@ def usually_inline():
 
 @task(backend="inline", queue_name="no name for Tidelog")
 def always_inline(): ...
+
+
+@task(takes_context=True)
+def leak(context):
+    if context.attempt == 1:
+        raise Snooze(delay=1)
+    raise ConnectionError("no way to postgresql://ann:hunter2@db/shop")
 
 
 @task

@@ -149,6 +149,13 @@ class Tasks(SimpleTestCase):
         assert "in fail" in error.traceback
         assert self.run_task(tasks.not_json).errors[0].exception_class is TypeError
 
+    def test_django_logs_neither_a_snooze_as_a_failure_nor_secrets(self):
+        with self.assertLogs(signals.logger, "ERROR") as logs:
+            self.run_task(tasks.leak)
+        assert "ConnectionError: no way to postgresql://ann:" in logs.output[-1]
+        assert "hunter2" not in f"{logs.output} {logs.records[-1].exc_info}"
+        assert [status for name, status in self.signals if name == "finished"] == ["READY", "FAILED"]
+
     def test_retries_and_context(self):
         result = self.run_task(tasks.flaky)
         assert result.return_value == [2, result.id, "RUNNING"]
@@ -277,5 +284,7 @@ class Configuration(SimpleTestCase):
         call_command("tidelog", "worker", "--help", stdout=printed)
         assert logging.root.handlers == handlers
         assert "--concurrency" in printed.getvalue()
+        assert "[OPTIONS] [MODULE:APP]" in printed.getvalue()
+        assert "required" not in printed.getvalue()
         with self.assertRaisesMessage(CommandError, "exit code 2"):
             call_command("tidelog", "fly", stderr=printed)

@@ -18,7 +18,7 @@ from tidelog.cli.exits import exit_code
 from tidelog.django.project import project_target
 from tidelog.settings import SettingsError
 
-_WITH_APP = ("up", "worker", "observe", "check")
+_WITH_APP = ("up", "worker", "observe", "check", "rewrap")
 
 
 class Command(BaseCommand):
