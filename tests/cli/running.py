@@ -118,6 +118,15 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(_POLL_SECONDS)
 
 
+def is_alive(pid: int) -> bool:
+    """Whether a process runs. It does not if its parent has yet to read its exit code."""
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return stat.rpartition(")")[2].split()[0] not in {"Z", "X"}
+
+
 @dataclass(frozen=True, slots=True)
 class Installation:
     """A folder with an application, the settings of its log and Postgres, and commands on them."""
@@ -174,6 +183,13 @@ class Installation:
     def start(self, *arguments: str) -> Process:
         """Start a command as a child process."""
         return Process.start(arguments, self.folder, self.variables)
+
+
+def begin(installation: Installation, wire_name: str, **payload: object) -> None:
+    """Enqueue `naps/{wire_name}`, and wait until its handler runs."""
+    marker = installation.folder / wire_name
+    installation.enqueue(wire_name, f"naps/{wire_name}", {"marker": str(marker), **payload})
+    wait_until(marker.exists)
 
 
 @dataclass(slots=True)

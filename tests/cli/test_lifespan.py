@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation, is_alive, wait_until
 
 from tidelog import App, JobContext
 from tidelog.cli.exits import ExitCode
@@ -125,7 +127,7 @@ async def lifespan(app):
 app = App(lifespan=lifespan)
 
 
-@app.job("work")
+@app.job("work", queue="lifespans")
 async def work() -> None:
     log("begin")
     while not Path("stopping").exists():
@@ -143,57 +145,32 @@ def steps(installation: Installation) -> dict[str, list[str]]:
     return found
 
 
-def test_each_worker_process_has_a_lifespan(installation: Installation) -> None:
-    file = installation.folder.joinpath
+def test_each_worker_process_has_a_lifespan(running: Installation, tmp_path: Path) -> None:
+    installation, file = replace(running, folder=tmp_path), tmp_path.joinpath
     file("resources.py").write_text(RESOURCES, encoding="utf-8")
     file("down").touch()
     two = ("worker", "resources:app", "--processes", "2")
-    with installation.start("engine"):
-        with installation.start(*two) as worker:
-            worker.expect("The lifespan of the application failed: ConnectionError: the database is down")
-            assert worker.end() == ExitCode.UNREACHABLE
-        file("down").unlink()
-        file("steps").touch()
-        with installation.start(*two, "--concurrency", "1") as worker:
-            for key in "ab":
-                installation.enqueue("work", f"default/{key}")
-            wait_until(lambda: [all_of[1:] for all_of in steps(installation).values()] == [["begin"]] * 2)
-            worker.signal(signal.SIGTERM)
-            worker.expect("waiting up to")
-            file("stopping").touch()
-            assert worker.end() == 0
-        assert list(steps(installation).values()) == [["open", "begin", "end", "close"]] * 2
-        with installation.start("worker", "resources:app") as worker:
-            worker.expect("serves")
-            file("lost").touch()
-            worker.expect("ConnectionError: the connection was lost")
-            assert worker.end() == ExitCode.UNREACHABLE
-
-
-def test_up_leaves_the_lifespan_while_the_engine_runs(installation: Installation, tmp_path: Path) -> None:
-    (tmp_path / "lasting.py").write_text(LASTING, encoding="utf-8")
-    with installation.start("up", "lasting:app") as process:
-        process.expect("Tidelog is up")
-        process.stop()
-    assert installation.job("default/last")["state"] == "Scheduled"
-
-
-LASTING = """\
-from contextlib import asynccontextmanager
-
-from tidelog import App
-
-
-@asynccontextmanager
-async def lifespan(app):
-    async with app.client() as client:
-        yield client
-        await client.enqueue("work", key="last")
-
-
-app = App(lifespan=lifespan)
-
-
-@app.job("other", queue="others")
-async def other() -> None: ...
-"""
+    with installation.start(*two) as worker:
+        worker.expect("The lifespan of the application failed: ConnectionError: the database is down")
+        assert worker.end() == ExitCode.UNREACHABLE
+    file("down").unlink()
+    file("steps").touch()
+    with installation.start(*two, "--concurrency", "1") as worker:
+        for key in "ab":
+            installation.enqueue("work", f"lifespans/{key}")
+        wait_until(lambda: [all_of[1:] for all_of in steps(installation).values()] == [["begin"]] * 2)
+        pids = list(map(int, steps(installation)))
+        os.kill(pids[0], signal.SIGTERM)  # systemd signals the children too
+        worker.expect("waiting up to")
+        worker.signal(signal.SIGTERM)
+        worker.expect("waiting up to")
+        file("stopping").touch()
+        assert worker.end() == 0
+        assert not any(map(is_alive, pids))
+    assert list(steps(installation).values()) == [["open", "begin", "end", "close"]] * 2
+    assert "".join(worker.said).count("Received SIGTERM") == 1
+    with installation.start("worker", "resources:app") as worker:
+        worker.expect("serves")
+        file("lost").touch()
+        worker.expect("ConnectionError: the connection was lost")
+        assert worker.end() == ExitCode.UNREACHABLE

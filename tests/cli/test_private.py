@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import stat
 
 import pytest
-from tests.cli.running import Installation, wait_until
+from tests.cli.running import Installation, begin, is_alive, wait_until
 from tests.providers.postgres import server_folder
 
 from tidelog.engine.store import Store
@@ -27,7 +28,7 @@ def exposed(path):
     return [path] if mode & 0o066 else []
 
 
-def test_up_closes_what_an_earlier_release_left_open():
+def test_up_closes_what_an_earlier_release_left_open_and_stops_its_postgres_after_its_jobs():
     with server_folder() as folder:
         own, temporary = folder / ".tidelog", folder / "tmp"
         (own / "store/other-0").mkdir(parents=True)
@@ -44,6 +45,16 @@ def test_up_closes_what_an_earlier_release_left_open():
             wait_until(lambda: list(temporary.glob("tidelog-worker-*")))
             assert (own / "monitor.toml").exists()
             assert [file for path in (own, *temporary.glob("tidelog-*")) for file in exposed(path)] == []
+
+            pid_file = own / "postgres" / "data" / "postmaster.pid"
+            server = int(pid_file.read_text(encoding="utf-8").partition("\n")[0])
+            begin(installation, "nap", seconds=0.5)
+            process.signal(signal.SIGINT)
+            assert process.end() == 0
+            assert not pid_file.exists()
+            wait_until(lambda: not is_alive(server))
+        # The engine and the projector have processed the last outcome before the end.
+        assert installation.job("naps/nap")["state"] == "Succeeded"
 
 
 async def test_a_folder_that_the_user_named_stays_open_but_not_the_stores_in_it(tmp_path):

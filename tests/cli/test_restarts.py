@@ -46,7 +46,7 @@ def test_reload_returns_running_jobs_and_survives_an_error_in_the_code(installat
         job = installation.ended("default/slow")
         assert (job["output"][0], job["returned"]) == ("second", 1)
         up.stop()
-    assert all(json.loads(line) for line in up.said)
+    assert [json.loads(line)["message"][:16] for line in up.said].count("Received SIGTERM") == 1
 
 
 def test_workers_retire_at_their_limits_and_are_replaced(running):

@@ -12,44 +12,13 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.cli.running import SECONDS, Installation, Process, wait_until
+from tests.cli.running import SECONDS, SHOP, Installation, Process, begin, is_alive, wait_until
 
 from tidelog.cli.exits import ExitCode
 from tidelog.runtime.roles import Role, on_own_loop
-
-
-def is_alive(pid: int) -> bool:
-    """Whether a process runs. It does not if its parent has yet to read its exit code."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return stat.rpartition(")")[2].split()[0] not in {"Z", "X"}
-
-
-def begin(installation: Installation, wire_name: str, **payload: object) -> None:
-    """Enqueue `naps/{wire_name}`, and wait until its handler runs."""
-    marker = installation.folder / wire_name
-    installation.enqueue(wire_name, f"naps/{wire_name}", {"marker": str(marker), **payload})
-    wait_until(marker.exists)
-
-
-def test_up_finishes_running_jobs_and_stops_its_postgres(embedded: Installation) -> None:
-    with embedded.start("up", "shop:app") as process:
-        process.expect("Tidelog is up")
-        pid_file = embedded.folder / "postgres" / "data" / "postmaster.pid"
-        server = int(pid_file.read_text(encoding="utf-8").partition("\n")[0])
-        begin(embedded, "nap", seconds=0.5)
-        process.signal(signal.SIGINT)
-        assert process.end() == 0
-        assert not pid_file.exists()
-        wait_until(lambda: not is_alive(server))
-    # The engine and the projector have processed the last outcome before the end.
-    assert embedded.job("naps/nap")["state"] == "Succeeded"
 
 
 def test_a_handler_that_blocks_the_event_loop_affects_no_other_role(installation: Installation) -> None:
@@ -119,15 +88,40 @@ def test_a_handler_may_terminate_its_child_processes(installation: Installation)
             assert "".join(role.said).count("SIGTERM") == 1, "a child's signal reached its parent"
 
 
-def test_jobs_that_do_not_finish_in_time_are_returned(installation: Installation) -> None:
-    """Even if a handler ignores its cancellation."""
-    with installation.start("up", "shop:app", "--grace-seconds", "0.1") as process:
+LIFESPAN = """\
+from contextlib import asynccontextmanager
+
+
+@asynccontextmanager
+async def lifespan(app):
+    async with app.client() as client:
+        yield client
+        await client.enqueue("work", key="last")
+
+
+app = App(lifespan=lifespan)
+"""
+
+
+def test_up_logs_json_returns_late_jobs_and_leaves_the_lifespan_while_the_engine_runs(installation) -> None:
+    """Jobs are returned even if their handler ignores its cancellation."""
+    (installation.folder / "shop.py").write_text(SHOP.replace("app = App()\n", LIFESPAN), encoding="utf-8")
+    with installation.start("up", "shop:app", "--grace-seconds", "0.1", "--log-format", "json") as process:
         process.expect("Tidelog is up")
+        installation.enqueue("greet", "greetings/k", {"name": "\x1b[31mred"}, "--max-attempts", "1")
+        failed = json.loads(process.expect("will not be retried"))
         begin(installation, "nap", seconds=3600)
         begin(installation, "stubborn")
-        process.stop()
-    assert installation.job("naps/nap")["state"] == "Scheduled"
-    assert installation.job("naps/stubborn")["state"] == "Scheduled"
+        process.signal(signal.SIGTERM)
+        assert process.end() == 0
+    for job_id in ("naps/nap", "naps/stubborn", "default/last"):
+        assert installation.job(job_id)["state"] == "Scheduled"
+    assert "restart the workers if you changed their code, then run `tidelog requeue" in failed["message"]
+    expected = {"level": "ERROR", "job_id": "greetings/k", "queue": "greetings", "wire_name": "greet"}
+    assert expected.items() <= failed.items()
+    assert "raise ValueError" in failed["exception"]
+    assert all(isinstance(json.loads(line), dict) for line in process.said)
+    assert "".join(process.said).count("Traceback") == 1
 
 
 @pytest.mark.long
@@ -175,20 +169,6 @@ def test_a_second_signal_stops_now(installation: Installation) -> None:
         assert process.end() == 128 + signal.SIGINT
 
 
-def test_all_output_of_a_role_can_be_json(installation: Installation) -> None:
-    with installation.start("up", "shop:app", "--log-format", "json") as process:
-        process.expect("Tidelog is up")
-        installation.enqueue("greet", "greetings/k", {"name": "\x1b[31mred"}, "--max-attempts", "1")
-        failed = json.loads(process.expect("will not be retried"))
-        process.signal(signal.SIGTERM)
-        assert process.end() == 0
-    assert "restart the workers if you changed their code, then run `tidelog requeue" in failed["message"]
-    expected = {"level": "ERROR", "job_id": "greetings/k", "queue": "greetings", "wire_name": "greet"}
-    assert expected.items() <= failed.items()
-    assert "raise ValueError" in failed["exception"]
-    assert all(isinstance(json.loads(line), dict) for line in process.said)
-
-
 def worker_processes(worker: Process, count: int) -> list[int]:
     """The ids of the processes that a worker with `--processes` has started, from their log."""
     return [
@@ -198,32 +178,23 @@ def worker_processes(worker: Process, count: int) -> list[int]:
     ]
 
 
-def test_worker_processes_are_restarted(installation: Installation) -> None:
-    with (
-        installation.start("engine"),
-        installation.start("worker", "shop:app", "--processes", "2", "--lease-seconds", "1") as worker,
-    ):
+def test_worker_processes_are_restarted_and_end_after_their_parent_was_killed(running: Installation) -> None:
+    with running.start("worker", "shop:app", "--processes", "2", "--queues", "exits") as worker:
         first, second = worker_processes(worker, 2)
         os.kill(first, signal.SIGKILL)
         worker.expect("was killed by signal 9")
         [third] = worker_processes(worker, 1)
-        installation.enqueue("exit", "naps/exit")
+        running.enqueue("exit", "exits/exit")
         worker.expect("ended with exit code 0")
         [fourth] = worker_processes(worker, 1)
-        worker.stop()
-        assert not any(map(is_alive, (second, third, fourth)))
-
-
-def test_worker_processes_end_after_their_parent_was_killed(installation: Installation) -> None:
-    with installation.start("worker", "shop:app", "--processes", "2") as worker:
-        pids = worker_processes(worker, 2)
+        assert "Traceback" not in "".join(worker.said)
         worker.signal(signal.SIGKILL)
         worker.end()
-        wait_until(lambda: not any(map(is_alive, pids)))
+        wait_until(lambda: not any(map(is_alive, (second, third, fourth))))
 
 
-def test_worker_processes_that_cannot_start_end_their_parent(installation: Installation) -> None:
-    with installation.start("worker", "shop:app", "--processes", "2", "--queues", "no queue") as worker:
+def test_worker_processes_that_cannot_start_end_their_parent(running: Installation) -> None:
+    with running.start("worker", "shop:app", "--processes", "2", "--queues", "no queue") as worker:
         assert worker.end() == 2
         assert "Traceback" not in "".join(worker.said)
 

@@ -61,7 +61,7 @@ async def _run_until(changed: asyncio.Event, arguments: Sequence[str]) -> int:
     finally:
         for wait in waits:
             wait.cancel()
-        role.request_stop()  # the second signal: unlike SIGKILL, it lets `up` stop the embedded Postgres
+        role.request_stop(now=True)  # unlike SIGKILL, it lets `up` stop the embedded Postgres
         code = await role.end(timeout=KILL_SECONDS)
     return code
 

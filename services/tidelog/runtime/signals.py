@@ -41,7 +41,9 @@ async def stop_on_signals(lifeline: int | None = None) -> AsyncIterator[StopRequ
     """Handle SIGINT and SIGTERM. The first sets the event, the second cancels this task, the third exits.
 
     Args:
-        lifeline: a socket of the parent process. The event is also set when the parent has ended.
+        lifeline: a socket of the parent process. The event is also set when the parent has ended. The parent
+            logs the signal, so this process does not. Only SIGINT cancels it, because systemd sends SIGTERM
+            to both, and the parent passes its own on.
     """
     loop = asyncio.get_running_loop()
     stop = StopRequest()
@@ -52,10 +54,12 @@ async def stop_on_signals(lifeline: int | None = None) -> AsyncIterator[StopRequ
         nonlocal is_cancelled
         if not stop.is_set():
             repeat = "Press Ctrl-C again" if number == signal.SIGINT else "Send it again"
-            logger.info(
-                "Received %s. Stopping after running work has finished. %s to stop now.", number.name, repeat
-            )
+            level = logging.INFO if lifeline is None else logging.DEBUG
+            message = "Received %s. Stopping after running work has finished. %s to stop now."
+            logger.log(level, message, number.name, repeat)
             stop.set()
+        elif lifeline is not None and number == signal.SIGTERM:
+            return
         elif not is_cancelled and task is not None:
             logger.warning("Received %s again. Stopping now.", number.name)
             is_cancelled = True

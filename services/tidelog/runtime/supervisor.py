@@ -109,10 +109,10 @@ class RoleProcess:
         """Wait until the process has ended, and return its exit code."""
         return await self._process.wait()
 
-    def request_stop(self) -> None:
-        """Send SIGTERM: once for a graceful stop, twice to stop now."""
+    def request_stop(self, *, now: bool = False) -> None:
+        """Ask for a graceful stop. After that, `now` makes it stop without waiting for its work."""
         if self._process.returncode is None:
-            self._process.send_signal(signal.SIGTERM)
+            self._process.send_signal(signal.SIGINT if now else signal.SIGTERM)
 
     def kill(self) -> None:
         """Send SIGKILL."""
