@@ -50,7 +50,7 @@ class _Module:
     def __init__(self, file: Path) -> None:
         tree = ast.parse(file.read_text(encoding="utf-8"))
         self.classes = {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
-        self._own = f"tidelog.client.{file.stem}"
+        self._own = ".".join(file.relative_to(CLIENT.parents[1]).with_suffix("").parts)
         self._imported = {
             alias.name: node.module
             for node in ast.walk(tree)
@@ -77,30 +77,38 @@ class _ToSync(ast.NodeTransformer):
 
 def generate() -> str:
     """The text of the module."""
-    modules = [_Module(file) for file in sorted(CLIENT.glob("*.py")) if file != FILE]
+    modules = [_Module(file) for file in sorted(CLIENT.rglob("*.py")) if file != FILE]
+    homes = {name: module for module in modules for name in module.classes}
+
+    def lineage(name: str) -> list[str]:
+        """A class and its bases, in the order of their methods."""
+        bases = [ast.unparse(base) for base in homes[name].classes[name].bases]
+        return [name, *(each for base in bases if base in homes for each in lineage(base))]
+
     async_classes = {
-        name: module
-        for module in modules
-        for name, cls in module.classes.items()
-        if any(isinstance(method, ast.AsyncFunctionDef) for method in _methods(cls))
+        name
+        for name in homes
+        for each in lineage(name)
+        if any(isinstance(method, ast.AsyncFunctionDef) for method in _methods(homes[each].classes[each]))
     }
     imports: set[str] = set()
     classes = ""
     found = ["Client"]
     for name in found:  # it grows
-        module = async_classes[name]
-        to_sync = _ToSync(set(async_classes))
-        methods = [_signature(method, to_sync) for method in _methods(module.classes[name])]
-        if name == "Client":
-            head, members = _SYNC_CLIENT, [ast.unparse(_implemented(method)) for method in methods]
-        else:
-            head = f'class Sync{name}(Protocol):\n    """`{name}` without `await`."""\n'
-            members = [*_attributes(module.classes[name], to_sync), *map(ast.unparse, methods)]
+        members: list[str] = []
+        for each in dict.fromkeys(lineage(name)):
+            cls, to_sync = homes[each].classes[each], _ToSync(async_classes)
+            methods = [_signature(method, to_sync) for method in _methods(cls)]
+            if name == "Client":
+                members += [ast.unparse(_implemented(method)) for method in methods]
+            else:
+                members += [*_attributes(cls, to_sync), *map(ast.unparse, methods)]
+            found += [used for used in to_sync.names if used in async_classes and used not in found]
+            others = to_sync.names.keys() - async_classes - _SYNC.keys() - vars(builtins).keys()
+            imports |= {homes[each].import_of(used) for used in others}
+        protocol = f'class Sync{name}(Protocol):\n    """`{name}` without `await`."""\n'
         body = "\n".join(members).replace("\n", "\n    ")
-        classes += f"{head}    {body}\n"
-        found += [used for used in to_sync.names if used in async_classes and used not in found]
-        others = to_sync.names.keys() - async_classes.keys() - _SYNC.keys() - vars(builtins).keys()
-        imports |= {module.import_of(used) for used in others}
+        classes += f"{_SYNC_CLIENT if name == 'Client' else protocol}    {body}\n"
     return _formatted(_HEADER + "\n".join(sorted(imports)) + "\n" + classes)
 
 

@@ -147,7 +147,7 @@ def test_async_results_become_synchronous() -> None:
 
 def test_a_mock_has_the_methods_of_the_client() -> None:
     client = mock.create_autospec(SyncClient, instance=True)
-    assert {name for name in vars(Client) if not name.startswith("_")} - set(dir(client)) == {"open", "using"}
+    assert {name for name in dir(Client) if not name.startswith("_")} - set(dir(client)) == {"open", "using"}
     client.enqueue.return_value = "default/one"
     assert client.enqueue(double.job(1), key="one") == "default/one"
     with pytest.raises(TypeError):

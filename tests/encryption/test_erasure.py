@@ -24,6 +24,7 @@ from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
 from tidelog.log.scan import scan
 from tidelog.monitor.app import Access, monitor_app
+from tidelog_projections.tables import data_keys as table
 
 KEY = bytes(range(32))
 ERASED, KEPT, CONTROL = "Quillfeather", "Marchbanks", "Plainweather"
@@ -152,7 +153,7 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
             assert f"{ERASED} LookupError: no address of {ERASED}" in watched.read_text()
 
             failed, message = "default/ann.failed", f"no address of {ERASED}"
-            token = run("monitor", "token", "bot", "--scopes", "view sensitive erase").stdout.strip()
+            token = run("monitor", "token", "bot", "--scopes", "view sensitive erase rerun").stdout.strip()
             viewer = run("monitor", "token", "viewer", "--scopes", "view cancel erase:x").stdout.strip()
             with httpx.Client(base_url=address, headers={"Authorization": f"Bearer {token}"}) as api:
                 page = api.get(f"/jobs/{failed}").text
@@ -178,6 +179,15 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
                 )
                 assert [run("erase", "user-1").exit_code for _ in range(2)] == [0, 1]
                 assert ERASED not in api.get(f"/jobs/{failed}").text
+                for refusal in (
+                    run("rerun", "default/outbox", "--app", "vault:app").stderr,
+                    run("rerun", "default/outbox").stderr,
+                ):
+                    assert "cannot be rerun: its data key 'user-1' was erased" in refusal
+                reruns = installation.json(
+                    "rerun", "--wire-name", "export", "--dry-run", "--app", "vault:app"
+                )
+                assert {job["job_id"] for job in reruns["skipped"]} == {"default/ann", "default/outbox"}
 
             assert client.get("default/ann") == stored
             client.reschedule("default/later")
@@ -221,3 +231,46 @@ async def test_clients_agree_on_a_new_key_and_a_locked_table_is_not_an_erasure(p
         finally:
             await locker.close()
         assert await one.erase("a", timeout=SECONDS) is True
+
+
+def test_after_a_rewrap_the_data_keys_need_only_the_new_key(tmp_path, postgres_dsn, monkeypatch):
+    given = {"log": postgres_dsn, "postgres": postgres_dsn, "partitions": "1"}
+    installation, new = Installation(tmp_path).having(**given), bytes(32)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "rotated.py").write_text(
+        "from tidelog import App\nfrom tidelog.encryption import Encryption, Keys, MemoryKeyStore\n"
+        f"keys = Keys({{'old': {KEY!r}, 'new': {new!r}}}, current='new')\n"
+        "app, plain = App(encryption=Encryption(keys)), App()\n"
+        "kms = App(encryption=Encryption(keys, store=MemoryKeyStore()))\n"
+    )
+
+    async def ids(names, **keys):
+        async with App(Settings(**given), encryption=Encryption(Keys(keys))).client() as client:
+            found = await client.cipher.keys_to_write(names)
+            return [found[name].id for name in names]
+
+    assert installation.run("init").exit_code == 0
+    names = [f"user-{number}" for number in range(1_001)]
+    before = asyncio.run(ids(names, old=KEY))
+    asyncio.run(ids(["stray"], lost=KEY))
+    replace = table.replace
+
+    async def erase_meanwhile(connection, changes):
+        if changes[0][0] == "user-0":
+            await table.delete(connection, "user-0")
+            await ids(["user-0"], new=new)
+        return await replace(connection, changes)
+
+    monkeypatch.setattr(table, "replace", erase_meanwhile)
+    first = installation.run("rewrap", "rotated:app")
+    assert (first.exit_code, "Rewrapped 1,000 data keys with key new" in first.stdout) == (1, True)
+    assert "the data key 'stray' is encrypted with key lost" in first.stderr
+    after = asyncio.run(ids(names, new=new))
+    assert (after[0] == before[0], after[1:] == before[1:]) == (False, True)
+
+    assert installation.run("erase", "stray").exit_code == 0
+    again = installation.json("rewrap", "rotated:app")
+    assert again == {"key": "new", "rewrapped": 0, "unchanged": 1_001, "failed": 0, "error": None}
+    for name, advice in (("plain", "has no encryption"), ("kms", "Keys.rewrap")):
+        refused = installation.run("rewrap", f"rotated:{name}")
+        assert (refused.exit_code, advice in refused.stderr) == (2, True)

@@ -367,6 +367,13 @@ async def test_erase_makes_all_that_inherits_a_data_key_unreadable_and_nothing_e
             record = h.assert_state(job_id, "Quarantined")
             assert (record.attempt, record.terminal_cause) == (1, "its data key 'user-1' was erased")
         h.assert_output(again, "hello new")
+        with pytest.raises(InvalidCommand, match="cannot be rerun: its data key 'user-1' was erased"):
+            await h.rerun(first)  # although the name has a new key
+        reruns = await h.client.jobs(wire_name="greet").rerun(dry_run=True)
+        assert sorted(reruns.skipped) == [
+            (f"default/{key}-False", "Invalid") for key in ("inherits", "names")
+        ]
+        assert reruns.matched == 5
         for job_id in ("default/other-False", "default/other-True"):
             h.assert_output(job_id, f"hello {NAME}")
         assert await h.client.erase("user-2") is True

@@ -15,6 +15,7 @@ from tidelog.cli.console import (
     print_message,
     print_result,
 )
+from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
     ActorOption,
@@ -34,18 +35,19 @@ from tidelog.cli.options import (
     given_filters,
 )
 from tidelog.cli.progress import ProgressBar
-from tidelog.cli.session import catch_up, read_settings
+from tidelog.cli.session import catch_up
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:
     from tidelog.client.job_query import BulkResult, JobFilters
+    from tidelog.encryption import Encryption
     from tidelog.settings import Settings
 
 _SHOWN: Final = 10
 """How many jobs are named that could not be changed."""
 _Action: TypeAlias = Literal["cancel", "requeue", "purge", "rerun"]
-_ONLY_FOR: Final = {"generation": "rerun", "from_step": "requeue", "fresh": "requeue"}
+_ONLY_FOR: Final = {"generation": "rerun", "app": "rerun", "from_step": "requeue", "fresh": "requeue"}
 """The options that only one of the commands has."""
 
 
@@ -88,6 +90,7 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             str | None, typer.Option(metavar="NAME", help="Run this step and the later ones again.")
         ] = None,
         fresh: Annotated[bool, typer.Option("--fresh", help="Run all steps again.")] = False,
+        app: AppOption = None,
         timeout: TimeoutOption = 10.0,
         as_json: JsonOption = False,
     ) -> None:
@@ -104,17 +107,19 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         steps = {"from_step": from_step, "fresh": fresh} if from_step is not None or fresh else {}
         if steps and (job_id is None or (from_step is not None and fresh)):
             raise UsageError("--from-step and --fresh need a job id, and exclude each other.")
-        settings = read_settings()
+        settings, encryption = settings_and_encryption(app)
         if job_id is None:
             if snapshot is not None and limit and not dry_run:
                 raise UsageError("The snapshot ends where the dry run has ended. Leave out --limit.")
             options = {"actor": actor, "dry_run": dry_run, "snapshot": snapshot, "timeout": timeout}
             options |= {"generation": generation} if generation else {}
-            result = await _change_all(name, settings, filters, limit, options)
+            result = await _change_all(name, settings, encryption, filters, limit, options)
             _print_changes(result, done, as_json=as_json, dry_run=dry_run)
             return
         if name == "rerun":
-            await _rerun_one(settings, job_id, actor, generation, timeout, dry_run=dry_run, as_json=as_json)
+            await _rerun_one(
+                settings, encryption, job_id, actor, generation, timeout, dry_run=dry_run, as_json=as_json
+            )
             return
         async with open_client(settings) as client:
             reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps)
@@ -159,13 +164,15 @@ rerun = _for_many(
     """Enqueue a copy of a job that has ended, or of all jobs that match the filters. Safe to repeat.
 
     This is for jobs that reported success because of a bug. Without --state, filters match only jobs that
-    have succeeded. For one job, the id of the copy is printed.
+    have succeeded. For one job, the id of the copy is printed. Jobs whose data key was erased are refused;
+    if the application has its own store for data keys, add --app.
     """,
 )
 
 
 async def _rerun_one(
     settings: Settings,
+    encryption: Encryption | None,
     job_id: str,
     actor: str,
     generation: int | None,
@@ -181,7 +188,7 @@ async def _rerun_one(
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(check_job_id(job_id)))
     result = "Ok"
-    async with open_client(settings, reads=True) as client:
+    async with open_client(settings, reads=True, encryption=encryption) as client:
         try:
             copy_id = await client.rerun(
                 job_id,
@@ -203,7 +210,12 @@ async def _rerun_one(
 
 
 async def _change_all(
-    name: _Action, settings: Settings, filters: JobFilters, limit: int | None, options: Mapping[str, object]
+    name: _Action,
+    settings: Settings,
+    encryption: Encryption | None,
+    filters: JobFilters,
+    limit: int | None,
+    options: Mapping[str, object],
 ) -> BulkResult:
     """Apply an action to all jobs that match, and show the progress on a terminal."""
     from tidelog.client.job_query import ACTIONS, narrow, read_filters
@@ -215,7 +227,7 @@ async def _change_all(
         expected = await projection.read(count, wanted)
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
     step = "Counting" if options["dry_run"] else name.capitalize()
-    async with open_client(settings, reads=True) as client:
+    async with open_client(settings, reads=True, encryption=encryption) as client:
         with ProgressBar("jobs") as bar:
             bar.show(step, 0, total)
             result: BulkResult = await getattr(client.jobs(**filters), name)(
@@ -247,9 +259,11 @@ def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: boo
 
 
 def _print_skipped(result: BulkResult) -> None:
+    from tidelog_events.replies import Result
+
     for job_id, reason in result.skipped[:_SHOWN]:
         print_message(f"{job_id}: {reason}")
     if len(result.skipped) > _SHOWN:
         print_message(f"… and {result.changed + result.refused - _SHOWN:,} more")
-    if any(reason == "Duplicate" for _, reason in result.skipped):
+    if any(reason is Result.DUPLICATE for _, reason in result.skipped):
         print_message("Duplicate: the job has its copy already. For another one, raise --generation.")

@@ -167,6 +167,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "check": check.check,
         "workers": admin.workers,
         "retention": retention.retention,
+        "rewrap": encryption.rewrap,
         "rebuild": admin.rebuild,
         "move-log": move.move_log,
         "replay": admin.replay,

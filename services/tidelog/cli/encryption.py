@@ -1,4 +1,4 @@
-"""`erase`, and the option that gives a command the keys of an application."""
+"""`erase`, `rewrap`, and the option that gives a command the keys of an application."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import typer
 
-from tidelog.cli.console import print_result
-from tidelog.cli.exits import CommandFailed
+from tidelog.cli.console import print_json, print_line, print_message, print_result
+from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
 from tidelog.cli.loading import load_app
-from tidelog.cli.options import JsonOption, TimeoutOption
+from tidelog.cli.options import AppArgument, JsonOption, TimeoutOption
 from tidelog.cli.session import read_settings
+from tidelog.formatting import plural
+from tidelog.runtime.connections import open_projection
 
 if TYPE_CHECKING:
     from tidelog.app import App
     from tidelog.encryption import Encryption
     from tidelog.settings import Settings
-    from tidelog_events.record import JobRecord
-    from tidelog_events.steps import StepRecord
     from tidelog_projections.read.diagnostics import JobDiagnostics
 
 AppOption: TypeAlias = Annotated[
@@ -43,13 +43,12 @@ async def decrypted(
     found: JobDiagnostics, encryption: Encryption | None, settings: Settings
 ) -> JobDiagnostics:
     """A job with its values and its traceback decrypted, as far as the application has the keys."""
-    from tidelog.client.encrypting import open_key_store
-    from tidelog.encryption.cipher import Cipher
+    from tidelog.client.encrypting import open_cipher
 
-    if encryption is None:
-        return found
-    async with open_key_store(encryption, settings.postgres) as store:
-        readable = Cipher(encryption, store).readable
+    async with open_cipher(encryption, settings.postgres) as cipher:
+        if cipher is None:
+            return found
+        readable = cipher.readable
         if found.archived is not None:
             return replace(
                 found, archived=replace(found.archived, record=await readable(found.archived.record))
@@ -57,20 +56,6 @@ async def decrypted(
         return replace(
             found, job=await readable(found.job), last_error=await readable(found.last_error, found.job)
         )
-
-
-async def decrypted_steps(
-    steps: list[StepRecord], job: JobRecord | None, encryption: Encryption | None, settings: Settings
-) -> list[StepRecord]:
-    """The steps of a job, decrypted as far as the application has the keys."""
-    from tidelog.client.encrypting import open_key_store
-    from tidelog.encryption.cipher import Cipher
-
-    if encryption is None:
-        return steps
-    async with open_key_store(encryption, settings.postgres) as store:
-        cipher = Cipher(encryption, store)
-        return [await cipher.readable(step, job) for step in steps]
 
 
 async def erase(
@@ -95,3 +80,27 @@ async def erase(
                 "NotFound", f"There is no data key {data_key!r}, or it is erased already.{hint}"
             )
     print_result("Erased", {"data_key": data_key}, as_json=as_json)
+
+
+async def rewrap(target: AppArgument, as_json: JsonOption = False) -> None:
+    """Wrap all data keys with the application's current key, so that they no longer need an older one.
+
+    Safe to repeat, also while jobs run. Exits with 1 if the application lacks the key of a data key.
+    """
+    from tidelog.encryption.rotation import rewrap_all
+
+    app = load_app(target)
+    if app.encryption is None:
+        raise UsageError(f"{target} has no encryption, so it has no keys to wrap with.")
+    if app.encryption.store is not None:
+        raise UsageError(f"{target} has its own store for data keys. Pass each of them through Keys.rewrap.")
+    async with open_projection(app.settings) as projection:
+        done = await rewrap_all(projection, app.encryption.keys)
+    if as_json:
+        print_json(done)
+    else:
+        count = plural(done.rewrapped, "data key")
+        print_line(f"Rewrapped {count} with key {done.key}; {done.unchanged:,} had it already.")
+    if done.failed:
+        print_message(f"tidelog: {plural(done.failed, 'data key')} cannot be unwrapped: {done.error}.")
+        raise typer.Exit(ExitCode.FAILED)

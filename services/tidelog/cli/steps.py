@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from tidelog.cli.console import format_time, print_json, print_result, print_table, truncate
-from tidelog.cli.encryption import AppOption, decrypted_steps, settings_and_encryption
+from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.job import job_not_found
 from tidelog.cli.options import (
@@ -25,6 +25,7 @@ from tidelog.runtime.connections import open_client, open_projection
 async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption = False) -> None:
     """Show the steps, sleeps and signals that a job has recorded. With --app, they are decrypted."""
     from tidelog.client.checking import check_job_id
+    from tidelog.client.encrypting import open_cipher
     from tidelog_events.identity import queue_of
 
     settings, encryption = settings_and_encryption(app)
@@ -35,7 +36,9 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
         job = await projection.job(valid_id)
     if not found and job is None:
         raise job_not_found(valid_id)
-    found = await decrypted_steps(found, job, encryption, settings)
+    async with open_cipher(encryption, settings.postgres) as cipher:
+        if cipher is not None:
+            found = [await cipher.readable(step, job) for step in found]
     if as_json:
         print_json({"job_id": valid_id, "steps": found})
         return

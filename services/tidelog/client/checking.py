@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import datetime
 from functools import lru_cache
 from typing import Final, TypeVar
 
@@ -18,6 +19,7 @@ from tidelog_events.identity import (
     ScheduleId,
     queue_name,
 )
+from tidelog_events.instants import Instant, NotAnInstant, from_datetime
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import Invalid, parse_command
 
@@ -58,6 +60,16 @@ def check_data_key(name: str) -> str:
             "data_key", f"data_key must be a text of 1 to {MAX_DATA_KEY_CHARS} printable characters"
         )
     return name
+
+
+def check_time(option: str, moment: object) -> Instant:
+    """Check a time, which needs a time zone. Raises `TypeError` or `ValueError`."""
+    if not isinstance(moment, datetime):
+        raise TypeError(f"{option} is {moment!r}; it must be a datetime with a time zone")
+    try:
+        return from_datetime(moment)
+    except NotAnInstant as error:
+        raise ValueError(f"{option}: {error}") from None
 
 
 @lru_cache(maxsize=1_024)

@@ -34,6 +34,13 @@ async def open_key_store(encryption: Encryption | None, postgres: str) -> AsyncI
         await projection.close()
 
 
+@asynccontextmanager
+async def open_cipher(encryption: Encryption | None, postgres: str) -> AsyncIterator[Cipher | None]:
+    """The keys of an application, for code without a client. None without encryption."""
+    async with open_key_store(encryption, postgres) as store:
+        yield None if encryption is None else Cipher(encryption, store)
+
+
 async def encrypted_jobs(cipher: Cipher | None, jobs: Sequence[NewJob], timeout: float) -> Sequence[NewJob]:
     """The jobs as they are sent. Those that are encrypted already stay as they are.
 

@@ -10,7 +10,7 @@ from typing import Final, Literal, TypedDict, Unpack
 
 import msgspec
 
-from tidelog.client.checking import check_queue
+from tidelog.client.checking import check_queue, check_time
 from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_reply
 from tidelog.client.ids import new_id
@@ -18,13 +18,13 @@ from tidelog.client.newjob import TagLike, encoded_tags
 from tidelog.client.reading import Reads
 from tidelog.client.rerun import check_generation, rerun_all
 from tidelog.client.snapshot import BulkSnapshot
+from tidelog.encryption import KeyStore
 from tidelog.formatting import plural
 from tidelog_events import identity
 from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.commands import Cancel, Purge, Requeue
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, ScheduleId, WorkerId
-from tidelog_events.instants import Instant, NotAnInstant, from_datetime
 from tidelog_events.replies import Reply, Result
 from tidelog_events.spellings import in_seconds, parse_state
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
@@ -151,10 +151,11 @@ class JobList:
     ```
     """
 
-    def __init__(self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads) -> None:
+    def __init__(self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads, key_store: KeyStore) -> None:
         self._filters = filters
         self._dispatcher = dispatcher
         self._reads = reads
+        self._key_store = key_store
         self._partition = None if filters.queue is None else dispatcher.partition(filters.queue)
 
     async def __aiter__(self) -> AsyncIterator[JobSummary]:
@@ -293,6 +294,7 @@ class JobList:
                     results = await rerun_all(
                         self._dispatcher,
                         await self._reads.model(),
+                        self._key_store,
                         [job.job_id for job in jobs],
                         actor=actor,
                         generation=generation,
@@ -461,8 +463,8 @@ def read_filters(
         worker_id=None if worker_id is None else WorkerId(worker_id),
         failure_group=failure_group,
         retrying=retrying,
-        since=_instant("since", since),
-        until=_instant("until", until),
+        since=None if since is None else check_time("since", since),
+        until=None if until is None else check_time("until", until),
         order=JobOrder(order),
     )
 
@@ -481,10 +483,3 @@ def matching_tags(text: str) -> tuple[Tag, ...]:
         )
     pairs = [(text[: found.start()], text[found.end() :]) for found in re.finditer("=", text)]
     return (text, *(pair for pair in pairs if all(1 <= len(part) <= MAX_TAG_CHARS for part in pair)))
-
-
-def _instant(name: str, time: datetime | None) -> Instant | None:
-    try:
-        return None if time is None else from_datetime(time)
-    except NotAnInstant as error:
-        raise ValueError(f"{name}: {error}") from None

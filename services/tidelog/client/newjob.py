@@ -13,7 +13,7 @@ from typing import Final, Literal, TypeAlias, TypedDict, get_args
 
 from msgspec.structs import replace
 
-from tidelog.client.checking import check_command, check_data_key, check_queue
+from tidelog.client.checking import check_command, check_data_key, check_queue, check_time
 from tidelog.client.ids import new_id, now
 from tidelog.client.invalid import (
     InvalidCommand,
@@ -32,9 +32,7 @@ from tidelog_events.identity import DEFAULT_QUEUE, ClientId, CommandId, InvalidN
 from tidelog_events.instants import (
     MAX_SECONDS,
     Instant,
-    NotAnInstant,
     format_instant,
-    from_datetime,
     from_seconds,
     later,
 )
@@ -239,7 +237,7 @@ class NewJob:
         if order_key is not None or expires_in is not None:
             options |= {"order_key": order_key, "expires_in": in_seconds(expires_in)}
         if deadline is not None:
-            options["deadline"] = format_instant(_instant("deadline", deadline))
+            options["deadline"] = format_instant(check_time("deadline", deadline))
         due_time = due_instant(delay, due)
         if due_time is not None:
             options["due_time"] = format_instant(due_time)
@@ -392,22 +390,13 @@ def due_instant(delay: float | timedelta | None, due: datetime | None) -> Instan
     if delay is not None and due is not None:
         raise ValueError(f"both delay ({delay}) and due ({due}) are given; only one is possible")
     if due is not None:
-        return _instant("due", due)
+        return check_time("due", due)
     if delay is None:
         return None
     seconds = in_seconds(delay)
     if not 0 <= seconds <= MAX_SECONDS:  # false for NaN too
         raise ValueError(f"delay is {seconds} s; it must be 0 to {MAX_SECONDS} s")
     return later(now(), from_seconds(seconds))
-
-
-def _instant(option: str, moment: object) -> Instant:
-    if not isinstance(moment, datetime):
-        raise TypeError(f"{option} is {moment!r}; it must be a datetime with a time zone")
-    try:
-        return from_datetime(moment)
-    except NotAnInstant as error:
-        raise ValueError(f"{option}: {error}") from None
 
 
 def encoded_tags(tags: Sequence[TagLike]) -> list[Json]:

@@ -15,8 +15,11 @@ from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import Conflict, InvalidCommand, unexpected_reply
 from tidelog.client.ids import new_id, now
 from tidelog.client.reading import ReadModel
+from tidelog.encryption import KeyStore
+from tidelog.encryption.cipher import Cipher, find_erased
 from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
+from tidelog_events.causes import data_key_erased
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import CommandId, JobId
 from tidelog_events.jsontext import JsonBytes
@@ -30,25 +33,33 @@ _COPY: Final = re.compile(r"rerun-([0-9a-f]{32})-([0-9]{1,6})")
 _TAG: Final = "rerun_of"
 
 
-def copy_of(
-    job_id: str, job: JobRecord | None, *, actor: str | None, generation: int | None = None, bulk_id: str = ""
+async def checked_copy(
+    job: JobRecord, store: KeyStore, cipher: Cipher | None, *, actor: str | None, generation: int | None
 ) -> Enqueue:
     """The command that creates the copy of a job. By default its generation is the one after the job's.
 
     Raises:
         InvalidCommand: the job cannot be rerun.
+        KeyStoreUnavailable: it is not known whether its data key is erased.
     """
-    if job is None:
-        raise InvalidCommand("job_id", f"{job_id} does not exist, or was purged")
-    if (obstacle := _obstacle(job)) is not None:
-        raise InvalidCommand("job_id", f"{job_id} cannot be rerun: {obstacle}")
-    key = job_id.partition("/")[2]
+    obstacle = _obstacle(job)
+    if obstacle is None and (erased := await find_erased(store, cipher, {job.job_id: job.payload})):
+        obstacle = data_key_erased(erased[job.job_id])
+        if cipher is None:
+            obstacle += ". If the application has its own store for data keys, use its client, or --app"
+    if obstacle is not None:
+        raise InvalidCommand("job_id", f"{job.job_id} cannot be rerun: {obstacle}")
+    return _copy(job, actor, generation)
+
+
+def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: str = "") -> Enqueue:
+    key = job.job_id.partition("/")[2]
     options = {name: getattr(job, name) for name in JobSpec.__struct_fields__}
     if earlier := _COPY.fullmatch(key):
         origin, tags = earlier[1], tuple(job.tags)
     else:
         # An id is free again after a purge.
-        origin = blake2b(f"{job_id} {job.enqueued_at}".encode(), digest_size=16).hexdigest()
+        origin = blake2b(f"{job.job_id} {job.enqueued_at}".encode(), digest_size=16).hexdigest()
         tags = (*job.tags, (_TAG, key[:MAX_TAG_CHARS]))
     if generation is None:
         generation = 1 + (int(earlier[2]) if earlier else 0)
@@ -103,6 +114,7 @@ async def enqueue_copy(
 async def rerun_all(
     dispatcher: Dispatcher,
     model: ReadModel,
+    store: KeyStore,
     job_ids: Sequence[JobId],
     *,
     actor: str | None,
@@ -113,14 +125,13 @@ async def rerun_all(
 ) -> list[Result]:
     """Copy jobs. The result for each is that of its enqueue, or `Invalid` if it cannot be rerun.
 
-    A dry run knows `Duplicate` only for the copies that `model` has. Raises `ReplyTimeout`.
+    A dry run knows `Duplicate` only for the copies that `model` has. Raises `ReplyTimeout` or
+    `KeyStoreUnavailable`.
     """
     results = dict.fromkeys(job_ids, Result.INVALID)
-    copies: dict[JobId, Enqueue] = {}
-    for job_id in job_ids:
-        job = await model.job(job_id)
-        if job is not None and _obstacle(job) is None:
-            copies[job_id] = copy_of(job_id, job, actor=actor, generation=generation, bulk_id=bulk_id)
+    jobs = [job for job_id in job_ids if (job := await model.job(job_id)) and _obstacle(job) is None]
+    erased = await find_erased(store, dispatcher.cipher, {job.job_id: job.payload for job in jobs}, timeout)
+    copies = {job.job_id: _copy(job, actor, generation, bulk_id) for job in jobs if job.job_id not in erased}
     if dry_run:
         seen: set[JobId] = set()
         for job_id, copy in copies.items():
@@ -134,3 +145,10 @@ async def rerun_all(
         replies = await dispatcher.execute_all("rerun", list(oldest_first.values()), timeout)
         results |= {job_id: reply.result for job_id, reply in zip(oldest_first, replies, strict=True)}
     return list(results.values())
+
+
+def copy_of(job_id: str, job: JobRecord, *, actor: str | None, generation: int | None = None) -> Enqueue:
+    """As `checked_copy`, without asking the store of the data keys."""
+    if (obstacle := _obstacle(job)) is not None:
+        raise InvalidCommand("job_id", f"{job_id} cannot be rerun: {obstacle}")
+    return _copy(job, actor, generation)

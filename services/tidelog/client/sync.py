@@ -9,11 +9,13 @@ from types import TracebackType
 from typing import Protocol, Self, Unpack
 
 from tidelog.client.blocking import BlockingClient
-from tidelog.client.client import CancelResult, Client, SignalResult
+from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.job_query import BulkOptions, BulkResult, JobFilters
 from tidelog.client.job_request import JobRequest
 from tidelog.client.many import OnDuplicate
+from tidelog.client.methods.job_control import CancelResult
+from tidelog.client.methods.signalling import SignalResult
 from tidelog.client.newjob import JobOptions, NewJob
 from tidelog.client.schedule import Schedule
 from tidelog.client.workflow import Repair, Workflow
@@ -299,8 +301,8 @@ class SyncClient(BlockingClient):
             timeout: seconds to wait for Postgres, and then for the reply.
 
         Raises:
-            InvalidCommand: the job does not exist, has not ended, is a batch, has waited for a signal, or was
-                cancelled because a parent failed.
+            InvalidCommand: the job does not exist, has not ended, is a batch, has waited for a signal, was
+                cancelled because a parent failed, or its data key was erased.
             Conflict: another job has its `unique_key`.
             ProjectionBehind: as for `get`."""
         return self._call(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import is_dataclass
@@ -13,7 +13,7 @@ from dataclasses import replace as replace_fields
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from tidelog.encryption.envelope import KEY_BYTES, Envelope, Key, Place, Undecryptable
-from tidelog.encryption.keys import Encryption
+from tidelog.encryption.keys import Encryption, key_named, unwrap, wrap
 from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, PostgresKeyStore, asking
 from tidelog_events.causes import data_key_erased
 from tidelog_events.jsontext import JsonBytes
@@ -46,7 +46,7 @@ class DataKeyErased(Undecryptable):
     """The store has answered, and does not have the data key. No process can decrypt the value."""
 
 
-class _Cached(NamedTuple):
+class _CachedKey(NamedTuple):
     key: Key
     until: float
     erasure: object
@@ -68,14 +68,39 @@ async def erase(store: KeyStore, name: str, timeout: float = STORE_SECONDS) -> b
         _last_erasure = object()
 
 
+async def find_erased(
+    store: KeyStore, cipher: Cipher | None, values: Mapping[T, bytes], timeout: float = STORE_SECONDS
+) -> dict[T, str]:
+    """Those of the values whose data key is erased, with its name. Raises `KeyStoreUnavailable`.
+
+    Without the application's keys, an erased key cannot be told from a later one with the same name.
+    """
+    envelopes = {owner: found for owner, value in values.items() if (found := Envelope.parse(value))}
+    names = {owner: found.data_key for owner, found in envelopes.items() if found.data_key is not None}
+    if not names:
+        return {}
+    async with asking(store, timeout):
+        stored = await store.get(sorted(set(names.values())))
+
+    def is_erased(name: str, key_id: str) -> bool:
+        if name not in stored:
+            return True
+        with suppress(Undecryptable):
+            return cipher is not None and cipher.data_key(name, stored[name]).id != key_id
+        return False
+
+    return {owner: name for owner, name in names.items() if is_erased(name, envelopes[owner].key)}
+
+
 class Cipher:
     """The keys of an application on one event loop. Each method may raise `KeyStoreUnavailable`."""
 
     def __init__(self, encryption: Encryption, store: KeyStore) -> None:
         self.current = encryption.keys.current
-        self._encryption = encryption
+        self._keys = encryption.keys
+        self._cache_seconds = encryption.cache_seconds
         self._store = store
-        self._cache: OrderedDict[tuple[str, str], _Cached] = OrderedDict()
+        self._cache: OrderedDict[tuple[str, str], _CachedKey] = OrderedDict()
 
     async def keys_to_write(
         self, names: Iterable[str | None], timeout: float = STORE_SECONDS
@@ -95,20 +120,20 @@ class Cipher:
             found = dict(await self._store.get(wanted))
             if missing := [name for name in wanted if name not in found]:
                 await self._store.add(
-                    {name: self.current.encrypt(os.urandom(KEY_BYTES), _place_of(name)) for name in missing}
+                    {name: wrap(self._keys, name, os.urandom(KEY_BYTES)) for name in missing}
                 )
                 found |= await self._store.get(missing)  # another process may have been first
         for name in wanted:
             if name not in found:
                 raise KeyStoreUnavailable(f"The store does not have the data key {name} that was just added.")
-            keys[name] = self._unwrap(name, found[name])
+            keys[name] = self.data_key(name, found[name])
         return keys
 
     async def key_of(self, envelope: Envelope) -> Key:
         """The key that an envelope names. Raises `Undecryptable`, or its subclass `DataKeyErased`."""
         name = envelope.data_key
         if name is None:
-            return self._own_key(envelope, "it")
+            return key_named(self._keys, envelope, "it")
         now, erasure = time.monotonic(), _last_erasure  # before the store answers, which may take long
         while self._cache and (
             len(self._cache) > _MAX_CACHED or next(iter(self._cache.values())).until <= now
@@ -120,10 +145,10 @@ class Cipher:
         self._cache.pop((name, envelope.key), None)
         async with asking(self._store, STORE_SECONDS):
             wrapped = (await self._store.get([name])).get(name)
-        key = None if wrapped is None else self._unwrap(name, wrapped)
+        key = None if wrapped is None else self.data_key(name, wrapped)
         if key is None or key.id != envelope.key:
             raise DataKeyErased(data_key_erased(name))
-        self._cache[name, key.id] = _Cached(key, now + self._encryption.cache_seconds, erasure)
+        self._cache[name, key.id] = _CachedKey(key, now + self._cache_seconds, erasure)
         return key
 
     async def readable(self, row: T, job: object = None) -> T:
@@ -150,18 +175,9 @@ class Cipher:
             setattr(result, name, value)
         return result
 
-    def _own_key(self, envelope: Envelope, what: str) -> Key:
-        key = self._encryption.keys.by_id.get(envelope.key)
-        if key is None:
-            raise Undecryptable(f"{what} is encrypted with {envelope.key_name}, which this process lacks")
-        return key
-
-    def _unwrap(self, name: str, wrapped: bytes) -> Key:
-        envelope = Envelope.parse(wrapped)
-        if envelope is None:
-            raise Undecryptable(f"the data key {name!r} is damaged in its store")
-        key = self._own_key(envelope, f"the data key {name!r}")
-        return Key.for_data(name, key.decrypt(envelope, _place_of(name)))
+    def data_key(self, name: str, wrapped: bytes) -> Key:
+        """A data key from its store. Raises `Undecryptable`."""
+        return Key.for_data(name, unwrap(self._keys, name, wrapped)[1])
 
 
 def place_of_step(step: StepValue | StepRecorded, queue: str, wire_name: str) -> Place:
@@ -177,7 +193,3 @@ def _place_in(row: object, field: str, queue: str, wire_name: str) -> Place:
     return (
         Place("signal", queue) if isinstance(row, Signalled | JobSignal) else Place(field, queue, wire_name)
     )
-
-
-def _place_of(data_key: str) -> Place:
-    return Place(f"data_key:{data_key}")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from tidelog.encryption.envelope import KEY_BYTES, KEY_ID, Key
+from tidelog.encryption.envelope import KEY_BYTES, KEY_ID, Envelope, Key, Place, Undecryptable
 from tidelog.encryption.stores import KeyStore
 from tidelog_events.spellings import in_seconds
 
@@ -48,8 +48,42 @@ class Keys:
             raise ModuleNotFoundError(message, name=error.name) from None
         self.current = self.by_id[current]
 
+    def rewrap(self, name: str, wrapped: bytes) -> bytes:
+        """A data key from a `KeyStore`, wrapped with the current key. The same bytes if it is already.
+
+        `tidelog rewrap` does this for the default store. Replace the key in your own only if it still has the
+        old value, or an erased key could come back.
+
+        Raises:
+            TidelogError: the key that it is wrapped with is not among these, or it is damaged.
+        """
+        key, secret = unwrap(self, name, wrapped)
+        return wrapped if key is self.current else wrap(self, name, secret)
+
     def __repr__(self) -> str:
         return f"Keys({list(self.by_id)}, current={self.current.id!r})"
+
+
+def key_named(keys: Keys, envelope: Envelope, what: str) -> Key:
+    """The application's key that an envelope names. Raises `Undecryptable`."""
+    key = keys.by_id.get(envelope.key)
+    if key is None:
+        raise Undecryptable(f"{what} is encrypted with {envelope.key_name}, which this process lacks")
+    return key
+
+
+def wrap(keys: Keys, name: str, secret: bytes) -> bytes:
+    """A data key as its store gets it."""
+    return keys.current.encrypt(secret, Place(f"data_key:{name}"))
+
+
+def unwrap(keys: Keys, name: str, wrapped: bytes) -> tuple[Key, bytes]:
+    """The key that a data key is wrapped with, and the data key. Raises `Undecryptable`."""
+    envelope = Envelope.parse(wrapped)
+    if envelope is None:
+        raise Undecryptable(f"the data key {name!r} is damaged in its store")
+    key = key_named(keys, envelope, f"the data key {name!r}")
+    return key, key.decrypt(envelope, Place(f"data_key:{name}"))
 
 
 class Encryption:

@@ -270,7 +270,8 @@ class Connections:
 
     @asynccontextmanager
     async def _open_client(self) -> AsyncIterator[Client]:
-        async with Client.open(await self.log(), self.settings.topics, projection=self.projection) as client:
+        log, topics = await self.log(), self.settings.topics
+        async with Client.open(log, topics, projection=self.projection, key_store=self.key_store) as client:
             yield client
 
     @asynccontextmanager

@@ -8,8 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
-from tidelog.client.encrypting import open_key_store
-from tidelog.encryption.cipher import Cipher
+from tidelog.client.encrypting import open_cipher
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.observer import Observer, ObserverSettings, run_observer
 from tidelog.observer.offsets import start_offsets
@@ -53,10 +52,7 @@ async def open_observers(
 async def _open_observer(
     settings: Settings, definition: ObserverDefinition, grace_seconds: float, *, metrics_enabled: bool
 ) -> AsyncIterator[Role]:
-
-    encryption = definition.encryption
-    async with open_log(settings) as log, open_key_store(encryption, settings.postgres) as store:
-        cipher = None if encryption is None else Cipher(encryption, store)
+    async with open_log(settings) as log, open_cipher(definition.encryption, settings.postgres) as cipher:
         await require_topics(log, settings.topics)
         starts = await start_offsets(log, settings.topics.transitions, definition.start)
         logger.info("Observer %s started. Log: %s.", definition.observer_id, log.address)

@@ -1,0 +1,231 @@
+"""The methods of `Client` for enqueues."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from datetime import timedelta
+from functools import partial
+from typing import Unpack
+
+from tidelog.client.batch import Batch
+from tidelog.client.checking import (
+    check_job_id,
+)
+from tidelog.client.encrypting import encrypted_jobs
+from tidelog.client.errors import (
+    DEFAULT_TIMEOUT,
+)
+from tidelog.client.job_request import JobRequest
+from tidelog.client.many import (
+    OnDuplicate,
+    check_on_duplicate,
+    submit_many,
+    submit_one,
+    without_blocking,
+)
+from tidelog.client.methods.base import ClientBase
+from tidelog.client.newjob import JobOptions, NewJob, new_job
+from tidelog_events.commands import (
+    CloseBatch,
+)
+from tidelog_events.identity import (
+    NO_SEQUENCE,
+)
+from tidelog_events.identity import Sequence as EventSequence
+from tidelog_events.record import JobRecord
+from tidelog_events.replies import Result
+from tidelog_events.spellings import in_seconds
+
+
+class EnqueueMethods(ClientBase):
+    """Enqueues jobs and batches."""
+
+    async def enqueue(
+        self,
+        job: JobRequest | NewJob | str,
+        payload: object = None,
+        *,
+        on_duplicate: OnDuplicate = "return",
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+        **options: Unpack[JobOptions],
+    ) -> str:
+        """Enqueue a job. Returns its id once an engine has accepted it.
+
+        Args:
+            job: what `handler.job(...)` returned, a `NewJob`, or a wire name if the handler lives elsewhere.
+            payload: any JSON value. Only with a wire name.
+            on_duplicate: if a job with this id exists, `"return"` its id or `"raise"` `Duplicate`. The
+                existing job may have ended, and may have another payload. If it has failed, a warning is
+                logged.
+            timeout: seconds to wait for the reply.
+            options: those of `NewJob`: queue, key, delay, due, parents, mode, tags, retry, trace_context,
+                workflow_id, priority, signal, concurrency_key, unique_key, on_conflict, batch, member_of,
+                order_key, expires_in, deadline, data_key, actor, command_id.
+
+        Raises:
+            InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job was rejected, in most
+                cases before it was sent.
+            Duplicate: the job exists, and `on_duplicate` is `"raise"`.
+            UnknownParent: a parent does not exist.
+            Conflict: another job has the `unique_key`.
+            BatchNotOpen: the batch in `member_of` was closed or cancelled, or does not exist.
+            ReplyTimeout: no engine replied. It is safe to repeat the call with its `command_id` and key.
+            ValueError: the options contradict each other, or a time has no time zone.
+        """
+        timeout = in_seconds(timeout)
+        check_on_duplicate(on_duplicate)
+        new = new_job(job, payload, options)
+        return await submit_one(self._dispatcher.enqueue, new, timeout, on_duplicate)
+
+    async def send(
+        self,
+        job: JobRequest | NewJob | str,
+        payload: object = None,
+        *,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+        **options: Unpack[JobOptions],
+    ) -> str:
+        """Send a job. Returns its id once the log has it, without waiting for an engine.
+
+        Takes the arguments of `enqueue`. If an engine rejects the job, for example because a parent does
+        not exist, the caller is not notified.
+
+        Raises:
+            SendUnconfirmed: the log did not confirm in time. It is safe to repeat the call with its
+                `command_id` and key.
+        """
+        timeout = in_seconds(timeout)
+        return await submit_one(self._dispatcher.send, new_job(job, payload, options), timeout)
+
+    async def send_many(
+        self, jobs: Iterable[JobRequest | NewJob], *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> list[str]:
+        """Send many jobs. Returns their ids in input order, once the log has all of them.
+
+        This is the fastest way to enqueue, for example for an import. As with `send`, the caller is not
+        notified if an engine rejects a job.
+
+        Args:
+            jobs: as for `enqueue_many`. A job whose parent is on another queue may be rejected.
+            timeout: seconds without any progress after which the call ends.
+
+        Raises:
+            BatchIncomplete: the log did not confirm some jobs; it has the result of each. It is safe to
+                repeat the call with the same `NewJob`s.
+        """
+        timeout = in_seconds(timeout)
+        given = [job if isinstance(job, NewJob) else NewJob(job) async for job in without_blocking(jobs)]
+        return await submit_many(self._dispatcher.send, given, timeout, together=True)
+
+    async def enqueue_many(
+        self,
+        jobs: Iterable[JobRequest | NewJob],
+        *,
+        atomic: bool = False,
+        on_duplicate: OnDuplicate = "return",
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> list[str]:
+        """Enqueue many jobs, and return their ids in input order.
+
+        Jobs can have other jobs of the batch as parents, on any queue. Each generation of parents takes one
+        round trip. Of several jobs with the same id only the first is enqueued.
+
+        Args:
+            jobs: what `handler.job(...)` returned, or `NewJob`s for jobs with options.
+            atomic: write all jobs to the log in one transaction. At most 10,000 jobs and 16 MiB. It takes
+                one round trip. Engines still accept or reject each job separately.
+            on_duplicate: as for `enqueue`. With `"raise"`, `BatchIncomplete` has a `Duplicate` for each job
+                that exists, and the others are enqueued.
+            timeout: seconds without any reply after which the call ends.
+
+        Raises:
+            BatchIncomplete: some jobs were rejected or had no reply; it has the result of each. It is safe to
+                repeat the call with the same `NewJob`s.
+            BatchTooLarge: over the limits of `atomic`. Nothing was sent.
+            BatchUnconfirmed: with `atomic`, the log did not confirm. It has all of the jobs or none.
+            InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: a job is malformed. Nothing was
+                sent.
+            UnknownParent: the jobs have a circular dependency. Nothing was sent.
+            ValueError: two jobs have the same `command_id`. Nothing was sent.
+        """
+        timeout = in_seconds(timeout)
+        check_on_duplicate(on_duplicate)
+        given = [job if isinstance(job, NewJob) else NewJob(job) async for job in without_blocking(jobs)]
+        encrypted = await encrypted_jobs(self.cipher, given, timeout)  # all, before the first one is sent
+        enqueue = partial(self._dispatcher.enqueue, atomic=atomic)
+        return await submit_many(enqueue, encrypted, timeout, on_duplicate, together=atomic)
+
+    def batch(
+        self,
+        job: JobRequest | str,
+        payload: object = None,
+        *,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+        **options: Unpack[JobOptions],
+    ) -> Batch:
+        """Enqueue a job that runs after any number of other jobs, its members.
+
+        The members belong to the queue of this job. They may start at once.
+
+            async with client.batch(report.job(day="2026-12-17")) as batch:
+                await batch.enqueue_many(resize.job(image=image) for image in images)
+
+        Args:
+            job: as for `enqueue`.
+            payload: as for `enqueue`.
+            timeout: seconds to wait for each reply.
+            options: those of `enqueue`, without `parents` and `signal`. With the default `mode`, the job is
+                cancelled if a member does not succeed. With a `key`, the block can be repeated.
+        """
+        timeout = in_seconds(timeout)
+        new = new_job(job, payload, {**options, "batch": True})
+        return Batch(self._dispatcher, new.job_id, new, timeout)
+
+    def continue_batch(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Batch:
+        """Add members to an open batch, and close it at the end of the block, as `batch` does."""
+        timeout = in_seconds(timeout)
+        return Batch(self._dispatcher, check_job_id(job_id), None, timeout)
+
+    async def members(
+        self, batch_id: str, *, sequence: int | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> AsyncIterator[JobRecord]:
+        """Read the members of a batch from Postgres, in the order of their enqueues. Reads 500 at a time.
+
+        Args:
+            batch_id: the batch. There are no members if it does not exist.
+            sequence: an event of the batch, such as its `lease`, that Postgres must have first.
+            timeout: seconds to wait for this event.
+
+        Raises:
+            ProjectionBehind: as for `get`.
+        """
+        timeout = in_seconds(timeout)
+        known = check_job_id(batch_id)
+        needed = NO_SEQUENCE if sequence is None else EventSequence(sequence)
+        after = NO_SEQUENCE
+        while True:
+            model = await self._reads.current(self._partition_of(known), timeout, needed)
+            batch = await model.job(known)
+            if batch is None or not (page := await model.members(batch, after=after)):
+                return
+            for member in page:
+                yield await self._readable(member)
+            after = page[-1].enqueue_sequence
+
+    async def close_batch(
+        self,
+        job_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Accept no more members in a batch. It runs when all have ended. Takes the arguments of `cancel`.
+
+        Raises:
+            NotOpen: the job is not an open batch.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            CloseBatch, job_id, timeout, Result.CLOSED, actor=actor, command_id=command_id
+        )

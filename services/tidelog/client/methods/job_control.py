@@ -1,0 +1,322 @@
+"""The methods of `Client` for single jobs."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import Literal, TypeAlias, cast, get_args
+
+from tidelog.client.checking import (
+    check_data_key,
+    check_job_id,
+)
+from tidelog.client.errors import (
+    DEFAULT_TIMEOUT,
+    Duplicate,
+    InvalidCommand,
+)
+from tidelog.client.many import (
+    OnDuplicate,
+    check_on_duplicate,
+)
+from tidelog.client.methods.base import ClientBase
+from tidelog.client.newjob import due_instant
+from tidelog.client.rerun import checked_copy, enqueue_copy
+from tidelog.encryption.cipher import erase
+from tidelog_events.commands import (
+    Cancel,
+    PauseJob,
+    Purge,
+    Requeue,
+    Reschedule,
+    ResumeJob,
+    Revive,
+    Skip,
+)
+from tidelog_events.instants import format_instant
+from tidelog_events.replies import Result
+from tidelog_events.spellings import in_seconds
+
+CancelResult: TypeAlias = Literal[Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED]
+
+
+class JobMethods(ClientBase):
+    """Changes single jobs."""
+
+    async def cancel(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> CancelResult:
+        """Cancel a job. A running job is asked to stop.
+
+        Args:
+            job_id: the job.
+            if_version: the `version` of the job's record. If the job has changed since, the command has no
+                effect.
+            actor: who cancels it. Stored as the job's terminal cause.
+            command_id: identifies this call. Random by default.
+            timeout: seconds to wait for the reply.
+
+        Returns:
+            `CancelledImmediately`, or `CancellationRequested` if the job is running.
+
+        Raises:
+            NotCancellable: the job has already ended or does not exist.
+            JobChanged: the job has another version than `if_version`.
+        """
+        timeout = in_seconds(timeout)
+        reply = await self._dispatcher.control(
+            Cancel,
+            job_id,
+            timeout,
+            *get_args(CancelResult),
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
+        )
+        return cast("CancelResult", reply.result)
+
+    async def requeue(
+        self,
+        job_id: str,
+        *,
+        from_step: str | None = None,
+        fresh: bool = False,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Run a dead-lettered or quarantined job again, now. Takes the arguments of `cancel`.
+
+        It keeps its steps and its cursor. `from_step` drops that step, those that were recorded after it, and
+        the cursor. `fresh` drops all.
+
+        Raises:
+            NotRequeueable: the job is in another state, does not exist, or has no such step.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            Requeue,
+            job_id,
+            timeout,
+            Result.REQUEUED,
+            from_step=from_step,
+            fresh=fresh,
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
+        )
+
+    async def rerun(
+        self,
+        job_id: str,
+        *,
+        generation: int | None = None,
+        dry_run: bool = False,
+        on_duplicate: OnDuplicate = "return",
+        actor: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> str:
+        """Enqueue a copy of a job that has ended, for example because a bug made it succeed. Returns its id.
+
+        The copy has the job's payload and options, and no parents. It is safe to repeat the call.
+
+        Args:
+            job_id: the job.
+            generation: each original job gets one copy with this number. By default 1, or, if the job is a
+                copy itself, the next number.
+            dry_run: only check the job, and return the id that its copy would have.
+            on_duplicate: if that copy exists, `"return"` its id or `"raise"` `Duplicate`.
+            actor: who does it.
+            timeout: seconds to wait for Postgres, and then for the reply.
+
+        Raises:
+            InvalidCommand: the job does not exist, has not ended, is a batch, has waited for a signal, was
+                cancelled because a parent failed, or its data key was erased.
+            Conflict: another job has its `unique_key`.
+            ProjectionBehind: as for `get`.
+        """
+        timeout = in_seconds(timeout)
+        check_on_duplicate(on_duplicate)
+        known = check_job_id(job_id)
+        model = await self._reads.current(self._partition_of(known), timeout)
+        if (job := await model.job(known)) is None:
+            raise InvalidCommand("job_id", f"{known} does not exist, or was purged")
+        copy = await checked_copy(job, self._key_store, self.cipher, actor=actor, generation=generation)
+        is_new = await enqueue_copy(self._dispatcher, model, copy, dry_run=dry_run, timeout=timeout)
+        if not is_new and on_duplicate == "raise":
+            raise Duplicate(str(copy.job_id))
+        return str(copy.job_id)
+
+    async def revive(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Make a job wait again that was cancelled because a parent, or a member of its batch, failed.
+
+        First requeue the parents that failed, and revive those that were cancelled. Members of a batch can
+        also follow later. Takes the arguments of `cancel`.
+
+        Raises:
+            NotRevivable: the job was cancelled for another reason, its parents would cancel it again, its
+                `unique_key` is taken, or the job, a parent or a failed member does not exist.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            Revive, job_id, timeout, Result.REVIVED, actor=actor, command_id=command_id, if_version=if_version
+        )
+
+    async def pause_job(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Do not start a job until it is resumed. Takes the arguments of `cancel`.
+
+        Raises:
+            NotPausable: the job is running, has ended or does not exist.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            PauseJob,
+            job_id,
+            timeout,
+            Result.PAUSED,
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
+        )
+
+    async def resume_job(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """End the pause of a job. Takes the arguments of `cancel`.
+
+        Raises:
+            NotPaused: the job is not paused or does not exist.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            ResumeJob,
+            job_id,
+            timeout,
+            Result.RESUMED,
+            actor=actor,
+            command_id=command_id,
+            if_version=if_version,
+        )
+
+    async def reschedule(
+        self,
+        job_id: str,
+        *,
+        delay: float | timedelta | None = None,
+        due: datetime | None = None,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Change when a job is due. Takes `delay` and `due` as `enqueue` does, and the arguments of `cancel`.
+
+        Raises:
+            NotReschedulable: the job is running, has ended or does not exist, or the time is not before its
+                deadline.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        due_time = due_instant(delay, due)
+        await self._dispatcher.control(
+            Reschedule,
+            job_id,
+            timeout,
+            Result.RESCHEDULED,
+            actor=actor,
+            command_id=command_id,
+            due_time=None if due_time is None else format_instant(due_time),
+            if_version=if_version,
+        )
+
+    async def skip(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Let the later jobs with the same `order_key` run, although this one has failed for good.
+
+        The job keeps its state. If it is requeued later, it goes to the end. Takes the arguments of `cancel`.
+
+        Raises:
+            NotSkippable: the job does not stop its order key, or does not exist.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            Skip, job_id, timeout, Result.SKIPPED, actor=actor, command_id=command_id, if_version=if_version
+        )
+
+    async def purge(
+        self,
+        job_id: str,
+        *,
+        if_version: int | None = None,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Delete a job that has ended, before its retention time is over. Takes the arguments of `cancel`.
+
+        If a job that has not ended depends on it, it is deleted when that one has ended. The log keeps its
+        events, with payload, output and errors, until its own retention ends (`tidelog retention`). To make
+        them unreadable, use `erase`.
+
+        Raises:
+            NotPurgeable: the job has not ended or does not exist.
+            JobChanged: as for `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        await self._dispatcher.control(
+            Purge, job_id, timeout, Result.PURGED, actor=actor, command_id=command_id, if_version=if_version
+        )
+
+    async def erase(self, data_key: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> bool:
+        """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
+
+        Its jobs that still wait are quarantined when they are due. Other processes may use the key for as
+        long as `Encryption(cache=...)` says. A later job with this `data_key` gets a new key.
+
+        Returns:
+            Whether there was such a key.
+
+        Raises:
+            KeyStoreUnavailable: the key may still exist. Repeat the call.
+        """
+        return await erase(self._key_store, check_data_key(data_key), in_seconds(timeout))

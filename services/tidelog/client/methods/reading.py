@@ -1,0 +1,136 @@
+"""The methods of `Client` for reads."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Unpack
+
+from tidelog.client.checking import (
+    check_job_id,
+    check_queue,
+    check_schedule_id,
+)
+from tidelog.client.errors import (
+    DEFAULT_TIMEOUT,
+    NoProjection,
+    WaitTimeout,
+)
+from tidelog.client.job_query import JobFilters, JobList, read_filters
+from tidelog.client.methods.base import ClientBase
+from tidelog.why import Timeline, Why
+from tidelog_events.jsontext import loads
+from tidelog_events.record import JobRecord
+from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.spellings import in_seconds
+from tidelog_events.steps import JobStep
+from tidelog_projections.read.jobs import JobFilter
+
+
+class ReadMethods(ClientBase):
+    """Reads and explains jobs, and reads schedules."""
+
+    async def get(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord | None:
+        """Read a job from Postgres. None if it does not exist.
+
+        The result includes the effects of this client's earlier commands that got a reply. `send` and
+        `send_many` get none, so their jobs may still be missing; `wait` waits for them.
+
+        Raises:
+            ProjectionBehind: Postgres did not show these effects within `timeout` seconds.
+        """
+        timeout = in_seconds(timeout)
+        known = check_job_id(job_id)
+        record = await (await self._reads.current(self._partition_of(known), timeout)).job(known)
+        return None if record is None else await self._readable(record)
+
+    async def steps(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> list[JobStep]:
+        """Read the steps, sleeps and signals of a job, as `get` reads a job, in the order of recording."""
+        timeout = in_seconds(timeout)
+        known = check_job_id(job_id)
+        model = await self._reads.current(self._partition_of(known), timeout)
+        found = await model.steps(known)
+        if self.cipher is not None and (job := await model.job(known)) is not None:
+            found = [await self.cipher.readable(step, job) for step in found]
+        return [JobStep(step.name, step.kind, loads(step.value), step.attempt, step.at) for step in found]
+
+    async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
+        """Wait until a job has ended, successfully or not: check its `state`.
+
+        Raises:
+            WaitTimeout: the job did not end within `timeout` seconds, or is not in Postgres.
+            ProjectionBehind: as for `get`.
+        """
+        timeout = in_seconds(timeout)
+        known = check_job_id(job_id)
+        # Without catching up, a job that this client has just requeued would still look ended.
+        left = await self._reads.catch_up(self._partition_of(known), timeout)
+        model = await self._reads.model()
+        if (ended := await model.wait_terminal(known, timeout=left)) is not None:
+            return await self._readable(ended)
+        record = await model.job(known)
+        raise WaitTimeout(known, timeout, None if record is None else await self._readable(record))
+
+    async def why(self, job_id: str) -> Why:
+        """Explain why a job is not running. The most important reason comes first.
+
+        Reads Postgres and the log, which takes a few seconds at most.
+
+        Raises:
+            LogUnavailable, ProjectionUnavailable: one of them does not respond.
+            NoProjection: the client was opened without Postgres.
+        """
+        known = check_job_id(job_id)
+        if self._explain is None:
+            raise NoProjection("`why` needs a log and Postgres, and this client was opened without them.")
+        return await self._explain(known)
+
+    async def timeline(self, job_id: str) -> Timeline | None:
+        """Explain why a job was late: where its time went, until its end or now. None if it does not exist.
+
+        Reads Postgres, and the log for at most 10 seconds.
+
+        Raises:
+            LogUnavailable, ProjectionUnavailable, NoProjection: as for `why`.
+        """
+        return await self._timeline(check_job_id(job_id))
+
+    def jobs(self, wanted: JobFilter | None = None, /, **filters: Unpack[JobFilters]) -> JobList:
+        """The jobs that match all of these filters: to list them, or to apply an action to all of them.
+
+        Args:
+            wanted: all filters as one object, for programs that build it themselves.
+            states: jobs in one of these states.
+            queue, wire_name, workflow_id, schedule_id: jobs with this value.
+            tags: jobs with one of these tags.
+            member_of: the members of this batch.
+            worker_id: jobs that this worker runs.
+            failure_group: jobs that failed for the same reason as the one with this `failure_group`.
+            retrying: jobs whose last attempt failed and that get another one.
+            since, until: from when, and before when, jobs are due, were started or ended, by their state.
+            order: `"latest"` of these times first, or `"earliest"`.
+
+        Raises:
+            InvalidCommand: the name of the queue or a tag is malformed.
+            ValueError: a state does not exist, or a time has no time zone.
+        """
+        return JobList(wanted or read_filters(**filters), self._dispatcher, self._reads, self._key_store)
+
+    async def schedule(
+        self, schedule_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> ScheduleView | None:
+        """Read a schedule from Postgres, as `get` reads a job."""
+        timeout = in_seconds(timeout)
+        known = check_schedule_id(schedule_id)
+        view = await (await self._reads.current(self._partition_of(known), timeout)).schedule(known)
+        return None if view is None else await self._readable(view)
+
+    async def schedules(
+        self, queue: str | None = None, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> list[ScheduleView]:
+        """Read the schedules of one queue or of all, ordered by id, as `get` reads a job."""
+        timeout = in_seconds(timeout)
+        known = None if queue is None else check_queue(queue)
+        model = await self._reads.current(
+            None if known is None else self._dispatcher.partition(known), timeout
+        )
+        return [await self._readable(view) for view in await model.schedules(known)]

@@ -1,0 +1,125 @@
+"""The methods of `Client` for schedules."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from tidelog.client.checking import (
+    check_command,
+)
+from tidelog.client.encrypting import encrypted_schedule
+from tidelog.client.errors import (
+    DEFAULT_TIMEOUT,
+    ScheduleNotFound,
+    unexpected_reply,
+)
+from tidelog.client.methods.base import ClientBase
+from tidelog.client.schedule import Schedule
+from tidelog_events.commands import (
+    PauseSchedule,
+    RemoveSchedule,
+    ResumeSchedule,
+    TriggerSchedule,
+)
+from tidelog_events.replies import Result, TriggerReply
+from tidelog_events.spellings import in_seconds
+
+
+class ScheduleMethods(ClientBase):
+    """Creates and changes schedules."""
+
+    async def put_schedule(
+        self,
+        schedule: Schedule,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Create a schedule, or replace the one with the same id.
+
+        Nothing changes if the schedule exists with the same definition. Ticks that the old definition missed
+        are handled by its `catch_up` first. Takes the options of `cancel`.
+        """
+        timeout = in_seconds(timeout)
+        command = schedule.command(actor=actor, command_id=command_id)
+        command = encrypted_schedule(self.cipher, command, has_secrets=schedule.has_secrets)
+        await self._dispatcher.expect(command, f"put of schedule {schedule.schedule_id}", timeout, Result.OK)
+
+    async def remove_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Remove a schedule. The jobs that it has enqueued stay. Takes the options of `cancel`.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist.
+        """
+        timeout = in_seconds(timeout)
+        command = check_command(RemoveSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
+        await self._dispatcher.expect(command, f"removal of schedule {schedule_id}", timeout, Result.OK)
+
+    async def pause_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """Skip the ticks of a schedule until it is resumed. Takes the options of `cancel`.
+
+        It can still be triggered, and stays paused when it is put again.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist.
+        """
+        timeout = in_seconds(timeout)
+        command = check_command(PauseSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
+        await self._dispatcher.expect(command, f"pause of schedule {schedule_id}", timeout, Result.OK)
+
+    async def resume_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> None:
+        """End the pause of a schedule. Skipped ticks are not made up for. Takes the options of `cancel`.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist.
+        """
+        timeout = in_seconds(timeout)
+        command = check_command(ResumeSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
+        await self._dispatcher.expect(command, f"resume of schedule {schedule_id}", timeout, Result.OK)
+
+    async def trigger_schedule(
+        self,
+        schedule_id: str,
+        *,
+        actor: str | None = None,
+        command_id: str | None = None,
+        timeout: float | timedelta = DEFAULT_TIMEOUT,
+    ) -> str:
+        """Enqueue a job of a schedule now, in addition to its ticks, and return the job's id.
+
+        Repeating the call with the same `command_id` returns the same job. Takes the options of `cancel`.
+
+        Raises:
+            ScheduleNotFound: the schedule does not exist.
+        """
+        timeout = in_seconds(timeout)
+        command = check_command(TriggerSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
+        what = f"trigger of schedule {schedule_id}"
+        reply = await self._dispatcher.execute(command, what, timeout, repeat=True)
+        if reply.result is Result.SCHEDULE_NOT_FOUND:
+            raise ScheduleNotFound(schedule_id)
+        if isinstance(reply, TriggerReply) and reply.job_id is not None:
+            return reply.job_id
+        raise unexpected_reply(reply, what)

@@ -1,0 +1,119 @@
+"""The methods of `Client` for workflows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import timedelta
+from functools import partial
+
+from tidelog.client.errors import (
+    DEFAULT_TIMEOUT,
+    WITHOUT_EFFECT,
+)
+from tidelog.client.many import (
+    generations,
+    submit_many,
+)
+from tidelog.client.methods.base import ClientBase
+from tidelog.client.workflow import Repair, Workflow
+from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.commands import (
+    Cancel,
+    Requeue,
+    Revive,
+)
+from tidelog_events.spellings import in_seconds
+from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
+from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord
+
+
+class WorkflowMethods(ClientBase):
+    """Starts, reads, cancels and repairs workflows."""
+
+    async def start_workflow(
+        self, workflow: Workflow, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> str:
+        """Enqueue all steps of a workflow, or none. Returns its id.
+
+        If a workflow with the same name and `key` was started before, its steps stay as they are.
+
+        Raises:
+            BatchTooLarge: more than 10,000 steps or 16 MiB. Nothing was sent.
+            BatchIncomplete, BatchUnconfirmed: as for `enqueue_many`. It is safe to repeat the call.
+        """
+        timeout = in_seconds(timeout)
+        enqueue = partial(self._dispatcher.enqueue, atomic=True, closing=workflow.batches)
+        await submit_many(enqueue, workflow.jobs, timeout, together=True)
+        return workflow.id
+
+    async def workflow(
+        self, workflow_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> WorkflowRecord | None:
+        """Read a workflow from Postgres, as `get` reads a job. None if it has no jobs, or all were purged."""
+        timeout = in_seconds(timeout)
+        return await (await self._reads.current(None, timeout)).workflow(workflow_id)
+
+    async def cancel_workflow(
+        self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> list[str]:
+        """Cancel all jobs of a workflow that have not ended, and ask running ones to stop. Returns their ids.
+
+        Raises:
+            ReplyTimeout: it is safe to repeat the call.
+        """
+        timeout = in_seconds(timeout)
+        cancelled: list[str] = []
+        while True:  # a job that succeeds in the meantime may start others
+            live = await (await self._reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES)
+            jobs = [job for job in reversed(live) if not job.cancel_requested]
+            if not jobs:
+                return cancelled
+            # Children first, because the end of a parent may let them run.
+            cancelled += await self._control_steps(Cancel, jobs, actor, timeout)
+
+    async def repair_workflow(
+        self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> Repair:
+        """Continue a workflow where it broke, after the cause was fixed.
+
+        Requeues the jobs that are DeadLettered or Quarantined, and revives those that were cancelled because
+        of them. Jobs that have succeeded do not run again. If the call is interrupted, repeat it.
+
+        Raises:
+            ReplyTimeout: it is safe to repeat the call.
+        """
+        timeout = in_seconds(timeout)
+        model = await self._reads.current(None, timeout)
+        ended = await model.workflow_jobs(workflow_id, REQUEUEABLE_STATES | {JobState.CANCELLED})
+        cancelled = [
+            (job, CancelCause.parse(job.terminal_cause).kind)
+            for job in ended
+            if job.state is JobState.CANCELLED
+        ]
+        # Batches come first, so that their members can add follow-ups to them.
+        batches = [job for job, kind in cancelled if kind is CancelKind.MEMBER_FAILURE]
+        revived = await self._control_steps(Revive, batches, actor, timeout)
+        failed = [job for job in ended if job.state in REQUEUEABLE_STATES]
+        requeued = await self._control_steps(Requeue, failed, actor, timeout)
+        children: dict[str, WorkflowJob] = {
+            job.job_id: job for job, kind in cancelled if kind is CancelKind.PARENT_FAILURE
+        }
+        for generation in generations(children):
+            revived += await self._control_steps(Revive, generation, actor, timeout)
+        return Repair(requeued, revived)
+
+    async def _control_steps(
+        self,
+        cls: type[Cancel | Requeue | Revive],
+        jobs: Iterable[WorkflowJob],
+        actor: str | None,
+        timeout: float,
+    ) -> list[str]:
+        """Send a command about each job. Returns the ids of the steps on which it had an effect."""
+        steps = list(jobs)
+        replies = await self._dispatcher.control_all(cls, steps, actor, timeout)
+        return [
+            job.job_id
+            for job, reply in zip(steps, replies, strict=True)
+            if reply.result not in WITHOUT_EFFECT and job.wire_name != JOIN_WIRE_NAME
+        ]
