@@ -12,7 +12,6 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar, cast
 
 from tidelog.doctor.findings import Finding, Health, worst
-from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.observer.status import ObserverStatus
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import loads
@@ -113,27 +112,6 @@ class ActivityView:
                 for percent in (50, 95)
             },
         )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerView:
-    """A worker: how many jobs it runs and may run, the queues that it serves, and how its attempts ended."""
-
-    worker_id: str
-    first_seen: Time
-    last_seen: Time
-    leases: int
-    slots: int | None
-    queues: list[str]
-    succeeded: int
-    failed: int
-    expired: int
-    lease_expiry: Time | None
-
-    @classmethod
-    def of(cls, worker: WorkerStatus) -> Self:
-        """The view of a worker."""
-        return _view(cls, worker)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -234,7 +234,6 @@ async def workers(as_json: JsonOption = False) -> None:
     from tidelog.clock import wall_clock
     from tidelog.formatting import ago
     from tidelog.inspection.active_workers import NO_WORKERS, all_active_workers
-    from tidelog.views import WorkerView
 
     settings, active = read_settings(), NO_WORKERS
     async with open_projection(settings) as projection:
@@ -244,7 +243,7 @@ async def workers(as_json: JsonOption = False) -> None:
         now = wall_clock()
         found = active.join(await projection.workers(), now)
     if as_json:
-        print_json({"workers": [WorkerView.of(worker) for worker in found]})
+        print_json({"workers": found})
         return
     numbers = ("leases", "slots", "succeeded", "failed", "expired")
     print_table(

@@ -12,6 +12,7 @@ from starlette.responses import Response
 from tidelog.client.checking import check_job_id, check_schedule_id
 from tidelog.clock import wall_clock
 from tidelog.doctor.engines import PartitionStatus
+from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.api.common import (
     V1,
@@ -34,7 +35,6 @@ from tidelog.views import (
     DoctorView,
     ObserverView,
     Time,
-    WorkerView,
     history_view,
     job_view,
     schedule_view,
@@ -243,6 +243,11 @@ def next_runs(schedule: ScheduleView, number: int) -> list[Instant]:
 # --- Workers, observers and the installation
 
 
+@describes(WorkerStatus)
+class WorkerView:
+    """A worker: how many jobs it runs and may run, the queues that it serves, and how its attempts ended."""
+
+
 @dataclass(frozen=True, slots=True)
 class Workers:
     """All workers of the last week."""
@@ -254,7 +259,7 @@ class Workers:
 async def workers(request: Request, _access: Viewer) -> Response:
     """All workers of the last week, the most recently seen first."""
     found = await connections_of(request).workers()
-    return json_response(Workers([WorkerView.of(worker) for worker in found]))
+    return json_response({"workers": found})
 
 
 @dataclass(frozen=True, slots=True)
