@@ -33,7 +33,7 @@ from tidelog.observer.definition import (
 from tidelog.observer.errors import BadObserver
 from tidelog.redaction import DEFAULT_REDACTOR
 from tidelog.retry import Retry, policy_of
-from tidelog.scheduling.sync import ScheduleRegistry, check_app_name
+from tidelog.scheduling.declared import ScheduleRegistry, check_app_name
 from tidelog.settings import Settings
 from tidelog.worker.registry import JobRegistry, Middleware
 from tidelog_events.identity import DEFAULT_QUEUE

@@ -13,7 +13,7 @@ from tests.client.test_reading import Table
 
 from tidelog.client.client import Client
 from tidelog.client.schedule import Schedule
-from tidelog.scheduling.sync import ScheduleSync
+from tidelog.scheduling.declared import ScheduleSync
 from tidelog_events.commands import PutSchedule, RemoveSchedule
 
 NIGHTLY = Schedule("billing/nightly", "0 3 * * *", "send-invoice")

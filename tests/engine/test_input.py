@@ -8,7 +8,7 @@ import pytest
 from tests.core.playing import claim, enqueue, heartbeat, lease
 from tests.engine.house import CLIENT_ID, House
 
-from tidelog.engine.batch import MESSAGE
+from tidelog.engine.commit_batch import MESSAGE
 from tidelog.log.port import MAX_RECORD_BYTES, NewRecord, record_size
 from tidelog_events.codec import values_in
 from tidelog_events.identity import partition_of

@@ -10,7 +10,7 @@ from tests.worker.grants import granted
 
 from tidelog.worker.dispatch import DispatchPolicy, Strict
 from tidelog.worker.driver import Driver
-from tidelog.worker.messages import (
+from tidelog.worker.driver_port import (
     Action,
     Answered,
     Began,

@@ -8,7 +8,7 @@ import pytest
 from tests.worker.simulation import Simulation, granting, id_of
 
 from tidelog.worker.dispatch import Strict, Weighted
-from tidelog.worker.messages import SendFailed
+from tidelog.worker.driver_port import SendFailed
 from tidelog_events.commands import Claim
 from tidelog_events.instants import SECOND
 from tidelog_events.replies import Grant

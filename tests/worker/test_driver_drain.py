@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from tests.worker.simulation import Simulation, granting, id_of, key_of
 
-from tidelog.worker.limits import WorkerRetired
-from tidelog.worker.messages import Drain, Retire, SendFailed, Stored
+from tidelog.worker.driver_port import Drain, Retire, SendFailed, Stored
 from tidelog.worker.outcomes import returned
+from tidelog.worker.retirement import WorkerRetired
 
 
 def test_an_idle_worker_withdraws_its_claim_and_ends() -> None:

@@ -7,7 +7,7 @@ import logging
 import pytest
 from tests.worker.simulation import Simulation, granting, key_of
 
-from tidelog.worker.messages import Began, Drain
+from tidelog.worker.driver_port import Began, Drain
 from tidelog_events.commands import Failure
 from tidelog_events.replies import Grant
 

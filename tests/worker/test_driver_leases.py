@@ -9,7 +9,7 @@ import pytest
 from tests.worker.simulation import Simulation, id_of, key_of, partitions_of
 
 from tidelog.worker.dispatch import Strict
-from tidelog.worker.messages import Extend, Progressed, SendFailed
+from tidelog.worker.driver_port import Extend, Progressed, SendFailed
 from tidelog.worker.outcomes import cancelled
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.replies import RowResult

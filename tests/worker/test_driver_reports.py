@@ -10,7 +10,7 @@ from tests.worker.grants import granted
 from tests.worker.simulation import PARTITIONS, WORKER, Simulation, id_of, partitions_of
 
 from tidelog.worker.dispatch import Strict
-from tidelog.worker.messages import SendFailed
+from tidelog.worker.driver_port import SendFailed
 from tidelog.worker.outcomes import succeeded
 from tidelog.worker.reports import Reports
 from tidelog_events.bounds import MAX_OUTPUT_BYTES

@@ -8,7 +8,7 @@ import pytest
 from tests.worker.simulation import Simulation, id_of, key_of
 
 from tidelog.worker.dispatch import Strict
-from tidelog.worker.messages import Began, Drain, SendFailed
+from tidelog.worker.driver_port import Began, Drain, SendFailed
 from tidelog.worker.outcomes import returned
 from tidelog_events.commands import Claim, Heartbeat, Report
 from tidelog_events.replies import Grant, RowResult

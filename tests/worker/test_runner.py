@@ -19,7 +19,7 @@ from tidelog.handler.context import JobContext
 from tidelog.handler.definitions import declare
 from tidelog.handler.failure import GiveUp, TryAgain
 from tidelog.testing import Harness
-from tidelog.worker.messages import Began, Ended, HandlerEvent, LeaseKey, StopReason
+from tidelog.worker.driver_port import Began, Ended, HandlerEvent, LeaseKey, StopReason
 from tidelog.worker.registry import JobRegistry
 from tidelog.worker.runner import Runner
 from tidelog_events.commands import CancelledOutcome, Failure, Outcome, ReturnedOutcome, Success, Unroutable

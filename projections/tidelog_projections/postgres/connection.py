@@ -15,8 +15,8 @@ from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable, QueryTimeout
 from tidelog_projections.postgres.address import PostgresAddress
+from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_transient
-from tidelog_projections.postgres.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 
 if TYPE_CHECKING:
     from asyncpg.pool import PoolConnectionProxy

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import asyncpg
 
-from tidelog_projections.postgres.driver import ERRORS, lose, open_connection
+from tidelog_projections.postgres.asyncpg_driver import ERRORS, lose, open_connection
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.address import Host, PostgresAddress
-    from tidelog_projections.postgres.driver import Connection
+    from tidelog_projections.postgres.asyncpg_driver import Connection
 
 APPLICATION_NAME: Final = "tidelog"
 _CACHED_STATEMENTS: Final = 100

@@ -48,10 +48,10 @@ def require_server(address: str) -> None:
 class EmbeddedPostgres:
     """One use of the server in a folder, from `start` to `stop`."""
 
-    _in_use: ClassVar[dict[Path, _Server]] = {}
+    _in_use: ClassVar[dict[Path, _EmbeddedServer]] = {}
     _lock: ClassVar[threading.Lock] = threading.Lock()
 
-    def __init__(self, folder: Path, server: _Server) -> None:
+    def __init__(self, folder: Path, server: _EmbeddedServer) -> None:
         self.folder = folder
         self.dsn = server.dsn
         self._server = server
@@ -72,7 +72,7 @@ class EmbeddedPostgres:
         with cls._lock:
             server = cls._in_use.get(folder)
             if server is None or server.is_inherited:
-                server = cls._in_use[folder] = _Server(folder)
+                server = cls._in_use[folder] = _EmbeddedServer(folder)
             else:
                 server.ensure_running()
             server.users += 1
@@ -108,7 +108,7 @@ class EmbeddedPostgres:
                 server.release()
 
 
-class _Server:
+class _EmbeddedServer:
     """The server in a folder, and this process's lock on it."""
 
     dsn: str

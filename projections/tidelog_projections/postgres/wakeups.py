@@ -15,15 +15,15 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from tidelog_projections.errors import ProjectionError
+from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
 from tidelog_projections.postgres.connector import Connector
-from tidelog_projections.postgres.driver import CLOSED_ERRORS, ERRORS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidelog_projections.postgres.address import PostgresAddress
+    from tidelog_projections.postgres.asyncpg_driver import Connection
     from tidelog_projections.postgres.connection import Postgres
-    from tidelog_projections.postgres.driver import Connection
 
 _logger: Final = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from pydantic_core import ErrorDetails
 from pydantic_core.core_schema import ErrorType
 
 from tidelog.check.shapes import HIDDEN_KEY, MAX_ITEMS, holds_for_shape
-from tidelog.check.steps import StepCall, step_calls
+from tidelog.check.step_types import StepCall, step_calls
 from tidelog.client.values import UnfitValue
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.signature import PayloadUndecodable

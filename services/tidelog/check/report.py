@@ -13,7 +13,7 @@ from tidelog.check.result import DeployCheck, DeployFinding
 from tidelog.check.shapes import JobShape, StepShape, shape_of
 from tidelog.encryption import Encryption
 from tidelog.formatting import first_few, plural
-from tidelog.scheduling.sync import ScheduleRegistry
+from tidelog.scheduling.declared import ScheduleRegistry
 from tidelog.worker.registry import JobRegistry, UnroutableJob
 from tidelog_events.jsontext import loads
 from tidelog_events.steps import StepValue

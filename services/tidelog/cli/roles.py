@@ -190,7 +190,7 @@ async def worker(
                 )
         return
     from tidelog.runtime.worker_role import open_worker
-    from tidelog.worker.limits import WorkerLimits, WorkerRetired
+    from tidelog.worker.retirement import WorkerLimits, WorkerRetired
 
     metrics_enabled = serve_metrics(metrics, "worker") or metrics_file is not None
     async with stop_on_signals(lifeline) as stop:

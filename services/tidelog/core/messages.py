@@ -152,7 +152,7 @@ def target_of(message: PartitionMessage, partitions: int) -> Partition:
     return partition_of(message.queue, partitions)
 
 
-class _Head(Message):
+class _MessageHead(Message):
     type: str
 
 
@@ -164,7 +164,7 @@ def encode_message(message: PartitionMessage) -> bytes:
 def decode_message(raw: bytes | None) -> PartitionMessage:
     """Decode the value of a record. Raises `UnreadableMessage`."""
     try:
-        kind = decode(_Head, raw or b"").type
+        kind = decode(_MessageHead, raw or b"").type
         if kind in _BY_TYPE:
             return decode(_BY_TYPE[kind], raw or b"")
     except Unreadable as error:

@@ -21,7 +21,7 @@ from tidelog.core.decision import Decision, OutgoingReply
 from tidelog.core.state import PartitionState
 from tidelog.demo import shop
 from tidelog.demo.run import make_home
-from tidelog.engine.batch import CommitBatch
+from tidelog.engine.commit_batch import CommitBatch
 from tidelog.handler.failure import failure_text
 from tidelog.runtime.connections import open_log
 from tidelog.settings import PREFIX, Settings

@@ -12,7 +12,7 @@ from django.db.models.signals import pre_migrate
 
 from tidelog.django.checks import check_settings
 from tidelog.django.configuration import DjangoProject
-from tidelog.django.schemas import create_schemas
+from tidelog.django.migrating import create_schemas
 from tidelog.settings import use_project
 
 if TYPE_CHECKING:

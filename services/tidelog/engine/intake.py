@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tidelog.core.decide import decide, partition_for, receive
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state import PartitionState
-from tidelog.engine.batch import MESSAGE, CommitBatch
+from tidelog.engine.commit_batch import MESSAGE, CommitBatch
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog_events.bounds import cut_text

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from tidelog.core.changelog import InputPositions
 from tidelog.core.state import PartitionState
-from tidelog.engine.batch import CommitBatch
+from tidelog.engine.commit_batch import CommitBatch
 from tidelog.engine.takeover import Term
 
 _YIELD_SECONDS = 0.02

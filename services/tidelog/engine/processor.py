@@ -15,7 +15,7 @@ from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
-from tidelog.engine.batch import CommitBatch
+from tidelog.engine.commit_batch import CommitBatch
 from tidelog.engine.intake import Intake, is_message
 from tidelog.engine.pipeline import Pipeline
 from tidelog.engine.takeover import Term, release_free_memory, take_over

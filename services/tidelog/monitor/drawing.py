@@ -131,7 +131,7 @@ def _outcomes(window: Activity) -> Outcomes:
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class AttemptBars:
     """An attempt, as three bars on an axis for the whole life of the job.
 
     Attributes:
@@ -171,7 +171,7 @@ def marks(steps: Sequence[HistoryStep], times: Iterable[Instant], now: Instant) 
     return [min(_WIDTH * (at - begin) / length, _WIDTH) for at in times if at >= begin]
 
 
-def attempts(steps: Sequence[HistoryStep], now: Instant) -> list[Attempt]:
+def attempts(steps: Sequence[HistoryStep], now: Instant) -> list[AttemptBars]:
     """The attempts in a job's history, and the wait for the next one."""
     if not steps:
         return []
@@ -187,7 +187,7 @@ def attempts(steps: Sequence[HistoryStep], now: Instant) -> list[Attempt]:
         if step.state is JobState.LEASED:
             due, end = min(due, step.at), now if following is None else following.at
             found.append(
-                Attempt(
+                AttemptBars(
                     number=step.attempt,
                     outcome="running" if following is None else following.type,
                     delayed=bar(since, due),
@@ -203,5 +203,5 @@ def attempts(steps: Sequence[HistoryStep], now: Instant) -> list[Attempt]:
         since, due = step.at, max(step.at, step.due_time or step.at)
     if not is_over and steps[-1].state is not JobState.LEASED:
         delayed, waited = bar(since, min(due, now)), bar(min(due, now), now)
-        found.append(Attempt(None, "waiting", delayed, waited, (0.0, 0.0), due, now, now, None, None))
+        found.append(AttemptBars(None, "waiting", delayed, waited, (0.0, 0.0), due, now, now, None, None))
     return found

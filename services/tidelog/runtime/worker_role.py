@@ -18,10 +18,10 @@ from tidelog.runtime.connections import open_client, open_log
 from tidelog.runtime.roles import Role, beside, on_own_loop, require_topics
 from tidelog.runtime.signals import StopRequest
 from tidelog.runtime.supervisor import report_ready
-from tidelog.scheduling.sync import ScheduleSync
+from tidelog.scheduling.declared import ScheduleSync
 from tidelog.worker.driver import WorkerHangs
 from tidelog.worker.lifespan import Lifespan
-from tidelog.worker.limits import NO_LIMITS, WorkerLimits
+from tidelog.worker.retirement import NO_LIMITS, WorkerLimits
 from tidelog.worker.settings import WorkerSettings
 from tidelog.worker.worker import Worker
 from tidelog_events.identity import JobId

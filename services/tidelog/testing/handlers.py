@@ -22,7 +22,7 @@ from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
 from tidelog.testing.timers import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
 from tidelog.threads import DaemonThreads, Work
-from tidelog.worker.messages import Ended, HandlerEvent, LeaseKey
+from tidelog.worker.driver_port import Ended, HandlerEvent, LeaseKey
 from tidelog.worker.runner import HandlerExecutor
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Grant

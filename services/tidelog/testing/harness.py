@@ -17,7 +17,7 @@ from tidelog.client.ids import ids_from, push_source, remove_source
 from tidelog.client.newjob import NewJob
 from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
-from tidelog.scheduling.sync import actor_of
+from tidelog.scheduling.declared import actor_of
 from tidelog.testing.assertions import Assertions
 from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised

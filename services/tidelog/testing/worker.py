@@ -19,7 +19,7 @@ from tidelog.client.client import Client
 from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.handlers import VirtualExecutor
 from tidelog.worker.driver import Driver
-from tidelog.worker.messages import Answered, Event
+from tidelog.worker.driver_port import Answered, Event
 from tidelog.worker.registry import JobRegistry
 from tidelog.worker.runner import Runner
 from tidelog.worker.settings import WorkerSettings

@@ -16,8 +16,8 @@ from tidelog.handler.failure import FailureText
 from tidelog.handler.steps import FEWER_STEPS, ReadCursor
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.worker import outcomes
+from tidelog.worker.driver_port import Action, Extend, LeaseKey, Outgoing, Start, Stop, StopReason
 from tidelog.worker.leases import Heartbeats, HeldLease, Phase
-from tidelog.worker.messages import Action, Extend, LeaseKey, Outgoing, Start, Stop, StopReason
 from tidelog.worker.outcomes import job_fields, log_failure, log_lost_lease, logger
 from tidelog.worker.reports import ReportedRow, Reports
 from tidelog.worker.settings import WorkerSettings

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from math import inf
 
 from tidelog.worker.dispatch import DispatchPolicy
-from tidelog.worker.messages import Outgoing
+from tidelog.worker.driver_port import Outgoing
 from tidelog.worker.settings import WorkerSettings
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim

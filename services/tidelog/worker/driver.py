@@ -18,9 +18,7 @@ from tidelog.formatting import plural
 from tidelog.worker.attempts import SHUTDOWN_CANCEL_SECONDS, Attempts
 from tidelog.worker.claims import Claims
 from tidelog.worker.dispatch import DispatchPolicy
-from tidelog.worker.leases import Heartbeats
-from tidelog.worker.limits import WorkerRetired
-from tidelog.worker.messages import (
+from tidelog.worker.driver_port import (
     Action,
     Answered,
     Began,
@@ -35,8 +33,10 @@ from tidelog.worker.messages import (
     SendFailed,
     Stored,
 )
+from tidelog.worker.leases import Heartbeats
 from tidelog.worker.outcomes import job_fields, logger
 from tidelog.worker.reports import Reports
+from tidelog.worker.retirement import WorkerRetired
 from tidelog.worker.settings import WorkerSettings
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import CommandId, JobId, WorkerId

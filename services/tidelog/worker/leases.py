@@ -18,7 +18,7 @@ from msgspec import UNSET
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
 from tidelog.handler.steps import ReadCursor
-from tidelog.worker.messages import LeaseKey, Outgoing, StopReason
+from tidelog.worker.driver_port import LeaseKey, Outgoing, StopReason
 from tidelog.worker.settings import WorkerSettings
 from tidelog_events.commands import Heartbeat, HeartbeatRow
 from tidelog_events.identity import ClientId, CommandId, Partition, WorkerId

@@ -23,8 +23,7 @@ from tidelog.log.topics import Topics
 from tidelog.threads import CallQueue, LoopThread
 from tidelog.worker.dispatch import DispatchPolicy
 from tidelog.worker.driver import Driver
-from tidelog.worker.limits import WorkerLimits, resident_bytes
-from tidelog.worker.messages import (
+from tidelog.worker.driver_port import (
     Answered,
     Began,
     Drain,
@@ -37,6 +36,7 @@ from tidelog.worker.messages import (
     Start,
     Stored,
 )
+from tidelog.worker.retirement import WorkerLimits, resident_bytes
 from tidelog.worker.runner import Runner
 from tidelog.worker.settings import WorkerSettings
 from tidelog.worker.stalls import StallWatch

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf
 
-from tidelog.worker.messages import Outgoing
+from tidelog.worker.driver_port import Outgoing
 from tidelog.worker.outcomes import max_size
 from tidelog_events.commands import Outcome, Report
 from tidelog_events.identity import ClientId, CommandId, Partition, WorkerId, partition_of, queue_of

@@ -39,8 +39,7 @@ from tidelog.retry import BY_POLICY
 from tidelog.shell import suggest
 from tidelog.threads import CallQueue, DaemonThreads, Work
 from tidelog.worker import outcomes
-from tidelog.worker.encrypted import AttemptCipher, EncryptedAttemptLog, erased, refuse_envelopes
-from tidelog.worker.messages import (
+from tidelog.worker.driver_port import (
     Action,
     Began,
     CursorChanged,
@@ -53,6 +52,7 @@ from tidelog.worker.messages import (
     Stop,
     StopReason,
 )
+from tidelog.worker.encrypted import AttemptCipher, EncryptedAttemptLog, erased, refuse_envelopes
 from tidelog.worker.outcomes import job_fields, log_failure, logger
 from tidelog.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
 from tidelog.worker.stalls import THREAD_PREFIX

@@ -16,7 +16,7 @@ from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.steps import ReadCursor
 from tidelog.log.port import LogUnavailable
 from tidelog.threads import Work
-from tidelog.worker.messages import StopReason
+from tidelog.worker.driver_port import StopReason
 from tidelog.worker.outcomes import log_lost_lease
 from tidelog_events.commands import RecordStep
 from tidelog_events.identity import WorkerId

@@ -15,10 +15,10 @@ from tidelog.formatting import first_few
 from tidelog.log.topics import Topics
 from tidelog.worker.attempts import SHUTDOWN_CANCEL_SECONDS
 from tidelog.worker.driver import CLOSE_SECONDS, WorkerHangs
-from tidelog.worker.limits import NO_LIMITS, WorkerLimits
-from tidelog.worker.messages import Drain
+from tidelog.worker.driver_port import Drain
 from tidelog.worker.pump import LogFactory, Pump
 from tidelog.worker.registry import JobRegistry
+from tidelog.worker.retirement import NO_LIMITS, WorkerLimits
 from tidelog.worker.runner import Runner
 from tidelog.worker.settings import WorkerSettings
 from tidelog_events.errors import TidelogError

@@ -17,7 +17,7 @@ from tidelog.clock import Reminder
 from tidelog.log.port import LogError
 from tidelog.log.postgres.blocks import Content, DamagedBlock
 from tidelog.log.postgres.reader import publish
-from tidelog.log.postgres.repacking import Conflict, Repacker
+from tidelog.log.postgres.repacking import RecordsChanged, Repacker
 from tidelog.log.postgres.session import Session
 
 logger = logging.getLogger(__name__)
@@ -144,7 +144,7 @@ class Cleaner:
                 repacker = Repacker(self._session, epoch, id_, is_compacted=is_compacted)
                 try:
                     has_more |= await self._take_turn(partition, repacker, epoch, now)
-                except Conflict:
+                except RecordsChanged:
                     has_more = True
                 except DamagedBlock as error:
                     damage = error  # the other partitions still get their turns
@@ -173,7 +173,7 @@ class Cleaner:
         has_more = progress.cleaned_to < partition.end
         progress.cleaned_at = 0 if has_more else now  # 0 keeps it due
         if not await self._session.fetch(_SAVE, epoch, partition.id, *astuple(progress)):
-            raise Conflict
+            raise RecordsChanged
         return has_more
 
 

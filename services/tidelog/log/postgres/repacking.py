@@ -36,7 +36,7 @@ Keep: TypeAlias = Callable[[int, Content], bool]
 """Whether the record at an offset stays. It may get an empty value in place of the real one."""
 
 
-class Conflict(Exception):
+class RecordsChanged(Exception):
     """Another cleaner has changed these records, or the server has crashed since they were read."""
 
 
@@ -66,7 +66,7 @@ class Row(NamedTuple):
         return offsets, contents
 
 
-class _Run:
+class _RowSpan:
     """Consecutive rows that may become one block."""
 
     def __init__(self, first: Row) -> None:
@@ -94,7 +94,7 @@ class _Run:
 
 
 class Repacker:
-    """Rewrites one partition. Its methods raise `Conflict` and `LogError`.
+    """Rewrites one partition. Its methods raise `RecordsChanged` and `LogError`.
 
     Attributes:
         replaced: how many rows and blocks it has replaced.
@@ -123,7 +123,7 @@ class Repacker:
 
     async def repack(self, begin: int, end: int, keep: Keep | None = None) -> int:
         """Pack the rows between two offsets. Returns the offset from which later records may join them."""
-        run: _Run | None = None
+        run: _RowSpan | None = None
         self.kept = 0
         async for row in self.rows(begin, end):
             kept = row.length if keep is None else sum(map(keep, *row.keys()))
@@ -135,7 +135,7 @@ class Repacker:
                 await self._rewrite(run, keep)
                 run = None
             if is_loose:
-                run = run or _Run(row)
+                run = run or _RowSpan(row)
                 run.add(row, is_stale=is_stale)
         if run is None:
             return end
@@ -146,14 +146,14 @@ class Repacker:
         """Give the records before a time a block of their own, if the first block also has newer ones."""
         async for row in self.rows(start, start + 1):
             if row.length > 1:
-                run = _Run(row)
+                run = _RowSpan(row)
                 run.add(row)
                 offsets, times, contents = await self._read(run)
                 if at := next((index for index, time in enumerate(times) if time >= cutoff), 0):
                     parts = slice(at), slice(at, None)
                     await self._replace(run, [Unpacked(offsets[p], times[p], contents[p]) for p in parts])
 
-    async def _rewrite(self, run: _Run, keep: Keep | None) -> None:
+    async def _rewrite(self, run: _RowSpan, keep: Keep | None) -> None:
         if run.gains:
             records = await self._read(run)
             if keep is not None:
@@ -161,17 +161,17 @@ class Repacker:
                 records = Unpacked._make([*compress(column, stays)] for column in records)
             await self._replace(run, [records] if records.offsets else [])
 
-    async def _read(self, run: _Run) -> Unpacked:
+    async def _read(self, run: _RowSpan) -> Unpacked:
         records = await read_stored(self._session, self._partition_id, run.first.first_offset, run.length)
         offsets = records.offsets
         if len(offsets) != run.length or (offsets[0], offsets[-1]) != (
             run.first.first_offset,
             run.last.offset,
         ):
-            raise Conflict
+            raise RecordsChanged
         return records
 
-    async def _replace(self, run: _Run, blocks: Sequence[Unpacked]) -> None:
+    async def _replace(self, run: _RowSpan, blocks: Sequence[Unpacked]) -> None:
         shift = run.first.id - run.first.offset
         packed = [
             pack(contents, is_compacted=self._is_compacted, offsets=offsets, times=times)
@@ -190,5 +190,5 @@ class Repacker:
             [block.outline for block in packed],
         )
         if not is_replaced:
-            raise Conflict
+            raise RecordsChanged
         self.replaced += run.rows

@@ -22,8 +22,8 @@ from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogUnavailable, OutcomeUnknown
 from tidelog_projections.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
 from tidelog_projections.postgres.address import PostgresAddress
+from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_transient
-from tidelog_projections.postgres.driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
 from tidelog_projections.postgres.migration import MIGRATION_LOCK, ensure_schema, read_migrations
 
