@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 from uuid import uuid4
@@ -111,3 +112,22 @@ async def test_a_transaction_during_an_outage_is_written_completely_or_not_at_al
                 await writer.close()
     await (await log.writer(name)).append([record(topic, "end")], timeout=SECONDS)
     assert values(await read_to_end(log, topic, 0)) == [*values(await read_to_end(log, topic, 1)), "end"]
+
+
+async def test_a_writer_that_learns_of_its_fence_after_a_timeout_logs_no_traceback(
+    shaky_cluster: KafkaCluster, own_kafka: Broker
+) -> None:
+    topic = await shaky_cluster.new_topic()
+    log = await shaky_cluster.connect()
+    writer = await log.writer(topic)
+    await writer.append([record(topic, "one")], timeout=SECONDS)
+    await log.writer(topic)
+    with silent(own_kafka), pytest.raises(OutcomeUnknown):
+        await writer.append([record(topic, "two")], timeout=_GIVE_UP)
+    await asyncio.wait([writer._client._sender.sender_task], timeout=SECONDS)  # noqa: SLF001  until the response
+
+    await writer.close()
+
+    # asyncio logs these once they are collected, whenever that is.
+    loop, futures = asyncio.get_running_loop(), (o for o in gc.get_objects() if type(o) is asyncio.Future)
+    assert [future for future in futures if future._log_traceback and future.get_loop() is loop] == []  # noqa: SLF001

@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
@@ -345,8 +346,9 @@ def retrieve_errors(producer: AIOKafkaProducer) -> None:
     one with a traceback.
     """
     manager, accumulator = producer._txn_manager, producer._message_accumulator  # noqa: SLF001 - as said above
-    futures: list[asyncio.Future[None] | None] = [manager.wait_for_transaction_end()]
-    futures += [batch._drain_waiter for batches in accumulator._batches.values() for batch in batches]  # noqa: SLF001
+    futures: list[asyncio.Future[object] | None] = [manager.wait_for_transaction_end()]
+    for batch in chain(*accumulator._batches.values(), accumulator._pending_batches):  # noqa: SLF001
+        futures += batch.future, batch._drain_waiter  # noqa: SLF001
     for future in futures:
         if future is not None and future.done() and not future.cancelled():
             future.exception()
