@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
+from importlib.resources import files
 from typing import get_args, get_type_hints
 
 import pytest
@@ -19,7 +21,7 @@ from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.record import RECORD_FIELDS, JobRecord
-from tidelog_events.specs import BatchCounts, JobSpec
+from tidelog_events.specs import LATER_FIELDS, BatchCounts, JobSpec
 from tidelog_events.transitions import (
     ALWAYS_CHANGED,
     CHANGING_FIELDS,
@@ -66,6 +68,20 @@ def test_each_job_field_is_an_option_of_the_client(field):
     if field not in ("tags", "retry", "deadline"):  # these have Python types of their own
         value = JOB_FIELDS[field]
         assert to_wire(NewJob("work", **{field: value}).command())[field] == value
+
+
+def test_each_job_field_is_in_the_command_of_sql_and_has_its_columns():
+    def migrations(package):
+        return [file.read_text() for file in sorted((files(package) / "schema").glob("*.sql"))]
+
+    *_, newest = (sql for sql in migrations("tidelog.log.postgres") if "FUNCTION tidelog.enqueue(" in sql)
+    tables = "".join(migrations("tidelog_projections"))
+    for field in JobSpec.__struct_fields__:
+        assert f'"{field}":' in newest or field == "schedule_id", f"tidelog.enqueue lacks {field}"
+        for table in ("jobs", "jobs_archive") if field in LATER_FIELDS else ():
+            assert re.search(rf"ALTER TABLE {table}\s[^;]*ADD COLUMN {field} ", tables), (
+                f"{table} lacks {field}"
+            )
 
 
 @pytest.mark.parametrize("cls", [cls for cls in JOB_EVENT_CLASSES if cls is not Enqueued])
