@@ -16,7 +16,7 @@ from tests.core.playing import (
     resume,
     success,
 )
-from tests.core.stored import StoredPartition
+from tests.core.stored import StoredPartition, events_of
 
 from tidelog.core.changelog import InputPositions, UnreadableState, decode_job, restore, take_changes
 from tidelog.core.decide import decide, fire_timers, receive
@@ -68,6 +68,26 @@ def test_only_changed_entities_are_written() -> None:
     decide(stored.state, parse_command(enqueue("q/c", parents=["q/p"])), Instant(0), (0,))
     decide(stored.state, parse_command(cancel("q/c")), Instant(0), (0,))
     assert [change.key for change in take_changes(stored.state)] == ["q/c"]
+
+
+def test_only_a_release_by_an_order_key_writes_no_entry() -> None:
+    """Release 0.2.0 has no order keys, and its takeover needs the entry of every other released job."""
+    stored, now = StoredPartition(), Instant(0)
+    for command in (
+        enqueue("q/first", order_key="k"),
+        enqueue("q/next", order_key="k"),
+        enqueue("q/child", parents=["q/first"]),
+        claim("q", "w"),
+        report("w", success("q/first")),
+    ):
+        stored.commit(now=now)
+        stored.events += events_of(decide(stored.state, parse_command(command), now, (0,)))
+    stored.commit(now=now)
+    assert set(stored.changelog) == {"q/first", "q/child", "@position"}
+    assert decode_job(stored.changelog["q/child"]).state is JobState.SCHEDULED
+    jobs = stored.state.jobs
+    assert jobs["q/next"].state is JobState.SCHEDULED
+    assert stored.restart().state.jobs == jobs
 
 
 def test_the_position_restores_time_sequence_and_offsets() -> None:

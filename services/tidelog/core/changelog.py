@@ -268,7 +268,7 @@ def _rebuild_indexes(state: PartitionState) -> None:
     jobs = sorted(state.jobs.values(), key=lambda job: job.enqueue_sequence)
     state.order_lines.restore(jobs)
     for job in jobs:
-        index_job(state, job)
+        index_job(state, state.queue(job.queue), job)
         if not job.state.is_terminal:
             index_live_job(state, job)
             index_timeouts(state, job)

@@ -1,8 +1,9 @@
 """Checkpoints the entries of jobs lazily, and completes them from the events (docs/adr/0013).
 
 Most jobs end within seconds. So an enqueue, a lease or a renewal is *deferred*: it does not write the job's
-entry, but makes the job *dirty*. So are steps and cursors, of which a job may have many. Every other event
-writes the entry in its own transaction. Dirty jobs are checkpointed about once a minute.
+entry, but makes the job *dirty*. So are steps and cursors, of which a job may have many, and the release of
+the next job of an order key. Every other event writes the entry in its own transaction. Dirty jobs are
+checkpointed about once a minute.
 
 The guarantee: the entries, plus the events from `DirtyJobs.first_event` on, give every job exactly. Each
 transaction stores that sequence. It assumes that a deferred event carries all that it changes in the entry.
@@ -29,8 +30,10 @@ from tidelog_events.transitions import (
     CursorSaved,
     Enqueued,
     JobEvent,
+    JobTransition,
     Leased,
     LeaseRenewed,
+    Released,
     StepRecorded,
     Transition,
 )
@@ -42,16 +45,16 @@ _MAX_INTERVAL: Final = 120 * SECOND
 _MAX_EVENTS: Final = 200_000
 """A busy engine checkpoints them after 120 s or 200,000 events, whichever comes first."""
 
-_DEFERRED: Final = frozenset({Leased, LeaseRenewed, StepRecorded, CursorSaved})
+_DEFERRABLE: Final = frozenset({Released, Leased, LeaseRenewed, StepRecorded, CursorSaved})
 
 RecordT = TypeVar("RecordT", bound=JobRecord)
 
 
-def _is_deferred(event: Transition) -> bool:
-    """Whether the event only makes its job dirty, because `replay` can apply it."""
+def _is_deferrable(event: Transition) -> bool:
+    """Whether the entry of a job may lack the event, because `replay` can apply it."""
     if type(event) is Enqueued:
         return not event.parents and not event.state.is_terminal
-    return type(event) in _DEFERRED
+    return type(event) in _DEFERRABLE
 
 
 def outlasts_checkpoint(job: Job, queue: Queue) -> bool:
@@ -92,9 +95,13 @@ class DirtyJobs:
         began = self._due_began if self._due else self._new_began
         return sequence - self.first_event >= _MAX_EVENTS or now >= began + _MAX_INTERVAL
 
-    def track(self, event: JobEvent) -> None:
-        """Write the job's entry in the next transaction, or make the job dirty if that is enough."""
-        if not _is_deferred(event):
+    def track(self, job: Job, event: JobEvent) -> None:
+        """Write the job's entry in the next transaction, or make the job dirty if that is enough.
+
+        Only jobs with an order key defer their release. Others may meet an engine of 0.2.0, which takes every
+        `released` for written, and their release also changes the gates in their entry.
+        """
+        if not _is_deferrable(event) or (type(event) is Released and job.order_key is None):
             self._jobs.changed[event.job_id] = None
         elif event.job_id not in self._jobs.changed:
             self._add(event)
@@ -102,12 +109,13 @@ class DirtyJobs:
     def recover(self, events: Iterable[JobEvent]) -> None:
         """Apply what `collect_deferred` has found to restored jobs, which are then dirty again."""
         for event in replay(self._jobs, events, Job.enqueued):
-            if isinstance(event, Leased):
-                job = self._jobs[event.job_id]
+            job = self._jobs[event.job_id]
+            if isinstance(event, JobTransition):
                 job.ordinal = event.ordinal
+            if isinstance(event, Leased):
                 job.set_lease(event)
             elif isinstance(event, StepRecorded | CursorSaved):
-                self._jobs[event.job_id].update_journal(event)
+                job.update_journal(event)
             self._add(event)
 
     def checkpoint(self, now: Instant, sequence: Sequence, room: int) -> int:
@@ -143,7 +151,7 @@ def collect_deferred(found: dict[JobId, list[JobEvent]], event: Transition) -> N
     """Add an event to those that the entry of its job may lack. Call it for all events, in order."""
     if not isinstance(event, JobEvent):
         return
-    if _is_deferred(event):
+    if _is_deferrable(event):
         found.setdefault(event.job_id, []).append(event)
     else:
         found.pop(event.job_id, None)  # the entry was written with this event

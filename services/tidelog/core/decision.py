@@ -20,7 +20,7 @@ from tidelog_events.identity import ClientId, CommandId, JobId, Partition, Queue
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import Invalid
 from tidelog_events.replies import AnyReply, InvalidReply, Reply, Result
-from tidelog_events.states import JobState
+from tidelog_events.states import SCHEDULED, JobState
 from tidelog_events.transitions import (
     Cancelled,
     JobTransition,
@@ -212,7 +212,7 @@ class Decision:
         self.emit(
             Released(
                 **self.transition_fields(job),
-                state=JobState.SCHEDULED,
+                state=SCHEDULED,
                 attempt=job.attempt,
                 due_time=max(job.due_time, self.now),
             )

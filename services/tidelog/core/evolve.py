@@ -18,7 +18,7 @@ from tidelog.core.schedule_index import ScheduleEntry
 from tidelog.core.state import PartitionState
 from tidelog.core.turns import Turns
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated
-from tidelog_events.states import LEASED, REQUEUEABLE_STATES, SCHEDULED, WAITING_STATES, JobState
+from tidelog_events.states import AWAITING_PARENT, LEASED, REQUEUEABLE_STATES, SCHEDULED, WAITING_STATES, JobState
 from tidelog_events.transitions import (
     JOB_EVENT_CLASSES,
     ConcurrencyLimitSet,
@@ -81,18 +81,20 @@ def evolve(state: PartitionState, event: Transition) -> None:
         _set_schedule(state, event)
 
 
-def index_job(state: PartitionState, job: Job, before: JobState | None = None) -> None:
+def index_job(state: PartitionState, queue: Queue, job: Job, before: JobState | None = None) -> None:
     """Add a job to the indexes that its state needs. `before` is its state before a transition."""
-    if job.queue in state.settings and (turns := state.queue(job.queue).turns) is not None:
+    turns = queue.turns
+    if turns is not None:
         turns.count(job, before)
-    if job.order_key is not None:
-        state.order_lines.update(job)
     if job.deadline is not None:
         state.deadline_timers.set(job.timer_key, job.deadline if job.state in WAITING_STATES else None)
     if job.state is SCHEDULED:
-        state.queue(job.queue).add_ready(job)
+        if turns is not None and job.due_time <= state.now:
+            turns.add_due(job)
+        else:
+            queue.add_ready(job)
     elif job.state is LEASED:
-        state.queue(job.queue).add_lease(job)
+        queue.add_lease(job)
         state.lease_timers.set(job.timer_key, job.lease_expiry)
     elif job.state.is_terminal:
         due = state.retained.retained_until(job)
@@ -100,7 +102,7 @@ def index_job(state: PartitionState, job: Job, before: JobState | None = None) -
             state.retained.add_timer(job, due)
         if job.state in REQUEUEABLE_STATES:
             state.failed[job.queue, job.state] += 1
-    else:
+    elif job.order_key is None:
         for gate in GATES:
             gate.watch(state, job)
 
@@ -119,22 +121,24 @@ def index_timeouts(state: PartitionState, job: Job) -> None:
 
     It is the timer of the signal gate, which a job has passed before its handler runs.
     """
-    if job.journal is not None and job.state is not JobState.AWAITING_PARENT:
+    if job.journal is not None and job.state is not AWAITING_PARENT:
         state.signal_timers.set(job.timer_key, job.journal.next_timeout)
 
 
 def _create_job(state: PartitionState, event: Enqueued) -> None:
     job = Job.enqueued(event)
     state.jobs[job.job_id] = job
-    queue = state.queues.get(job.queue)
-    if queue is not None and outlasts_checkpoint(job, queue):
+    queue = state.queue(job.queue)
+    if outlasts_checkpoint(job, queue):
         state.jobs.changed[job.job_id] = None
-    state.dirty.track(event)
+    state.dirty.track(job, event)
+    if job.order_position is not None:
+        state.order_lines.update(job)
     if job.schedule_id is not None:  # a new job counts like one that had ended
         state.schedule_index.job_changed(job.schedule_id, was_ended=True, is_ended=job.state.is_terminal)
     if event.parents:
         _set_parents(state, job, event.parents)
-    index_job(state, job)
+    index_job(state, queue, job)
     if not job.state.is_terminal:
         index_live_job(state, job)
     if event.member_of is not None:
@@ -166,8 +170,11 @@ def _set_parents(state: PartitionState, job: Job, parents: Iterable[JobId]) -> N
 def _change_job(state: PartitionState, event: JobEvent) -> None:
     job = state.jobs[event.job_id]
     before, owner, version = job.state, job.lease_owner, job.version
+    position = job.order_position
     job.apply(event)
-    state.dirty.track(event)
+    state.dirty.track(job, event)
+    if job.order_position is not position:
+        state.order_lines.update(job)
     if job.journal is not None or type(event) in _OPENING_JOURNAL:
         job.update_journal(event)
         index_timeouts(state, job)
@@ -175,26 +182,27 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
         job.ordinal = event.ordinal
         if before.is_terminal:
             job.last_end = version
-        _unindex_job(state, job, before, owner)
+        queue = state.queue(job.queue)
+        _unindex_job(state, queue, job, before, owner)
         if job.schedule_id is not None:
             state.schedule_index.job_changed(
                 job.schedule_id, was_ended=before.is_terminal, is_ended=job.state.is_terminal
             )
         if type(event) is Leased:
             job.set_lease(event)
-            if event.queue in state.settings:
+            if queue.settings.rate is not None or queue.settings.key_rate is not None:
                 _take_tokens(state, job, event)
         elif before.is_terminal and isinstance(event, Requeued | Revived):
             _restart(state, job, event)
-        index_job(state, job, before)
-        if job.concurrency_key is not None:
-            state.queue(job.queue).unblock_next(job.concurrency_key)
+        index_job(state, queue, job, before)
+        if job.concurrency_key is not None and queue.turns is None:
+            queue.unblock_next(job.concurrency_key)
         if job.state.is_terminal:
             if job.parents:
                 for parent in state.jobs.local_parents(job):
                     state.retained.remove_reference(parent, state.now)
             if job.unique_key is not None:
-                state.queue(job.queue).remove_holder(job.unique_key, job.job_id)
+                queue.remove_holder(job.unique_key, job.job_id)
             if job.batch is not None:
                 state.retained.release_members(job)
     else:
@@ -224,7 +232,6 @@ def _apply_fact(state: PartitionState, job: Job, event: JobEvent) -> None:
     elif isinstance(event, Signalled):
         SIGNAL.unwatch(state, job)
     elif isinstance(event, JobSkipped):
-        state.order_lines.update(job)
         state.retained.purge_if_due(job, event.at)
     elif isinstance(event, PurgeRequested):
         job.purge_requested = True
@@ -244,20 +251,21 @@ def _take_tokens(state: PartitionState, job: Job, event: Leased) -> None:
         state.key_buckets.take(event.queue, job.concurrency_key, settings.key_rate, event.at)
 
 
-def _unindex_job(state: PartitionState, job: Job, before: JobState, owner: WorkerId | None) -> None:
+def _unindex_job(state: PartitionState, queue: Queue, job: Job, before: JobState, owner: WorkerId | None) -> None:
     """Remove a job from the indexes that its previous state needed."""
     if before is SCHEDULED:
         if job.state is not LEASED:  # a claim has removed those
-            state.queue(job.queue).count_stale()
+            queue.count_stale()
     elif before is LEASED:
-        state.queue(job.queue).remove_lease(job, owner)
+        queue.remove_lease(job, owner)
         state.lease_timers.set(job.timer_key, None)
         job.lease = None
         job.lease_command_id = None
         job.lease_reply_to = None
-    elif before is JobState.AWAITING_PARENT:
-        for gate in GATES:
-            gate.unwatch(state, job)
+    elif before is AWAITING_PARENT:
+        if job.order_key is None:
+            for gate in GATES:
+                gate.unwatch(state, job)
     elif before in REQUEUEABLE_STATES:
         state.failed[job.queue, before] -= 1
 

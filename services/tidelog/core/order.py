@@ -10,19 +10,19 @@ from tidelog.core.decision import Decision
 from tidelog.core.entities import Job
 from tidelog.core.state import PartitionState
 from tidelog_events.identity import QueueName
-from tidelog_events.states import JobState
+from tidelog_events.states import AWAITING_PARENT
 from tidelog_events.transitions import JobSkipped
 
 
-def has_line(state: PartitionState, queue: QueueName, key: str | None) -> bool:
+def has_line(state: PartitionState, queue: QueueName, key: str) -> bool:
     """Whether a job that joins the line of this key has to wait for its turn."""
-    return key is not None and state.order_lines.first(queue, key) is not None
+    return state.order_lines.first(queue, key) is not None
 
 
 def release_next(decision: Decision, job: Job) -> None:
     """Release the first job with the order key of one that has ended or was skipped, unless it is stopped."""
     first = None if job.order_key is None else decision.state.order_lines.first(job.queue, job.order_key)
-    if first is not None and (waiting := decision.state.jobs[first]).state is JobState.AWAITING_PARENT:
+    if first is not None and (waiting := decision.state.jobs[first]).state is AWAITING_PARENT:
         decision.release(waiting)
 
 

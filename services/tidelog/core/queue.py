@@ -6,7 +6,6 @@ matches the job's state, due time or priority, and is dropped when it comes firs
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
@@ -54,7 +53,7 @@ class Queue:
     _jobs: Mapping[JobId, Job] = field(repr=False, compare=False)
     leased: int = 0
     """The number of its leased jobs."""
-    leased_by_key: Counter[str] = field(default_factory=Counter)
+    leased_by_key: dict[str, int] = field(default_factory=dict)
     granted: dict[tuple[WorkerId, CommandId], dict[JobId, None]] = field(default_factory=dict)
     """Its leased jobs by worker and claim, except for claims without a `command_id`."""
     parked: dict[WorkerId, ParkedClaim] = field(default_factory=dict)
@@ -91,18 +90,16 @@ class Queue:
     def add_lease(self, job: Job) -> None:
         """Count a new lease, and index it by its claim."""
         self.leased += 1
-        if job.concurrency_key is not None:
-            self.leased_by_key[job.concurrency_key] += 1
+        if (key := job.concurrency_key) is not None:
+            self.leased_by_key[key] = self.leased_by_key.get(key, 0) + 1
         if job.lease_command_id is not None and job.lease_owner is not None:
             self.granted.setdefault((job.lease_owner, job.lease_command_id), {})[job.job_id] = None
 
     def remove_lease(self, job: Job, owner: WorkerId | None) -> None:
         """Undo `add_lease` for a job that `owner` held."""
         self.leased -= 1
-        if job.concurrency_key is not None:
-            self.leased_by_key[job.concurrency_key] -= 1
-            if not self.leased_by_key[job.concurrency_key]:
-                del self.leased_by_key[job.concurrency_key]
+        if (key := job.concurrency_key) is not None and (others := self.leased_by_key.pop(key) - 1):
+            self.leased_by_key[key] = others
         if job.lease_command_id is not None and owner is not None:
             claim = owner, job.lease_command_id
             jobs = self.granted[claim]
@@ -127,7 +124,7 @@ class Queue:
     def is_full(self, key: str | None) -> bool:
         """Whether no other job with this concurrency key may be leased."""
         limit = self.settings.key_limit
-        return limit is not None and key is not None and self.leased_by_key[key] >= limit
+        return limit is not None and key is not None and self.leased_by_key.get(key, 0) >= limit
 
     # Unique keys
 

@@ -105,16 +105,16 @@ class Turns:
         lane.jobs += leased + (state is SCHEDULED) - (before is SCHEDULED)
         if state is LEASED and before is SCHEDULED and self._settings.fair:
             lane.served = job.sequence
-        if lane.jobs:
-            self._changed[key] = lane
-        else:
+        if not lane.jobs:
             del self._lanes[key]
             self._changed.pop(key, None)
             if lane.waits:
                 self._stop_waiting(key, lane)
+        elif lane.due:
+            self._changed[key] = lane
 
     def add_due(self, job: Job) -> None:
-        """Add a job that has become due."""
+        """Add a job that has become due. If it is paused, its entry is stale at once."""
         key = job.concurrency_key or _NO_KEY
         lane = self._changed[key] = self._lanes[key]
         heappush(lane.due, (job.due_time - job.priority * PRIORITY_STEP, job.enqueue_sequence, job.job_id))
@@ -149,9 +149,12 @@ class Turns:
     def take(self) -> Job:
         """Remove the next job, which the caller leases."""
         key = heappop(self._heap)[-1]
-        lane = self._changed[key] = self._lanes[key]
+        lane = self._lanes[key]
         lane.turn = None
-        return self._jobs[heappop(lane.due)[2]]
+        job_id = heappop(lane.due)[2]
+        if lane.due:
+            self._changed[key] = lane
+        return self._jobs[job_id]
 
     def _place(self, key: str, lane: _Lane, now: Instant) -> None:
         """Put a lane into the heap, or note what it waits for."""

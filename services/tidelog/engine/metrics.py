@@ -227,7 +227,7 @@ def _demand(state: PartitionState, queue: Queue, due: list[Job], now: Instant) -
         by_key = Counter(job.concurrency_key or "" for job in due)  # a key is never empty
         startable = by_key.pop("", 0)
         for key, count in by_key.items():
-            room = count if key_limit is None else min(count, key_limit - queue.leased_by_key[key])
+            room = count if key_limit is None else min(count, key_limit - queue.leased_by_key.get(key, 0))
             if key_rate is not None:
                 bucket = state.key_buckets.bucket(queue.name, key, key_rate)
                 room = min(room, bucket.tokens(max(now, bucket.at)))
