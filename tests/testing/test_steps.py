@@ -247,6 +247,29 @@ async def test_a_step_that_has_finished_is_recorded_although_the_job_is_cancelle
         assert (h.job(JOB).state, await recorded(h), calls) == ("Cancelled", [("in a thread", True)], [])
 
 
+@pytest.mark.parametrize("is_sent", [False, True])
+async def test_a_step_is_recorded_although_a_timeout_interrupts_its_record(is_sent, monkeypatch) -> None:
+    calls = []
+
+    async def handler(ctx: JobContext) -> None:
+        execute = ctx.client.execute
+
+        async def slow(command, **options):
+            await asyncio.sleep(0 if is_sent else 2)
+            reply = await execute(command, **options)
+            await asyncio.sleep(2)
+            return reply
+
+        monkeypatch.setattr(ctx.client, "execute", slow)
+        async with asyncio.timeout(1):
+            await ctx.step("charge", charge, calls)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, h.job(JOB).attempt, calls) == ("Succeeded", 2, ["charge"])
+        assert [type(failure.error) for failure in h.failures] == [TimeoutError]
+
+
 @pytest.mark.parametrize("is_plain", [False, True])
 async def test_an_attempt_whose_lease_is_gone_is_abandoned_at_its_step(is_plain: bool, caplog) -> None:
     reached = []

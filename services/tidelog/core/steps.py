@@ -11,18 +11,18 @@ from tidelog.core.decision import Decision, Rules
 from tidelog.core.entities import Job
 from tidelog.core.journal import Journal, sender_of
 from tidelog.core.lease import leased_job
-from tidelog_events.commands import LeaseRow, RecordStep, Report, SignalJob
+from tidelog_events.commands import RecordStep, Report, SignalJob
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.steps import JobWait, StepKind, StepValue, WaitKind, WaitSpec
 from tidelog_events.transitions import JobSignalled, StepRecorded
-from tidelog_events.wire import derive, encode
+from tidelog_events.wire import encode
 
 
 def record_step(decision: Decision, command: RecordStep) -> None:
     """Record the value of a step, if the worker still holds the job and the name has no value."""
-    job = leased_job(decision, command.worker_id, derive(LeaseRow, command))
+    job = leased_job(decision, command.worker_id, command)
     if job is None:
         decision.reply(command, Result.STALE_LEASE, StepReply)
         return

@@ -14,12 +14,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final, NoReturn, Protocol, Self, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
 
 from tidelog.client.invalid import shown
 from tidelog.client.values import PlainJson, UnfitValue, ValueType, return_hint, value_type
@@ -41,6 +43,7 @@ ReadCursor: TypeAlias = Callable[[], JsonBytes]
 FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
 _PLAIN: Final = PlainJson()
 _enclosing_step: Final[ContextVar[tuple[Steps, str] | None]] = ContextVar("tidelog_step", default=None)
+_return_types: Final[WeakKeyDictionary[Callable[..., Any], ValueType]] = WeakKeyDictionary()
 
 
 class InvalidStep(GiveUp):
@@ -87,7 +90,7 @@ class StepCipher(Protocol):
 
 
 class _DeferredCancellation:
-    """Holds back a cancellation of the current task during `outlast`, and raises it at the block's end."""
+    """Holds back a cancellation of the current task in its methods, and raises it at the block's end."""
 
     def __init__(self) -> None:
         self.error: asyncio.CancelledError | None = None
@@ -106,6 +109,16 @@ class _DeferredCancellation:
             except asyncio.CancelledError as error:
                 self.error = error
         return future.result()
+
+    async def complete(self, call: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Await an idempotent call. Only if a cancellation interrupts it is it repeated in a task."""
+        try:
+            await call()
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or not task.cancelling():
+                raise  # the call itself has given up
+            self.error = error
+            await self.outlast(asyncio.create_task(call()))
 
 
 class Steps:
@@ -162,7 +175,7 @@ class Steps:
                 return
             if inspect.isawaitable(value):
                 value = await value
-            await cancellation.outlast(asyncio.create_task(self._record(name, returns, value)))
+            await cancellation.complete(partial(self._record, name, returns, value))
 
     @contextmanager
     def _step(
@@ -179,7 +192,7 @@ class Steps:
             if name not in self._stored and len(self._stored) >= MAX_STEPS:
                 self._refuse_size(name, f"the job has {MAX_STEPS} steps already, which is the limit")
             with self._refusing_unfit(name):
-                returns = value_type(return_hint(function))
+                returns = _return_type(function)
             yield returns
         except BaseException:
             self._used.discard(name)
@@ -363,6 +376,16 @@ class Steps:
     def _running_futures(self) -> list[asyncio.Future[None]]:
         with self._lock:
             return [asyncio.wrap_future(ended) for ended in self._running]
+
+
+def _return_type(function: Callable[..., Any]) -> ValueType:
+    """The type of a step's value. It is kept for functions and methods, since their hints are slow to read."""
+    key = getattr(function, "__func__", function)
+    if not inspect.isfunction(key):
+        return value_type(return_hint(function))
+    if (returns := _return_types.get(key)) is None:
+        returns = _return_types[key] = value_type(return_hint(function))
+    return returns
 
 
 def _seconds(duration: float | timedelta, what: str) -> float:
