@@ -31,6 +31,7 @@ from tidelog_events.fields import (
     TimeField,
     TruncatedText,
     WorkerIdField,
+    json_within,
     list_of,
     object_of,
     read_fields,
@@ -545,14 +546,6 @@ def _known_zone(name: str) -> str:
     return name
 
 
-def _within_bound(payload: JsonBytes) -> JsonBytes:
-    if len(payload) > bounds.MAX_PAYLOAD_BYTES:
-        raise InvalidValue(
-            f"has {len(payload)} bytes of compact JSON; at most {bounds.MAX_PAYLOAD_BYTES} are allowed"
-        )
-    return payload
-
-
 class PutSchedule(ScheduleCommand, ScheduleSpec):
     """Create or change a schedule. It ticks from now on."""
 
@@ -572,10 +565,7 @@ class PutSchedule(ScheduleCommand, ScheduleSpec):
         text().then(_known_zone).described("A key of the IANA time zone database, such as Europe/Berlin."),
     ] = "UTC"
     wire_name: Annotated[str, text(1, bounds.MAX_WIRE_NAME_CHARS)]
-    payload: Annotated[
-        JsonBytes,
-        JSON.then(_within_bound).described(f"At most {bounds.MAX_PAYLOAD_BYTES} bytes of compact JSON."),
-    ] = NULL
+    payload: Annotated[JsonBytes, json_within(bounds.MAX_PAYLOAD_BYTES)] = NULL
 
 
 class RemoveSchedule(ScheduleCommand):

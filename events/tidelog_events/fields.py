@@ -192,6 +192,18 @@ def _read_json(value: Any) -> JsonBytes:
         raise InvalidValue(f"must be a JSON value without {error}") from None
 
 
+def json_within(max_bytes: int) -> Field:
+    """A JSON value with a bound, above which the command is `Invalid`."""
+
+    def read(value: Any) -> JsonBytes:
+        found = _read_json(value)
+        if len(found) > max_bytes:
+            raise InvalidValue(f"has {len(found)} bytes of compact JSON; at most {max_bytes} are allowed")
+        return found
+
+    return Field(read, {"description": f"At most {max_bytes} bytes of compact JSON."})
+
+
 def _read_time(value: Any) -> Instant:
     if not isinstance(value, str):
         raise InvalidValue("must be a time as a string, such as 2026-01-31T09:00:00Z")

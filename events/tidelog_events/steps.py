@@ -7,17 +7,10 @@ from enum import StrEnum
 from typing import Annotated, Any, Final, TypeAlias
 
 from tidelog_events.bounds import MAX_CURSOR_BYTES, MAX_STEP_BYTES, MAX_STEP_NAME_CHARS
-from tidelog_events.fields import JSON, InvalidValue, object_of, printable_text
+from tidelog_events.fields import JSON, InvalidValue, json_within, object_of, printable_text
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.wire import Message
-
-
-def _within_cursor_bound(cursor: JsonBytes) -> JsonBytes:
-    if len(cursor) > MAX_CURSOR_BYTES:
-        raise InvalidValue(f"has {len(cursor)} bytes of compact JSON; at most {MAX_CURSOR_BYTES} are allowed")
-    return cursor
-
 
 STEP_NAME: Final = printable_text(MAX_STEP_NAME_CHARS)
 StepNameField: TypeAlias = Annotated[str, STEP_NAME]
@@ -26,7 +19,7 @@ StepValueField: TypeAlias = Annotated[
 ]
 CursorField: TypeAlias = Annotated[
     JsonBytes,
-    JSON.then(_within_cursor_bound).described(
+    json_within(MAX_CURSOR_BYTES).described(
         f"At most {MAX_CURSOR_BYTES} bytes of compact JSON. null removes the cursor."
     ),
 ]

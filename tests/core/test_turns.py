@@ -48,3 +48,18 @@ def test_a_grant_visits_no_other_keys_and_idle_keys_leave_nothing_behind():
     fire_timers(partition.state, Instant(2 * SECOND))
     partition.commit()
     assert {key for key in partition.changelog if not key.startswith("q/")} == {"q", "@position"}
+
+
+def test_cancelled_jobs_do_not_pile_up_behind_one_that_waits():
+    partition = StoredPartition()
+
+    def do(command):
+        return events_of(decide(partition.state, parse_command(command), Instant(0), ()))
+
+    do({"type": "set_fairness", "queue": "q", "fair": True})
+    do(playing.enqueue("q/first"))
+    for number in range(300):
+        do(playing.enqueue(f"q/{number}", unique_key="u", on_conflict="Replace"))
+    (lane,) = partition.state.queue("q").turns._lanes.values()  # noqa: SLF001
+    assert len(lane.due) < 100
+    assert [event.job_id for event in do(playing.claim("q", "w", max_jobs=9))] == ["q/first", "q/299"]

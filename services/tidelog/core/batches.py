@@ -47,11 +47,8 @@ def close_batch(decision: Decision, command: CloseBatch) -> None:
         for each in state.pending.values()
         if isinstance(each.command, Enqueue) and each.command.member_of == command.job_id
     ]
-    if pending:
-        last = max(pending, key=attrgetter("number"))
-        if last.hold(command):
-            state.pending.changed[last.job_id] = None
-            return
+    if pending and state.hold(max(pending, key=attrgetter("number")).job_id, command):
+        return
     closed = close(decision, state.jobs.load(command.job_id), actor=command.actor)
     decision.reply(command, Result.CLOSED if closed else Result.NOT_OPEN)
 
@@ -63,16 +60,7 @@ def close(
     if batch is None or batch.batch is None or not batch.batch.open:
         return False
     counts = replace(batch.batch, open=False, members=batch.joined)
-    decision.emit(
-        BatchClosed(
-            **decision.job_fields(batch),
-            actor=actor,
-            worker_id=worker_id,
-            state=batch.state,
-            attempt=batch.attempt,
-            batch=counts,
-        )
-    )
+    decision.emit(BatchClosed(**decision.fact_fields(batch, actor), worker_id=worker_id, batch=counts))
     resolve_batch(decision, batch, counts)
     if batch.state.is_terminal:
         resolve_dependents(decision, batch)

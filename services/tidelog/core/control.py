@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Set
-from typing import Any, Final
+from typing import Final
 
 from tidelog.core.deadlines import is_too_late
 from tidelog.core.decision import Decision, Rules
@@ -55,12 +55,9 @@ def _find(
     Returns None if it is not, and has then replied `otherwise` or `Changed`. Also returns None if the job's
     enqueue is pending, because the command is then decided later.
     """
-    state = decision.state
-    pending = state.pending.get(command.job_id)
-    if pending is not None and pending.hold(command):
-        state.pending.changed[command.job_id] = None
+    if decision.state.hold(command.job_id, command):
         return None
-    job = state.jobs.load(command.job_id)
+    job = decision.state.jobs.load(command.job_id)
     # The entries of 0.1.0 have no version, although a later projector may have given the job's row one.
     accepted = (command.if_version, NO_SEQUENCE)
     if command.if_version is not None and (job is None or job.version not in accepted):
@@ -86,9 +83,7 @@ def cancel(decision: Decision, command: Cancel) -> None:
 
 
 def _request_cancellation(decision: Decision, command: Cancel, job: Job) -> None:
-    decision.emit(
-        CancelRequested(**decision.job_fields(job), actor=command.actor, state=job.state, attempt=job.attempt)
-    )
+    decision.emit(CancelRequested(**decision.fact_fields(job, command.actor)))
     decision.reply(command, Result.CANCELLATION_REQUESTED)
     if job.lease_owner is None or job.lease is None:
         raise ValueError(f"{job.job_id} is leased, but has no lease")
@@ -147,20 +142,11 @@ def revive(decision: Decision, command: Revive) -> None:
         decision.reply(command, Result.NOT_REVIVABLE)
 
 
-def _fact_fields(decision: Decision, command: GuardedCommand, job: Job) -> dict[str, Any]:
-    return {
-        **decision.job_fields(job),
-        "actor": command.actor,
-        "state": job.state,
-        "attempt": job.attempt,
-    }
-
-
 def pause_job(decision: Decision, command: PauseJob) -> None:
     """Do not grant a job until it is resumed. Its parents, members and signal still take effect."""
     job = _find(decision, command, WAITING_STATES, Result.NOT_PAUSABLE)
     if job is not None:
-        decision.emit(JobPaused(**_fact_fields(decision, command, job)))
+        decision.emit(JobPaused(**decision.fact_fields(job, command.actor)))
         decision.reply(command, Result.PAUSED)
 
 
@@ -172,7 +158,7 @@ def resume_job(decision: Decision, command: ResumeJob) -> None:
     if not job.paused:
         decision.reply(command, Result.NOT_PAUSED)
         return
-    decision.emit(JobResumed(**_fact_fields(decision, command, job)))
+    decision.emit(JobResumed(**decision.fact_fields(job, command.actor)))
     decision.wake_claims(job.queue)
     decision.reply(command, Result.RESUMED)
 
@@ -186,7 +172,7 @@ def reschedule(decision: Decision, command: Reschedule) -> None:
     if is_too_late(job, due_time):
         decision.reply(command, Result.NOT_RESCHEDULABLE)
         return
-    decision.emit(Rescheduled(**_fact_fields(decision, command, job), due_time=due_time))
+    decision.emit(Rescheduled(**decision.fact_fields(job, command.actor), due_time=due_time))
     decision.wake_claims(job.queue)
     decision.reply(command, Result.RESCHEDULED)
 
@@ -210,7 +196,7 @@ def purge(decision: Decision, command: Purge) -> None:
         return
     if job.stops_order:
         leave_line(decision, job, command.actor)
-    decision.emit(PurgeRequested(**_fact_fields(decision, command, job)))
+    decision.emit(PurgeRequested(**decision.fact_fields(job, command.actor)))
     if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:
         decision.purge(job)
     decision.reply(command, Result.PURGED)

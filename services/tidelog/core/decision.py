@@ -70,6 +70,14 @@ class JobFields(EventFields):
     job_tags: Tags
 
 
+class FactFields(JobFields):
+    """The fields of every event about a job that leaves its state as it is."""
+
+    actor: str | None
+    state: JobState
+    attempt: int
+
+
 class TransitionFields(JobFields):
     """The fields of every event that changes the state of a job."""
 
@@ -246,8 +254,8 @@ class Decision:
             "cause_command_id": self.cause,
         }
 
-    def job_fields(self, job: Job) -> JobFields:
-        """The fields of the next event, if it is about a job."""
+    def fact_fields(self, job: Job, actor: str | None = None) -> FactFields:
+        """The fields of the next event, if it is about a job and leaves its state as it is."""
         return {
             "at": self.now,
             "partition": self.state.partition,
@@ -257,13 +265,24 @@ class Decision:
             "queue": job.queue,
             "wire_name": job.wire_name,
             "job_tags": job.tags,
+            "actor": actor,
+            "state": job.state,
+            "attempt": job.attempt,
         }
 
     def transition_fields(self, job: Job) -> TransitionFields:
         """The fields of the next event, if it changes the state of a job."""
-        fields: Any = self.job_fields(job)
-        fields["ordinal"] = job.ordinal + 1
-        return fields  # type: ignore[no-any-return]
+        return {
+            "at": self.now,
+            "partition": self.state.partition,
+            "sequence": self.state.sequence,
+            "cause_command_id": self.cause,
+            "job_id": job.job_id,
+            "queue": job.queue,
+            "wire_name": job.wire_name,
+            "job_tags": job.tags,
+            "ordinal": job.ordinal + 1,
+        }
 
 
 Rules: TypeAlias = Mapping[type[Command], Callable[[Decision, Any], None]]

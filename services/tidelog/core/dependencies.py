@@ -97,9 +97,7 @@ def _resolve(decision: Decision, child: Job, parent_id: JobId, parent_state: Job
     if remaining or waits(child, besides=PARENTS):
         decision.emit(
             ParentResolved(
-                **decision.job_fields(child),
-                state=child.state,
-                attempt=child.attempt,
+                **decision.fact_fields(child),
                 parent_id=parent_id,
                 parent_state=parent_state,
                 parents_remaining=remaining,
@@ -118,16 +116,8 @@ def _count_member(decision: Decision, member: Job) -> Job | None:
         raise ValueError(f"{batch.job_id} has members, but is no batch")
     count = _COUNTS[member.state]
     counts = replace(batch.batch, members=batch.joined, **{count: getattr(batch.batch, count) + 1})
-    decision.emit(
-        MemberEnded(
-            **decision.job_fields(batch),
-            state=batch.state,
-            attempt=batch.attempt,
-            member_id=member.job_id,
-            member_state=member.state,
-            batch=counts,
-        )
-    )
+    fields = decision.fact_fields(batch)
+    decision.emit(MemberEnded(**fields, member_id=member.job_id, member_state=member.state, batch=counts))
     resolve_batch(decision, batch, counts)
     return batch
 

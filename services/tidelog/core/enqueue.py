@@ -59,11 +59,8 @@ def enqueue(decision: Decision, command: Enqueue) -> None:
     if job_id is None:
         key = derived_key(decision.now, state.partition, *decision.position)
         job_id = JobId(f"{command.target_queue}/{key}")
-    pending = state.pending.get(job_id)
-    if pending is not None:
-        if pending.hold(command):
-            state.pending.changed[job_id] = None
-        else:
+    if job_id in state.pending:
+        if not state.hold(job_id, command):
             decision.reply(command, Result.DUPLICATE, EnqueueReply, job_id=job_id)
         return
     existing = state.jobs.load(job_id)

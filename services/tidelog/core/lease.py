@@ -44,33 +44,16 @@ def renew(
     progress: Progress | None = None,
 ) -> None:
     """Extend the lease of a job."""
-    decision.emit(
-        LeaseRenewed(
-            **decision.job_fields(job),
-            actor=command.actor,
-            state=job.state,
-            attempt=job.attempt,
-            worker_id=command.worker_id,
-            lease_expiry=expiry,
-            progress=progress,
-        )
-    )
+    fields = decision.fact_fields(job, command.actor)
+    decision.emit(LeaseRenewed(**fields, worker_id=command.worker_id, lease_expiry=expiry, progress=progress))
 
 
 def save_cursor(decision: Decision, job: Job, command: Heartbeat | Report, cursor: JsonBytes | None) -> None:
     """Store the cursor of a running job, unless it has that one already."""
     cursor = cursor or NULL
     if cursor != (NULL if job.journal is None else job.journal.cursor):
-        decision.emit(
-            CursorSaved(
-                **decision.job_fields(job),
-                actor=command.actor,
-                state=job.state,
-                attempt=job.attempt,
-                worker_id=command.worker_id,
-                cursor=cursor,
-            )
-        )
+        fields = decision.fact_fields(job, command.actor)
+        decision.emit(CursorSaved(**fields, worker_id=command.worker_id, cursor=cursor))
 
 
 def heartbeat(decision: Decision, command: Heartbeat) -> None:

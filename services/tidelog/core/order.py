@@ -28,5 +28,5 @@ def release_next(decision: Decision, job: Job) -> None:
 
 def leave_line(decision: Decision, job: Job, actor: str | None) -> None:
     """Skip a job that stops its key, and release the next one."""
-    decision.emit(JobSkipped(**decision.job_fields(job), actor=actor, state=job.state, attempt=job.attempt))
+    decision.emit(JobSkipped(**decision.fact_fields(job, actor)))
     release_next(decision, job)

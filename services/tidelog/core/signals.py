@@ -31,16 +31,8 @@ def send_signal(decision: Decision, command: SendSignal) -> None:
     waiting = state.queue(command.queue).signals.get(command.key, {})
     jobs = sorted((state.jobs[job_id] for job_id in waiting), key=attrgetter("enqueue_sequence"))
     for job in jobs[:_MAX_REACHED]:
-        decision.emit(
-            Signalled(
-                **decision.job_fields(job),
-                actor=command.actor,
-                state=job.state,
-                attempt=job.attempt,
-                key=command.key,
-                payload=command.payload,
-            )
-        )
+        fields = decision.fact_fields(job, command.actor)
+        decision.emit(Signalled(**fields, key=command.key, payload=command.payload))
         if not waits(job, besides=SIGNAL):
             decision.release(job)
     more = True if len(jobs) > _MAX_REACHED else None

@@ -19,6 +19,7 @@ from tidelog.core.archive import Archive, JobTable
 from tidelog.core.checkpoint import DirtyJobs
 from tidelog.core.entities import (
     REMOTE_DEPENDENTS,
+    HeldCommand,
     PendingEnqueue,
     QueueSettings,
     RemoteDependent,
@@ -170,6 +171,14 @@ class PartitionState:
     def owns(self, job_id: JobId) -> bool:
         """Whether a job belongs to this partition."""
         return partition_of(queue_of(job_id), self.partitions) == self.partition
+
+    def hold(self, job_id: JobId, command: HeldCommand) -> bool:
+        """Hold a command until the pending enqueue of a job is decided. False if there is none, or no room."""
+        pending = self.pending.get(job_id)
+        if pending is None or not pending.hold(command):
+            return False
+        self.pending.changed[job_id] = None
+        return True
 
     def is_taken(self, job_id: JobId) -> bool:
         """Whether a job or a pending enqueue has this id, or a purged job had it."""

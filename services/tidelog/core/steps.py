@@ -33,17 +33,15 @@ def record_step(decision: Decision, command: RecordStep) -> None:
     elif (message := journal.exceeded_bound(name, command.value)) is not None:
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
     else:
-        fields = _step_fields(decision, job, name, StepKind.STEP, command.value)
-        decision.emit(StepRecorded(**fields, actor=command.actor, worker_id=command.worker_id))
+        fields = _step_fields(decision, job, name, StepKind.STEP, command.value, command.actor)
+        decision.emit(StepRecorded(**fields, worker_id=command.worker_id))
         decision.reply(command, Result.OK, StepReply)
 
 
 def signal_job(decision: Decision, command: SignalJob) -> None:
     """Store a signal with a job that has not ended. If the job waits for it, it is due now."""
     state, name = decision.state, command.name
-    pending = state.pending.get(command.job_id)
-    if pending is not None and pending.hold(command):
-        state.pending.changed[command.job_id] = None
+    if state.hold(command.job_id, command):
         return
     job = state.jobs.load(command.job_id)
     if job is None:
@@ -63,8 +61,8 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
     else:
         due_time = min(job.due_time, decision.now) if _waits_for(job, name) else None
-        fields = _step_fields(decision, job, name, StepKind.SIGNAL, command.payload)
-        decision.emit(JobSignalled(**fields, actor=command.actor, due_time=due_time))
+        fields = _step_fields(decision, job, name, StepKind.SIGNAL, command.payload, command.actor)
+        decision.emit(JobSignalled(**fields, due_time=due_time))
         decision.wake_claims(job.queue)
         decision.reply(command, Result.OK, StepReply)
 
@@ -89,8 +87,8 @@ def begin_wait(
         if journal.exceeded_bound(name, value) is not None:
             return None
         if kind is WaitKind.SLEEP:
-            fields = _step_fields(decision, job, name, StepKind.SLEEP, value)
-            decision.emit(StepRecorded(**fields, actor=report.actor, worker_id=report.worker_id))
+            fields = _step_fields(decision, job, name, StepKind.SLEEP, value, report.actor)
+            decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
         else:
             until = journal.timeouts.get(name, until)
     return JobWait(kind=kind, name=name, until=until)
@@ -100,16 +98,9 @@ def _waits_for(job: Job, name: str) -> bool:
     return job.wait is not None and job.wait.kind is WaitKind.SIGNAL and job.wait.name == name
 
 
-def _step_fields(decision: Decision, job: Job, name: str, kind: StepKind, value: JsonBytes) -> dict[str, Any]:
-    return {
-        **decision.job_fields(job),
-        "state": job.state,
-        "attempt": job.attempt,
-        "position": 0 if job.journal is None else len(job.journal.steps),
-        "name": name,
-        "kind": kind,
-        "value": value,
-    }
+def _step_fields(decision: Decision, job: Job, name: str, kind: StepKind, value: JsonBytes, actor: str | None = None) -> dict[str, Any]:
+    position = 0 if job.journal is None else len(job.journal.steps)
+    return dict(decision.fact_fields(job, actor), position=position, name=name, kind=kind, value=value)
 
 
 RULES: Final[Rules] = {RecordStep: record_step, SignalJob: signal_job}

@@ -118,6 +118,8 @@ class Turns:
         key = job.concurrency_key or _NO_KEY
         lane = self._changed[key] = self._lanes[key]
         heappush(lane.due, (job.due_time - job.priority * PRIORITY_STEP, job.enqueue_sequence, job.job_id))
+        if len(lane.due) > 2 * lane.jobs + _MIN_STALE:
+            lane.due = sorted({entry for entry in lane.due if first_due([entry], self._jobs)})
 
     def reconsider(self) -> None:
         """Give all lanes a new place, after a setting for keys has changed."""

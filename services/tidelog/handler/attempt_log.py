@@ -66,9 +66,7 @@ class AttemptLog:
 
     def appended_to(self, traceback: str, max_bytes: int = MAX_TEXT_BYTES) -> str:
         """A `failure_detail` with the traceback, truncated if necessary, and then the lines. Never raises."""
-        if self._newest is None:
-            return keep_head_and_tail(traceback, max_bytes)
-        lines = [*(self._lines or ()), _line(*self._newest)]
+        lines = [] if self._newest is None else [*(self._lines or ()), _line(*self._newest)]
         kept: list[str] = []
         room = MAX_LOG_BYTES
         with suppress(RedactionFailed):
@@ -79,9 +77,7 @@ class AttemptLog:
                 if room < 0:
                     break
                 kept.append(line)
-        if not kept:
-            return keep_head_and_tail(traceback, max_bytes)
-        log = _HEADING + "\n".join(reversed(kept))
+        log = _HEADING + "\n".join(reversed(kept)) if kept else ""
         return keep_head_and_tail(traceback, max_bytes - len(log.encode())) + log
 
 

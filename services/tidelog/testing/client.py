@@ -107,7 +107,7 @@ class VirtualReadModel:
         return steps
 
     async def steps(self, job_id: JobId) -> list[StepRecord]:
-        return self._engine.ledger.steps(job_id)
+        return self._engine.steps(job_id)
 
     async def wait_terminal(self, job_id: JobId, *, timeout: float) -> JobRecord | None:
         """Let virtual time pass until a job has ended. In a handler, wait until the test lets time pass."""

@@ -27,12 +27,10 @@ from tidelog_events.transitions import (
     JobEvent,
     JobTransition,
     Purged,
-    Requeued,
     ScheduleEvent,
     SchedulePut,
     ScheduleRemoved,
     ScheduleTicked,
-    StepRecorded,
     Transition,
 )
 from tidelog_events.wire import derive, plain
@@ -105,6 +103,11 @@ class VirtualEngine:
         """Whether a job of a queue can be claimed now."""
         due = self.next_due(queue)
         return due is not None and due <= self.now
+
+    def steps(self, job_id: JobId) -> list[StepRecord]:
+        """The recorded steps of a job. There are none if it was purged."""
+        job = self._installation.job(job_id)
+        return [] if job is None or job.journal is None else job.journal.records()
 
     def script(self) -> list[bytes]:
         """All commands so far, as input for `tidelog replay` (contract section 6)."""
@@ -181,19 +184,6 @@ class Ledger:
     def enqueued(self) -> Iterator[Enqueued]:
         """All `enqueued` events, also of purged jobs."""
         return (event for event in self.events if isinstance(event, Enqueued))
-
-    def steps(self, job_id: JobId) -> list[StepRecord]:
-        """The recorded steps of a job. There are none if it was purged."""
-        steps: list[StepRecord] = []
-        for fact in self._facts[job_id] if job_id in self._records else ():
-            match fact:
-                case Enqueued():
-                    steps.clear()
-                case StepRecorded():
-                    steps.append(derive(StepRecord, fact))
-                case Requeued(kept_steps=int(kept)):
-                    del steps[kept:]
-        return steps
 
     def history(self, job_id: JobId) -> list[JobTransition]:
         """The transitions of a job, and of earlier jobs with the same id."""
