@@ -90,6 +90,7 @@ LATER_FIELDS: Final = frozenset(
 """Fields that the records and grants of the first release do not have. Readers must do without them."""
 _read_optional_fields: Final = attrgetter(*_OPTIONAL_FIELDS)
 _OPTIONAL_DEFAULTS: Final = _read_optional_fields(JobSpec())
+_NAMED_DEFAULTS: Final = tuple(zip(_OPTIONAL_FIELDS, _OPTIONAL_DEFAULTS, strict=True))
 
 
 def copy_job_spec(source: Any, target: Any) -> None:
@@ -104,10 +105,9 @@ def copy_job_spec(source: Any, target: Any) -> None:
     target.trace_context = source.trace_context
     target.workflow_id = source.workflow_id
     target.schedule_id = source.schedule_id
-    values = _read_optional_fields(source)
-    if values != _OPTIONAL_DEFAULTS:
-        for name, value, default in zip(_OPTIONAL_FIELDS, values, _OPTIONAL_DEFAULTS, strict=True):
-            if value != default:
+    if _read_optional_fields(source) != _OPTIONAL_DEFAULTS:
+        for name, default in _NAMED_DEFAULTS:
+            if (value := getattr(source, name)) is not default:
                 setattr(target, name, value)
 
 

@@ -217,14 +217,10 @@ class Decision:
 
     def release(self, job: Job) -> None:
         """Schedule a job that no longer waits for anything."""
-        self.emit(
-            Released(
-                **self.transition_fields(job),
-                state=SCHEDULED,
-                attempt=job.attempt,
-                due_time=max(job.due_time, self.now),
-            )
-        )
+        fields: Any = self.transition_fields(job)
+        fields["state"], fields["attempt"] = SCHEDULED, job.attempt
+        fields["due_time"] = max(self.now, job.due_time)
+        self.emit(Released(**fields))
         self.wake_claims(job.queue)
 
     def cancel(self, job: Job, cause: CancelCause, *, actor: str | None = None) -> None:

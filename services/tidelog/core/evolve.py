@@ -18,7 +18,14 @@ from tidelog.core.schedule_index import ScheduleEntry
 from tidelog.core.state import PartitionState
 from tidelog.core.turns import Turns
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated
-from tidelog_events.states import AWAITING_PARENT, LEASED, REQUEUEABLE_STATES, SCHEDULED, WAITING_STATES, JobState
+from tidelog_events.states import (
+    AWAITING_PARENT,
+    LEASED,
+    REQUEUEABLE_STATES,
+    SCHEDULED,
+    WAITING_STATES,
+    JobState,
+)
 from tidelog_events.transitions import (
     JOB_EVENT_CLASSES,
     ConcurrencyLimitSet,
@@ -105,6 +112,8 @@ def index_job(state: PartitionState, queue: Queue, job: Job, before: JobState | 
     elif job.order_key is None:
         for gate in GATES:
             gate.watch(state, job)
+    if job.concurrency_key is not None and turns is None and before is not None:
+        queue.unblock_next(job.concurrency_key)
 
 
 def index_live_job(state: PartitionState, job: Job) -> None:
@@ -195,8 +204,6 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
         elif before.is_terminal and isinstance(event, Requeued | Revived):
             _restart(state, job, event)
         index_job(state, queue, job, before)
-        if job.concurrency_key is not None and queue.turns is None:
-            queue.unblock_next(job.concurrency_key)
         if job.state.is_terminal:
             if job.parents:
                 for parent in state.jobs.local_parents(job):
@@ -251,7 +258,9 @@ def _take_tokens(state: PartitionState, job: Job, event: Leased) -> None:
         state.key_buckets.take(event.queue, job.concurrency_key, settings.key_rate, event.at)
 
 
-def _unindex_job(state: PartitionState, queue: Queue, job: Job, before: JobState, owner: WorkerId | None) -> None:
+def _unindex_job(
+    state: PartitionState, queue: Queue, job: Job, before: JobState, owner: WorkerId | None
+) -> None:
     """Remove a job from the indexes that its previous state needed."""
     if before is SCHEDULED:
         if job.state is not LEASED:  # a claim has removed those

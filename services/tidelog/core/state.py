@@ -173,7 +173,7 @@ class PartitionState:
         return partition_of(queue_of(job_id), self.partitions) == self.partition
 
     def hold(self, job_id: JobId, command: HeldCommand) -> bool:
-        """Hold a command until the pending enqueue of a job is decided. False if there is none, or no room."""
+        """Hold a command until a job's pending enqueue is decided. False if there is none, or no room."""
         pending = self.pending.get(job_id)
         if pending is None or not pending.hold(command):
             return False

@@ -98,7 +98,9 @@ def _waits_for(job: Job, name: str) -> bool:
     return job.wait is not None and job.wait.kind is WaitKind.SIGNAL and job.wait.name == name
 
 
-def _step_fields(decision: Decision, job: Job, name: str, kind: StepKind, value: JsonBytes, actor: str | None = None) -> dict[str, Any]:
+def _step_fields(
+    decision: Decision, job: Job, name: str, kind: StepKind, value: JsonBytes, actor: str | None = None
+) -> dict[str, Any]:
     position = 0 if job.journal is None else len(job.journal.steps)
     return dict(decision.fact_fields(job, actor), position=position, name=name, kind=kind, value=value)
 

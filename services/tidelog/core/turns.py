@@ -70,7 +70,7 @@ class _Lane:
 class Turns:
     """The lanes of a queue. `has_next` must come before `take`, `next_token` and `has_full_key`."""
 
-    __slots__ = ("_buckets", "_changed", "_full", "_heap", "_jobs", "_lanes", "_settings", "_tokens")
+    __slots__ = ("_buckets", "_busy", "_changed", "_full", "_heap", "_jobs", "_lanes", "_settings", "_tokens")
 
     def __init__(self, settings: QueueSettings, jobs: Mapping[JobId, Job], buckets: KeyBuckets) -> None:
         self._settings = settings
@@ -79,6 +79,8 @@ class Turns:
         self._lanes: dict[str, _Lane] = {}
         self._heap: list[_Turn] = []
         self._changed: dict[str, _Lane] = {}
+        self._busy: dict[str, _Lane] = {}
+        """Changed lanes with leased jobs. In fair turns they need no place while an idle lane has one."""
         self._full: set[str] = set()
         """The keys whose due jobs wait for the key limit."""
         self._tokens: Timers[str] = Timers()
@@ -108,10 +110,11 @@ class Turns:
         if not lane.jobs:
             del self._lanes[key]
             self._changed.pop(key, None)
+            self._busy.pop(key, None)
             if lane.waits:
                 self._stop_waiting(key, lane)
         elif lane.due:
-            self._changed[key] = lane
+            (self._busy if lane.leased and self._settings.fair else self._changed)[key] = lane
 
     def add_due(self, job: Job) -> None:
         """Add a job that has become due. If it is paused, its entry is stale at once."""
@@ -134,29 +137,35 @@ class Turns:
             for key in self._tokens.take_due(now):
                 self._changed[key] = self._lanes[key]
         if self._changed:
-            for key, lane in self._changed.items():
-                self._place(key, lane, now)
-            self._changed = {}
-            if len(self._heap) > 2 * len(self._lanes) + _MIN_STALE:
-                self._heap = [lane.turn for lane in self._lanes.values() if lane.turn is not None]
-                heapify(self._heap)
+            self._place_all(self._changed, now)
         heap = self._heap
-        while heap:
+        while True:
+            if self._busy and (not heap or heap[0][0] > 0):
+                self._place_all(self._busy, now)
+            if not heap:
+                return False
             first = self._lanes.get(heap[0][-1])
             if first is not None and first.turn is heap[0]:
                 return True
             heappop(heap)
-        return False
 
     def take(self) -> Job:
         """Remove the next job, which the caller leases."""
         key = heappop(self._heap)[-1]
         lane = self._lanes[key]
         lane.turn = None
-        job_id = heappop(lane.due)[2]
-        if lane.due:
+        job = self._jobs[heappop(lane.due)[2]]
+        if job.deadline is not None:  # if it is overdue, it is passed over, and no `count` marks the lane
             self._changed[key] = lane
-        return self._jobs[job_id]
+        return job
+
+    def _place_all(self, lanes: dict[str, _Lane], now: Instant) -> None:
+        for key, lane in lanes.items():
+            self._place(key, lane, now)
+        lanes.clear()
+        if len(self._heap) > 2 * len(self._lanes) + _MIN_STALE:
+            self._heap[:] = [lane.turn for lane in self._lanes.values() if lane.turn is not None]
+            heapify(self._heap)
 
     def _place(self, key: str, lane: _Lane, now: Instant) -> None:
         """Put a lane into the heap, or note what it waits for."""

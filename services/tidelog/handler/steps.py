@@ -379,7 +379,7 @@ class Steps:
 
 
 def _return_type(function: Callable[..., Any]) -> ValueType:
-    """The type of a step's value. It is kept for functions and methods, since their hints are slow to read."""
+    """The type of a step's value. It is cached for functions and methods, since hints are slow to read."""
     key = getattr(function, "__func__", function)
     if not inspect.isfunction(key):
         return value_type(return_hint(function))
