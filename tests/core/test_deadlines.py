@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.core import playing
 from tests.core.stored import events_of
 
@@ -12,13 +13,15 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command
 
 
-def test_no_overdue_job_starts_while_many_are_cancelled_step_by_step():
+@pytest.mark.parametrize("fair", [False, True])
+def test_no_overdue_job_starts_while_many_are_cancelled_step_by_step(fair):
     state, deadline = PartitionState(Partition(0), 1), Instant(5 * SECOND)
 
     def do(command, now=deadline):
         decision = decide(state, parse_command(command), now, (state.sequence,))
         return [(event.TYPE, event.job_id) for event in events_of(decision)]
 
+    decide(state, parse_command({"type": "set_fairness", "queue": "q", "fair": fair}), Instant(0), ())
     for number in range(1_500):
         do(playing.enqueue(f"q/{number}", expires_in=5), Instant(0))
     do(playing.enqueue("q/in-time", expires_in=6), Instant(0))
