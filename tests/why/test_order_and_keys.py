@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 from tests.doctor.local import problems
 
+from tidelog_events.causes import data_key_erased
 from tidelog_events.states import JobState
 from tidelog_projections.read import queues
 
@@ -35,6 +36,19 @@ async def test_a_job_waits_for_its_turn_until_the_stopped_key_is_skipped(session
     assert (await session.client.why(third)).reasons[0].details["first"]["job_id"] == second
     assert await session.codes(first) == ["ended"]
     assert finding not in await messages(session)
+
+
+async def test_nobody_is_told_to_requeue_a_job_whose_data_was_erased(session):
+    erased = await session.client.enqueue("w", queue="bank", order_key="a", workflow_id="flow")
+    behind = await session.client.enqueue("w", queue="bank", order_key="a")
+    await session.report(await session.run(erased), "Unroutable", reason=data_key_erased("user-1"))
+    await session.until(erased, JobState.QUARANTINED)
+    ended, stopping = (await session.why(erased)).reasons
+    stopped, failed = problems(await session.local.examine("queues", "failures"))
+    assert ended.sentence.endswith(f"`tidelog purge {erased}`.")
+    skips = [stopping.sentence, (await session.why(behind)).sentence, stopped.advice]
+    assert all(text.endswith(f"`tidelog skip {erased}`.") for text in skips)
+    assert "requeue" not in "".join([ended.sentence, *skips, stopped.remedy, failed.advice])
 
 
 async def test_dropped_jobs_and_settings_for_keys_are_explained(session):

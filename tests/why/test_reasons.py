@@ -19,7 +19,6 @@ from tidelog_events.specs import BatchCounts
 from tidelog_events.states import JobState
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
-from tidelog_projections.read.order import OrderLine
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
 
 NOW = Instant(1_800_000_000 * SECOND)
@@ -156,15 +155,6 @@ def test_a_failed_workflow_can_be_repaired() -> None:
     [reason] = explain(snapshot(JobDiagnostics(job=batch)))
     assert "requeue its failed members and then run `tidelog revive mail/job`" in reason.sentence
     assert reason.sentence.endswith("repair the whole workflow: `tidelog workflow import:7 --repair`.")
-
-
-def test_a_job_whose_data_key_was_erased_is_not_said_to_need_a_deploy_or_a_requeue() -> None:
-    cause = "its data key 'user-1' was erased"
-    job = replace(JOB, state=JobState.QUARANTINED, terminal_cause=cause, order_key="a")
-    ended, stopped = explain(snapshot(JobDiagnostics(job=job, line=OrderLine(job.job_id, job.state, 0))))
-    assert ended.sentence.endswith("`tidelog purge mail/job`.")
-    assert stopped.sentence.endswith("`tidelog skip mail/job`.")
-    assert "requeue" not in ended.sentence + stopped.sentence
 
 
 def test_a_job_may_have_run_before_its_deadline_passed() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from tidelog_events.causes import is_erasure
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
@@ -25,11 +26,13 @@ class OrderLine:
     Attributes:
         first_id, first_state: the job whose turn it is, or that stops the key.
         ahead: how many come before that one of them, at most `MAX_IN_LINE`.
+        is_erased: whether the first job has failed because its data key was erased, so that no requeue helps.
     """
 
     first_id: JobId
     first_state: JobState
     ahead: int
+    is_erased: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,13 +43,14 @@ class StoppedKey:
     order_key: str
     job_id: JobId
     waiting: int
+    is_erased: bool
 
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
 _LINE: Final = f"""
-SELECT job_id, state, count(*) OVER () - 1 FROM (
-    SELECT job_id, state, order_position FROM tidelog.jobs
+SELECT job_id, state, count(*) OVER () - 1, terminal_cause FROM (
+    SELECT job_id, state, terminal_cause, order_position FROM tidelog.jobs
     WHERE queue = $1 AND order_key = $2 AND order_position <= $3
     ORDER BY order_position LIMIT {MAX_IN_LINE + 1}
 ) AS line ORDER BY order_position LIMIT 1
@@ -59,7 +63,7 @@ SELECT queue, order_key, job_id, (
         WHERE w.queue = j.queue AND w.order_key = j.order_key AND w.order_position > j.order_position
         LIMIT {MAX_IN_LINE}
     ) AS counted
-) AS waiting
+) AS waiting, terminal_cause
 FROM tidelog.jobs j WHERE order_position IS NOT NULL AND state_ordinal > 2
 ORDER BY terminal_at LIMIT {MAX_STOPPED}
 """
@@ -70,9 +74,12 @@ async def order_line(connection: Connection, job: JobRecord) -> OrderLine | None
     if job.order_position is None:
         return None
     row = await connection.fetchrow(_LINE, job.queue, job.order_key, job.order_position)
-    return None if row is None else OrderLine(row[0], JobState(row[1]), row[2])
+    return None if row is None else OrderLine(row[0], JobState(row[1]), row[2], is_erasure(row[3]))
 
 
 async def stopped_keys(connection: Connection) -> tuple[StoppedKey, ...]:
     """The keys that have been stopped for longest, at most `MAX_STOPPED`."""
-    return tuple(StoppedKey(**dict(row)) for row in await connection.fetch(_STOPPED))
+    return tuple(
+        StoppedKey(queue, key, job_id, waiting, is_erasure(cause))
+        for queue, key, job_id, waiting, cause in await connection.fetch(_STOPPED)
+    )

@@ -39,6 +39,7 @@ class Remedy(StrEnum):
     RESUME = "resume"
     TAKE_TURNS = "take_turns"
     REQUEUE_OR_SKIP = "requeue_or_skip"
+    SKIP = "skip"
     CLOSE_BATCH = "close_batch"
     REDRIVE = "redrive"
 

@@ -197,7 +197,7 @@ def judge_failures(loads: Collection[QueueLoad]) -> Finding:
         FAILURES,
         Health.WARNING,
         f"failed jobs: {first_few(failed)}",
-        f"List them: {suggest('jobs', state=state.value)}. To run one again: `tidelog requeue ID`.",
+        f"List them: {suggest('jobs', state=state.value)}. To see what one of them needs: `tidelog why ID`.",
     )
 
 
@@ -245,17 +245,21 @@ def judge_stopped_keys(keys: Sequence[StoppedKey]) -> list[Finding]:
             f"({key.waiting:,}{' or more' if key.waiting == MAX_IN_LINE else ''} waiting)"
             for key in stopped
         ]
-        first = stopped[0].job_id
+        first, is_erased = stopped[0].job_id, stopped[0].is_erased
+        lead = (
+            f"The data of {first} was erased, so"
+            if is_erased
+            else f"Fix the cause and run {suggest('requeue', first)}, or"
+        )
         findings.append(
             Finding(
                 QUEUES,
                 Health.WARNING,
                 f"queue {queue}: order keys are stopped by a failed job: {first_few(named)}",
-                f"Fix the cause and run {suggest('requeue', first)}, or continue without the job: "
-                f"{suggest('skip', first)}.",
+                f"{lead} continue without the job: {suggest('skip', first)}.",
                 queue=queue,
                 title=f"{plural(len(stopped), 'order key')} stopped in {queue}",
-                remedy=Remedy.REQUEUE_OR_SKIP,
+                remedy=Remedy.SKIP if is_erased else Remedy.REQUEUE_OR_SKIP,
                 job_id=first,
             )
         )

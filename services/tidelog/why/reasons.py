@@ -12,20 +12,18 @@ from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
-from tidelog.why.order import order_reason
-from tidelog_events.causes import CancelCause, CancelKind, is_erasure
+from tidelog.why.ending import cancelled_because as cancelled_because
+from tidelog.why.ending import ended, purged, traceback_hint
+from tidelog.why.gates import closed_gates, order_reason
 from tidelog_events.identity import JobId, Partition
-from tidelog_events.instants import SECOND, Instant, to_seconds
+from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
-from tidelog_events.specs import BatchCounts, JobSignal
-from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.states import JobState
 from tidelog_events.steps import JobWait, WaitKind
-from tidelog_projections.read.batches import MAX_MEMBERS_LEFT, MembersLeft
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 
 if TYPE_CHECKING:
-    from tidelog_projections.read.archive import ArchivedJob
     from tidelog_projections.tables.fold import QueueRow
 
 _LONG_SECONDS: Final = 30
@@ -67,7 +65,7 @@ def explain(snapshot: Evidence) -> list[Reason]:
     if job is not None:
         return [*_reasons(snapshot, job), *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
     if snapshot.diagnostics.archived is not None:
-        return [_purged(snapshot.diagnostics.archived), *_projection_behind(snapshot)]
+        return [purged(snapshot.diagnostics.archived), *_projection_behind(snapshot)]
     return [*_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot.job_id)]
 
 
@@ -75,14 +73,7 @@ def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     match job.state:
         case JobState.AWAITING_PARENT:
             yield from _no_engine(snapshot)
-            if job.parents_remaining:
-                yield _awaiting_parents(snapshot, job)
-            if job.signal is not None and job.signal.received_at is None:
-                yield _awaiting_signal(job, job.signal)
-            if job.batch is not None and snapshot.diagnostics.members is not None:
-                yield _awaiting_members(job, job.batch, snapshot.diagnostics.members)
-            if snapshot.diagnostics.line is not None:
-                yield order_reason(job, snapshot.diagnostics.line)
+            yield from closed_gates(snapshot.diagnostics, job)
             yield from _paused(snapshot, job)
         case JobState.SCHEDULED:
             yield from _scheduled(snapshot, job)
@@ -92,7 +83,7 @@ def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
             if job.cancel_requested:
                 yield _cancel_requested(snapshot, "The handler has not stopped yet.")
         case JobState.SUCCEEDED | JobState.CANCELLED | JobState.DEAD_LETTERED | JobState.QUARANTINED:
-            yield _ended(snapshot, job)
+            yield ended(snapshot.diagnostics, job)
             if snapshot.diagnostics.line is not None:
                 yield order_reason(job, snapshot.diagnostics.line)
         case _:
@@ -128,45 +119,6 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         yield _cancel_requested(snapshot, "It will end without running when a worker claims it.")
 
 
-def _awaiting_parents(snapshot: Evidence, job: JobRecord) -> Reason:
-    waiting = [
-        parent
-        for parent in snapshot.diagnostics.parents
-        if parent.state is None or not parent.state.is_terminal
-    ]
-    details: dict[str, Json] = {
-        "parents_remaining": job.parents_remaining,
-        "parents": [
-            {"job_id": parent.job_id, "state": None if parent.state is None else parent.state.value}
-            for parent in waiting
-        ],
-    }
-    if not waiting:
-        sentence = (
-            "All parents have ended, but this job's partition has not been notified yet. If this does not "
-            "change within seconds, run `tidelog doctor` to check that every partition has an engine."
-        )
-        return Reason(ReasonCode.AWAITING_PARENTS, sentence, details)
-    total = len(snapshot.diagnostics.parents)
-    count = "its parent" if total == 1 else f"{job.parents_remaining} of its {total} parents"
-    named = first_few([f"{parent.job_id} ({parent.state or 'unknown'})" for parent in waiting])
-    return Reason(
-        ReasonCode.AWAITING_PARENTS,
-        f"Waiting for {count}: {named}. Next: {suggest('why', waiting[0].job_id)}.",
-        details,
-    )
-
-
-def _awaiting_signal(job: JobRecord, signal: JobSignal) -> Reason:
-    timeout = None if signal.timeout_seconds is None else to_seconds(signal.timeout_seconds)
-    key = signal.key or job.job_id
-    return Reason(
-        ReasonCode.AWAITING_SIGNAL,
-        f"Waiting for the signal {plain(key)!r}. To send it: {suggest('signal', key, queue=job.queue)}.",
-        {"key": signal.key, "queue": job.queue, "timeout_seconds": timeout},
-    )
-
-
 def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait) -> Reason:
     name = plain(wait.name or "")
     end = wait.until if wait.kind is WaitKind.SIGNAL else job.due_time
@@ -185,38 +137,6 @@ def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait) -> Reason:
     return Reason(
         ReasonCode.SNOOZED, f"The handler has snoozed the job {until}. {remedy}", {"due_time": at(end)}
     )
-
-
-def _awaiting_members(job: JobRecord, batch: BatchCounts, left: MembersLeft) -> Reason:
-    details: dict[str, Json] = {
-        "open": batch.open,
-        "left": left.count,
-        "members": [
-            {"job_id": member.job_id, "state": member.state and member.state.value} for member in left.first
-        ],
-        "in_cycle": left.in_cycle,
-    }
-    if left.in_cycle is not None:
-        sentence = (
-            f"The batch waits for its member {left.in_cycle}, which itself waits for the batch, directly or "
-            f"through other jobs. So neither can run. To break the cycle, cancel one: "
-            f"{suggest('cancel', left.in_cycle)}."
-        )
-        return Reason(ReasonCode.AWAITING_MEMBERS, sentence, details)
-    sentences = []
-    if left.count:
-        count = f"{left.count:,}{' or more' if left.count == MAX_MEMBERS_LEFT else ''}"
-        named = first_few([f"{member.job_id} ({member.state})" for member in left.first])
-        noun = "member" if left.count == 1 else "members"
-        sentences.append(
-            f"Waiting for {count} {noun}: {named}. Next: {suggest('why', left.first[0].job_id)}."
-        )
-    if batch.open:
-        sentences.append(
-            "The batch is open, so it waits for more members. To close it: "
-            f"{suggest('batch', job.job_id, close=True)}."
-        )
-    return Reason(ReasonCode.AWAITING_MEMBERS, " ".join(sentences), details)
 
 
 def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
@@ -255,11 +175,11 @@ def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
     if job.attempt == 0 or error is None or job.wait is not None:
         subject = "The job" if job.attempt == 0 else f"Attempt {job.attempt + 1}"
         return Reason(ReasonCode.NOT_DUE, f"{subject} is {due}.", details)
-    ended = "was returned" if error.type == "returned" else "failed"
+    outcome = "was returned" if error.type == "returned" else "failed"
     return Reason(
         ReasonCode.NOT_DUE,
-        f"Attempt {error.attempt} {ended}: {plain(error.error).rstrip('.')}. The next attempt is {due}."
-        f"{_traceback(snapshot)}",
+        f"Attempt {error.attempt} {outcome}: {plain(error.error).rstrip('.')}. The next attempt is {due}."
+        f"{traceback_hint(snapshot.diagnostics, job)}",
         {**details, "last_error": error.error},
     )
 
@@ -437,86 +357,7 @@ def _cancel_requested(snapshot: Evidence, consequence: str) -> Reason:
     )
 
 
-# --- After its end
-
-
-def _ended(snapshot: Evidence, job: JobRecord) -> Reason:
-    next_step = ""
-    if job.state is JobState.DEAD_LETTERED:
-        next_step = f"{_traceback(snapshot)} To run it again: {suggest('requeue', job.job_id)}."
-    elif job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
-        next_step = f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
-    elif job.state is JobState.QUARANTINED:
-        next_step = (
-            f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
-            "wrong, enqueue a corrected job instead."
-        )
-    elif job.is_revivable:
-        others = "parents" if job.batch is None else "failed members"
-        next_step = (
-            f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
-        )
-    if job.workflow_id is not None and (job.state in REQUEUEABLE_STATES or job.is_revivable):
-        next_step += f" To repair the whole workflow: {suggest('workflow', job.workflow_id, repair=True)}."
-    return Reason(
-        ReasonCode.ENDED,
-        _end_of(job) + next_step,
-        {
-            "state": job.state.value,
-            "terminal_at": optional(job.terminal_at),
-            "terminal_cause": job.terminal_cause,
-        },
-    )
-
-
-def _traceback(snapshot: Evidence) -> str:
-    """How to see the traceback of the last failed attempt, if it has one."""
-    error = snapshot.diagnostics.last_error
-    has_traceback = error is not None and error.traceback is not None
-    return f" To see the traceback: {suggest('job', snapshot.job_id)}." if has_traceback else ""
-
-
-def _purged(archived: ArchivedJob) -> Reason:
-    job = archived.record
-    return Reason(
-        ReasonCode.PURGED,
-        f"{_end_of(job)} It was purged at {at(archived.purged_at)}. To run it again, enqueue a new job.",
-        {
-            "state": job.state.value,
-            "terminal_at": optional(job.terminal_at),
-            "terminal_cause": job.terminal_cause,
-            "purged_at": at(archived.purged_at),
-        },
-    )
-
-
-_BECAUSE: Final = {
-    CancelKind.PARENT_FAILURE: "a parent ended as {}",
-    CancelKind.NO_PARENT_FAILED: "no parent failed, and the job was to run after a failure",
-    CancelKind.MEMBER_FAILURE: "a member ended as {}",
-    CancelKind.NO_MEMBER_FAILED: "no member failed, and the batch was to run after a failure",
-    CancelKind.REPLACED: "a job with the same unique key replaced it: {}",
-    CancelKind.DEADLINE_PASSED: "its deadline passed",
-}
-
-
-def cancelled_because(text: str) -> str | None:
-    """A terminal cause in words, if the engine itself cancelled the job."""
-    cause = CancelCause.parse(text)
-    return _BECAUSE[cause.kind].format(cause.detail) if cause.is_automatic else None
-
-
-def _end_of(job: JobRecord) -> str:
-    """`Cancelled by ann at 2026-01-31T09:00:00Z.`"""
-    ended = when(job.terminal_at)
-    cause = plain(job.terminal_cause or "").rstrip(".")
-    because = cancelled_because(cause)
-    if job.state is JobState.CANCELLED and because is not None:
-        return f"Cancelled{ended} because {because}."
-    if job.state is JobState.CANCELLED:
-        actor = CancelCause.parse(cause).detail
-        return f"Cancelled{f' by {actor}' if actor else ''}{ended}."
-    return f"{job.state}{ended}{f': {cause}' if cause else ''}."
+# --- Without a job
 
 
 def _unknown(job_id: JobId) -> Reason:
