@@ -31,7 +31,7 @@ from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.projection import Projection
-from tidelog_projections.read import audit, jobs, payloads, queries, queues, upcoming
+from tidelog_projections.read import audit, jobs, payloads, queries, queue_past, queues, upcoming
 from tidelog_projections.read.audit import AuditFilter
 from tidelog_projections.read.diagnostics import diagnose
 from tidelog_projections.read.jobs import JobFilter, JobTab
@@ -111,6 +111,15 @@ async def _failed(connection: Connection, _: Instant) -> object:
     return await jobs.page(connection, JobFilter(failure_group=group.failure_group, states=_DEAD))
 
 
+async def _timeline(connection: Connection, _: Instant) -> object:
+    """That of an old job, so that most others have changed since, and may have been running."""
+    extent = await queue_past.job_extent(connection, JobId("mail/1000"))
+    job = extent and extent.job
+    return job and await queue_past.queue_past(
+        connection, job, job.enqueue_sequence, job.enqueued_at, job.enqueued_at, ()
+    )
+
+
 QUERIES: Final[dict[str, Query]] = _LISTS | {
     "jobs: failure group, dead-lettered": _failed,
     "arguments": _search(),
@@ -161,6 +170,7 @@ QUERIES: Final[dict[str, Query]] = _LISTS | {
     "search: id": lambda connection, _: search(connection, "mail/100"),
     "search: key": lambda connection, _: search(connection, "100"),
     "positions": lambda connection, _: queries.positions(connection),
+    "timeline": _timeline,
 }
 
 
@@ -187,6 +197,7 @@ _MOST_BUFFERS: Final = {
     "audit: actor": 60,
     "audit: target": 60,
     "audit: bulk": 60,
+    "timeline": 20_500,
     "last hour": 3_000,
     "last day by type": 9_000,
 }

@@ -13,15 +13,19 @@ from uuid import UUID, uuid4
 import httpx
 import orjson
 import pytest
+from mcp import Client
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from tests.cli.running import SECONDS
+from tests.monitor.test_assistants import call
 
 from tidelog import App, JobContext, NewJob, Schedule
 from tidelog.check import deploy, sample
 from tidelog.clock import wall_clock
 from tidelog.encryption import Encryption, Keys
 from tidelog.monitor import connections
+from tidelog.monitor.access import Access
 from tidelog.monitor.app import monitor_app
+from tidelog.monitor.tools import mcp_server
 from tidelog.runtime.connections import open_client
 from tidelog.runtime.signals import StopRequest
 from tidelog.runtime.worker_role import open_worker
@@ -261,7 +265,7 @@ def test_a_rare_job_is_found_in_a_busy_log(check, settings, monkeypatch, age, is
     result = check(app)
     assert (("monthly", "`month` is missing") in result.causes) == is_found
     assert ("without a job in the log of 35 days: monthly" in result.notes) != is_found
-    monkeypatch.setattr(deploy, "MAX_RECORDS", 1)
+    monkeypatch.setattr(sample, "_MAX_RECORDS", 1)
     assert check(app).is_complete != is_found
 
 
@@ -287,7 +291,10 @@ async def test_the_monitor_checks_its_application_within_a_time(settings, tmp_pa
             monitor.router.lifespan_context(monitor),
             httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client,
         ):
-            return await client.get("/api/v1/check"), await client.get("/check")
+            api = await client.get("/api/v1/check")
+            async with Client(mcp_server(monitor, Access.of("ann", "view"))) as assistant:
+                assert api.text in await call(assistant, "check")
+            return api, await client.get("/check")
 
     api, page = await get(release(settings, is_changed=True))
     assert api.json()["findings"][0]["waiting"] == 212

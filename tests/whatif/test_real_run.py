@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
+import asyncio
+import re
 from datetime import UTC, datetime
 
+import orjson
 import pytest
+from mcp import Client
 from tests.cli.running import Installation, wait_until
+from tests.cli.test_progress import on_terminal
+from tests.engine.house import eventually
 from tests.monitor.conftest import Site
+from tests.monitor.test_any_job import browse
+from tests.monitor.test_assistants import call
 from tests.providers.postgres import server_folder
 
 from tidelog.clock import wall_clock
 from tidelog.log.address import open_log
 from tidelog.log.topics import Topics
+from tidelog.monitor.access import Access
+from tidelog.monitor.app import monitor_app
+from tidelog.monitor.tools import mcp_server
+from tidelog.settings import Settings
+from tidelog.whatif import process
 from tidelog.whatif.answer import what_if
 from tidelog.whatif.question import Question
 from tidelog_events.spellings import parse_time
@@ -47,8 +59,8 @@ def mail():
             monitor_access=f"{folder}/monitor.toml", monitor_anonymous="off"
         )
         (folder / "mailer.py").write_text(APP, encoding="utf-8")
-        with installation.start("up", "mailer:app", "--concurrency", "6", "--port", "0") as process:
-            site = Site(installation, process.expect("Dashboard: ").split()[1].partition("/sign-in")[0])
+        with installation.start("up", "mailer:app", "--concurrency", "6", "--port", "0") as up:
+            site = Site(installation, up.expect("Dashboard: ").split()[1].partition("/sign-in")[0])
             installation.enqueue("send", "mail/first", {"to": "", "fails": False})
             installation.ended("mail/first")
             with site.api("sender", "all") as api:
@@ -124,20 +136,46 @@ def test_the_command_names_what_is_wrong(mail, options, code, message):
     assert (result.exit_code, message in result.stderr) == (code, True), result.output
 
 
-def test_the_monitor_runs_one_simulation_at_a_time(mail):
+def test_a_terminal_shows_the_progress(mail):
     site, since = mail
-    path, query = "/api/v1/queues/mail/what-if", {"since": since, "limit": "2"}
-    with site.api("viewer", "view:mail view:post") as api, ThreadPoolExecutor() as threads:
-        # The child takes far longer to start than the requests take to arrive.
-        answers = threads.map(lambda _: api.get(path, params=query), range(2))
-        done, refused = sorted(answers, key=lambda answer: answer.status_code)
-        assert (done.status_code, refused.status_code) == (200, 429), done.text
-        expected = site.installation.json("what-if", "--queue", "mail", "--since", since, "--limit", "2")
-        assert done.json()["simulated"] == expected["simulated"]
+    shown = on_terminal(site.installation, "what-if", "--queue", "mail", "--since", since, "--fair")
+    assert re.search(rf"(?s)Reading the log ━+ +\d+/\d+.*Simulating the change ━+ +\d+/{BIG + SMALL}", shown)
+
+
+def test_the_api_names_what_is_wrong(mail):
+    path = "/api/v1/queues/mail/what-if"
+    with mail[0].api("viewer", "view:mail view:post") as api:
         assert api.get(path, params={"rate": "1/never"}).status_code == 422
         assert api.get(path, params={"since": "yesterday"}).status_code == 422
         assert api.get(path.replace("mail", "post")).status_code == 404
         assert api.get(path.replace("mail", "other")).status_code == 403
+
+
+def test_the_monitor_runs_one_child_at_a_time_and_only_for_so_long(mail, monkeypatch):
+    site, since = mail
+    variables, access = site.installation.variables, Access.of("ann", "view")
+    settings = Settings(postgres=variables["TIDELOG_LOG"], monitor_access=variables["TIDELOG_MONITOR_ACCESS"])
+    monitor, path = monitor_app(settings, authorize=lambda _: access), "/api/v1/queues/mail/what-if"
+    expected = site.installation.json(
+        "what-if", "--queue", "mail", "--since", since, "--limit", "2", "--fair"
+    )
+    timeline = site.installation.json("why", "mail/1")["timeline"]
+
+    async def ask():
+        async with browse(monitor) as api, Client(mcp_server(monitor, access)) as assistant:
+            assert orjson.loads(await call(assistant, "timeline", job_id="mail/1")) == timeline
+            tool = asyncio.create_task(
+                call(assistant, "what_if", queue="mail", since=since, limit="2", fair=True)
+            )
+            await eventually(process._ONE_AT_A_TIME.locked)  # noqa: SLF001
+            # The child takes far longer to start than this request takes to arrive.
+            assert (await api.get(path)).status_code == 429
+            assert orjson.loads(await tool) | {"until": None} == expected | {"until": None}
+            monkeypatch.setattr(process, "_MAX_SECONDS", 0.001)
+            late = await api.get(path)
+            assert (late.status_code, "Choose a shorter period" in late.text) == (503, True)
+
+    asyncio.run(ask())
 
 
 def test_the_page_draws_the_answer(mail):

@@ -14,7 +14,9 @@ from tidelog.whatif.question import Question, parse_changes
 from tidelog.whatif.recording import Recorder, Recording
 from tidelog_events.instants import SECOND, Instant, format_instant
 from tidelog_events.parsing import Invalid, parse_command
-from tidelog_events.transitions import Leased, Transition
+from tidelog_events.specs import BatchCounts
+from tidelog_events.states import JobState
+from tidelog_events.transitions import BatchClosed, Leased, Transition
 
 START = 1_767_225_600 * SECOND
 SETTINGS = [
@@ -112,6 +114,24 @@ def test_jobs_from_before_the_period_take_slots():
     found = answer(history(7, 2, {}, 900), 2, 900, since=START + 40 * SECOND)
     assert found.unchanged.waits.p95 == pytest.approx(found.recorded.waits.p95, rel=0.1)
     assert "enqueued before the period" in found.notes[0]
+
+
+def test_a_batch_that_a_worker_closes_has_not_been_running():
+    """The event names the worker, like those of a job that ran when the period began."""
+    closed = BatchClosed(
+        at=START + SECOND,
+        partition=0,
+        sequence=0,
+        job_id="q/batch",
+        queue="q",
+        wire_name="j",
+        state=JobState.AWAITING_PARENT,
+        attempt=0,
+        worker_id="w",
+        batch=BatchCounts(),
+    )
+    events = history(7, 2, {}, 50)
+    assert answer([closed, *events], 2, 50) == answer(events, 2, 50)
 
 
 def test_it_says_when_the_model_does_not_fit():

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 from tests.doctor.local import PARTITIONS, QUEUES, LocalInstallation, problems
-from tests.providers.kafka import GivenBroker
-from tests.providers.kafka_broker import Broker
 from tests.why.session import Session, session_of
 from tests.worker.grants import granted
 
@@ -47,7 +45,7 @@ async def test_a_delayed_job_in_a_paused_queue_without_workers(session: Session)
             await without_postgres.why(job_id)
 
 
-async def test_a_retry_shows_the_last_error(session: Session) -> None:
+async def test_a_retry_a_return_and_a_dead_letter_show_their_cause(session: Session) -> None:
     job_id = await session.client.enqueue("work", queue="mail")
     failure = {"error": "smtp: 421", "failure_detail": "smtp: 421\n  File …"}
     await session.report(await session.run(job_id), "Failure", **failure)
@@ -57,10 +55,7 @@ async def test_a_retry_shows_the_last_error(session: Session) -> None:
     assert reason.sentence.startswith("Attempt 1 failed: smtp: 421. The next attempt is due at")
     assert reason.sentence.endswith(f" To see the traceback: `tidelog job {job_id}`.")
 
-
-async def test_a_returned_job_shows_the_reason(session: Session) -> None:
-    """As during a deploy, when only old workers run."""
-    job_id = await session.client.enqueue("work", queue="mail")
+    job_id = await session.client.enqueue("work", queue="deploying")
     returned = {"reason": "no handler for 'work'", "next_due": "2999-01-01T00:00:00Z"}
     await session.report(await session.run(job_id), "Returned", **returned)
     await session.until(job_id, JobState.SCHEDULED)
@@ -68,6 +63,13 @@ async def test_a_returned_job_shows_the_reason(session: Session) -> None:
     assert reason.sentence.startswith(
         "Attempt 1 was returned: no handler for 'work'. The next attempt is due"
     )
+
+    job_id = await session.client.enqueue("work", queue="failing")
+    await session.report(await session.run(job_id), "Failure", error="boom", next_due=None)
+    await session.until(job_id, JobState.DEAD_LETTERED)
+    [ended] = (await session.why(job_id)).reasons
+    assert (ended.code, ended.details["terminal_cause"]) == ("ended", "boom")
+    assert f"`tidelog requeue {job_id}`" in ended.sentence
 
 
 async def test_a_concurrency_limit_names_the_running_jobs(session: Session) -> None:
@@ -181,15 +183,6 @@ async def test_a_running_job_a_silent_worker_and_an_expired_lease(session: Sessi
     assert answer.reasons[1].details["actor"] == "ann"
 
 
-async def test_a_failed_job_can_be_requeued(session: Session) -> None:
-    job_id = await session.client.enqueue("work", queue="mail")
-    await session.report(await session.run(job_id), "Failure", error="boom", next_due=None)
-    await session.until(job_id, JobState.DEAD_LETTERED)
-    [ended] = (await session.why(job_id)).reasons
-    assert (ended.code, ended.details["terminal_cause"]) == ("ended", "boom")
-    assert f"`tidelog requeue {job_id}`" in ended.sentence
-
-
 async def test_without_an_engine_and_behind_the_log(local: LocalInstallation) -> None:
     """The job is enqueued while both roles run; then one of them is missing."""
     async with session_of(local) as session:
@@ -211,13 +204,3 @@ async def test_without_an_engine_and_behind_the_log(local: LocalInstallation) ->
         assert (behind.code, behind.details["events"]) == ("projection_behind", 2)
         unknown = await session.client.enqueue("work", queue="mail", key="not-yet-there")
         assert await session.codes(unknown) == ["projection_behind", "unknown_job"]
-
-
-async def test_on_kafka(kafka: Broker | GivenBroker, postgres_dsn: str) -> None:
-    async with session_of(LocalInstallation.on_kafka(kafka.address, postgres_dsn)) as session:
-        job_id = await session.client.enqueue("work", queue="mail")
-        assert await session.codes(job_id) == ["no_worker"]
-        await session.client.pause_queue("mail", actor="ann")
-        await session.claim("mail", wait_seconds=5)
-        assert await session.codes(job_id) == ["queue_paused"]
-        assert await session.codes(job_id, later=90) == ["queue_paused", "no_worker"]

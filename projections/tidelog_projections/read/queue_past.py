@@ -39,7 +39,7 @@ class QueuePast:
 
     Attributes:
         settings: its pause and limits. A pause that a worker asked for is missing, unless it still lasts.
-        running: the jobs that ran. Of those that have ended since, only the first `MAX_COUNTED` are checked.
+        running: the jobs that ran. It may lack those whose attempt ended within the span, or long after it.
         keys: the concurrency keys of these and other jobs, unless they are purged.
     """
 
@@ -51,7 +51,7 @@ class QueuePast:
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
-_LIMITS: Final = {
+SETTING_COLUMNS: Final = {
     "set_concurrency_limit": {"concurrency_limit": "limit"},
     "set_key_limit": {"key_limit": "limit"},
     "set_rate_limit": {"rate_limit": "limit", "rate_window": "window_seconds", "rate_burst": "burst"},
@@ -60,6 +60,7 @@ _LIMITS: Final = {
         "key_rate_window": "window_seconds",
         "key_rate_burst": "burst",
     },
+    "set_fairness": {"fair": "fair"},
 }
 """For each command, the columns of `queues` that it sets, and their names in the `detail` of the audit."""
 _TOUCHED: Final = "SELECT EXISTS (SELECT FROM tidelog.audit WHERE target = $1 AND at BETWEEN $2 AND $3)"
@@ -70,12 +71,14 @@ _LAST_BEFORE: Final = (
     "SELECT action, actor, detail FROM tidelog.audit WHERE target = $1 AND at <= $2 AND sequence < $3"
     " AND action = ANY($4) ORDER BY at DESC, partition DESC, sequence DESC LIMIT 1"
 )
-# A job that ran at $2 still runs, or has ended or become due since. Its history says whether it did. Without
-# one, only its last attempt is known, which need not have lasted until a cancellation.
+_MAX_STOPPED: Final = 2_000
+"""For each state, how many of the jobs that no longer run are checked."""
+# A job that ran from $2 to $4 still runs, or has ended or become due since. Its history says whether it did.
+# Without one, only its last attempt is known, which need not have lasted until a cancellation.
 _CANDIDATES: Final = " UNION ALL ".join(
     "(SELECT job_id, state, at, enqueue_sequence, first_leased_at, leased_at FROM tidelog.jobs"
-    f" WHERE queue = $1 AND state_ordinal = {ordinal}{'' if state is JobState.LEASED else ' AND at >= $2'}"
-    f" ORDER BY at LIMIT {MAX_COUNTED})"
+    f" WHERE queue = $1 AND state_ordinal = {ordinal}{'' if state is JobState.LEASED else ' AND at >= $4'}"
+    f" ORDER BY at LIMIT {MAX_COUNTED if state is JobState.LEASED else _MAX_STOPPED})"
     for state, ordinal in STATE_ORDINALS.items()
     if state is not JobState.AWAITING_PARENT
 )
@@ -108,17 +111,25 @@ async def job_extent(connection: Connection, job_id: JobId) -> JobExtent | None:
                 due = first
     if not job.state.is_terminal and job.state is not JobState.LEASED:
         return JobExtent(job, due, NO_SEQUENCE)
-    # The last attempt lasts until the job's end, or until now.
+    # No other event affects an attempt, so the span may end where the last one begins.
     leases = [step for step in steps[-2:] if step.state is JobState.LEASED]
     return JobExtent(job, due, leases[-1].sequence if leases else job.sequence)
 
 
 async def queue_past(
-    connection: Connection, job: JobRecord, sequence: Sequence, at: Instant, keys_of: Collection[JobId]
+    connection: Connection,
+    job: JobRecord,
+    sequence: Sequence,
+    at: Instant,
+    until: Instant,
+    keys_of: Collection[JobId],
 ) -> QueuePast:
-    """The queue of a job before the event with this sequence and time, and the keys of some other jobs."""
+    """The queue of a job before the event with this sequence and time, and the keys of some other jobs.
+
+    The caller has read the events up to `until`, which show the attempts that ended earlier.
+    """
     async with connection.transaction(isolation="repeatable_read", readonly=True):
-        rows = await connection.fetch(_RUNNING, job.queue, at, sequence)
+        rows = await connection.fetch(_RUNNING, job.queue, at, sequence, until)
         running = [row[0] for row in rows if row[0] != job.job_id]
         keys = {row[0]: row[1] for row in await connection.fetch(_KEYS, [*running, *keys_of])}
         row = await connection.fetchrow(QUEUE_QUERY, job.queue)
@@ -138,13 +149,11 @@ async def settings_before(
     else:
         is_paused = queue.paused_at is not None and queue.paused_at < at
     changes: dict[str, Any] = {}
+    unset = QueueRow(queue=queue.queue, partition=queue.partition)
     for (action,) in await connection.fetch(_CHANGED_SINCE, queue.queue, at, sequence):
-        if action in _LIMITS:
+        if columns := SETTING_COLUMNS.get(action):
             detail = _detail(await connection.fetchrow(_LAST_BEFORE, queue.queue, at, sequence, [action]))
-            changes |= {column: detail.get(name) for column, name in _LIMITS[action].items()}
-        elif action == "set_fairness":
-            detail = _detail(await connection.fetchrow(_LAST_BEFORE, queue.queue, at, sequence, [action]))
-            changes["fair"] = detail.get("fair", False)
+            changes |= {column: detail.get(name, getattr(unset, column)) for column, name in columns.items()}
     if not is_paused:
         last = await connection.fetchrow(
             _LAST_BEFORE, queue.queue, at, sequence, ["pause_queue", "resume_queue"]

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tidelog.check.decoding import Problem
 from tidelog.check.report import NO_ENCRYPTION, Application, Report
 from tidelog.check.result import DeployCheck
-from tidelog.check.sample import DAY, INDEXED_DAYS, MAX_RECORDS, Sampler
+from tidelog.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.check.shapes import JobShape, Shapes, example_of
 from tidelog.clock import wall_clock
 from tidelog.encryption.cipher import Cipher, DataKeyErased, place_of_step
@@ -136,7 +136,7 @@ class _Reader:
         index = await read(last_enqueues, Instant(now - min(days, INDEXED_DAYS) * DAY))
         declared = [(definition.queue, definition.wire_name) for definition in self._app.registry]
         sampler = Sampler(installation.log, installation.topics.transitions, self._is_own)
-        async with aclosing(sampler.jobs(declared, index, now, days)) as parts:
+        async with aclosing(sampler.jobs(self._queues, declared, index, now, days)) as parts:
             async for events in parts:
                 states = await read(jobs.states, [event.job_id for event in events]) if events else {}
                 for event in events:
@@ -148,9 +148,9 @@ class _Reader:
         if unseen := sorted(self._wire_names - {wire_name for _, wire_name in sampler.newest}):
             period = plural(days, "day")
             self._report.notes.append(f"Job types without a job in the log of {period}: {first_few(unseen)}.")
-        if sampler.records >= MAX_RECORDS:
+        if sampler.is_cut:
             self._report.notes.append(f"The rest of the log, after {sampler.records:,} events.")
-        return sampler.records < MAX_RECORDS
+        return not sampler.is_cut
 
     def _is_own(self, queue: QueueName | str, wire_name: str) -> bool:
         return queue in self._queues or wire_name in self._wire_names

@@ -11,6 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from tidelog.clock import Clock, gather, wall_clock
+from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Record, TopicPartition
 from tidelog.log.scan import scan
 from tidelog_events.codec import values_in
@@ -27,7 +28,6 @@ CLAIM_SECONDS: Final = 20
 """A worker has a free slot if it claimed jobs this recently: it repeats its claims every 5 seconds."""
 ACTIVE_SECONDS: Final = 60
 """A worker is active if it sent commands this recently: it renews leases every 20 seconds by default."""
-_SCAN_TIMEOUT: Final = 10.0
 _MAX_COMMANDS: Final = 20_000
 _MAX_CONCURRENT: Final = 8
 """How many partitions are read at the same time."""
@@ -158,7 +158,7 @@ async def active_workers(
     claiming: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
     running: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
     try:
-        async with asyncio.timeout(_SCAN_TIMEOUT), aclosing(scan(log, commands, end, begin=first)) as parts:
+        async with asyncio.timeout(LOG_TIMEOUT), aclosing(scan(log, commands, end, begin=first)) as parts:
             async for records, _ in parts:
                 for record, command in _worker_commands(records):
                     match command:

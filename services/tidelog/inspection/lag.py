@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
-from tidelog.log.port import Record, TopicPartition
+from tidelog.log.port import Reader, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog_events.identity import Partition, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 
 FRESH_SECONDS: Final = 2.0
 """How long a read waits for Postgres to catch up with the log."""
-_SCAN_TIMEOUT: Final = 10.0
+LOG_TIMEOUT: Final = 10.0
+"""How long one search in the log may take."""
 _POLL_INTERVAL: Final = 0.01
 
 
@@ -57,9 +58,7 @@ async def partition_lag(
     """
     reader = await log.reader({tp: next_offset})
     try:
-        first: list[Record] = []
-        while not first and reader.position(tp) <= newest.offset:
-            first = await reader.read(max_records=1, timeout=timeout)
+        first = await next_records(reader, tp, newest.offset + 1, 1, timeout=timeout)
     finally:
         await reader.close()
     first_sequence, oldest = sequence_and_time(first[0] if first else None)
@@ -67,6 +66,16 @@ async def partition_lag(
     if first_sequence is None or last_sequence is None:
         return PartitionLag(tp.partition, newest.offset + 1 - next_offset, oldest, newest_at)
     return PartitionLag(tp.partition, last_sequence + 1 - first_sequence, oldest, newest_at)
+
+
+async def next_records(
+    reader: Reader, tp: TopicPartition, end: int, max_records: int, *, timeout: float = LOG_TIMEOUT
+) -> list[Record]:
+    """The next records before an offset, past any gap. Empty only if there is none."""
+    records: list[Record] = []
+    while not records and reader.position(tp) < end:
+        records = await reader.read(max_records=max_records, timeout=timeout)
+    return [record for record in records if record.offset < end]
 
 
 async def committed_lag(
@@ -152,16 +161,21 @@ async def seconds_behind(
         partition: await log.end_offset(TopicPartition(topic, partition))
         for partition in map(Partition, range(count))
     }
-    behind = [TopicPartition(topic, partition) for partition in _behind(ends, positions)]
-    newest = await newest_records(log, behind, timeout=_SCAN_TIMEOUT) if behind else {}
-    oldest = []
-    for tp, record in newest.items():
+    lags = await projection_lags(log, topic, positions, _behind(ends, positions))
+    return max(0, now - min((lag.oldest or now for lag in lags), default=now)) / SECOND
+
+
+async def projection_lags(
+    log: Log, topic: str, positions: Mapping[Partition, ProjectionPosition], partitions: Iterable[Partition]
+) -> list[PartitionLag]:
+    """The lag of each of these partitions in which Postgres lacks events. Raises as `partition_lag`."""
+    tps, lags = [TopicPartition(topic, partition) for partition in partitions], []
+    for tp, record in (await newest_records(log, tps, timeout=LOG_TIMEOUT)).items():
         position = positions.get(Partition(tp.partition))
         next_offset = await log.start_offset(tp) if position is None else position.next_offset
         if record.offset >= next_offset:
-            lag = await partition_lag(log, tp, next_offset, record, timeout=_SCAN_TIMEOUT)
-            oldest.append(now if lag.oldest is None else lag.oldest)
-    return max(0, now - min(oldest, default=now)) / SECOND
+            lags.append(await partition_lag(log, tp, next_offset, record, timeout=LOG_TIMEOUT))
+    return lags
 
 
 def _behind(
@@ -178,5 +192,5 @@ def _behind(
 async def _ends_of_records(log: Log, topic: str, partitions: Iterable[Partition]) -> dict[Partition, int]:
     """The offset after the newest record of each partition. Kafka's end offset also counts markers."""
     tps = [TopicPartition(topic, partition) for partition in partitions]
-    newest = await newest_records(log, tps, timeout=_SCAN_TIMEOUT)
+    newest = await newest_records(log, tps, timeout=LOG_TIMEOUT)
     return {Partition(tp.partition): record.offset + 1 for tp, record in newest.items()}

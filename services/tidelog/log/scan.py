@@ -102,11 +102,12 @@ async def _scan_events(
 ) -> AsyncGenerator[list[Transition], None]:
     async with aclosing(scan(log, source, end, begin=begin)) as parts:
         async for records, _ in parts:
-            if events := [event for record in records if (event := _event_in(record)) is not None]:
+            if events := [event for record in records if (event := event_in(record)) is not None]:
                 yield events
 
 
-def _event_in(record: Record) -> Transition | None:
+def event_in(record: Record) -> Transition | None:
+    """None if the record is no event, or one of a type that this release does not know."""
     with suppress(Undecodable):
         return decode_transition(record.value)
     return None

@@ -44,7 +44,14 @@ async def ask(settings: Settings, question: Question) -> WhatIf:
         pipe = asyncio.subprocess.PIPE
         # -P: modules in the working directory must not replace ours.
         child = await asyncio.create_subprocess_exec(
-            sys.executable, "-P", "-m", __name__, stdin=pipe, stdout=pipe, start_new_session=True
+            sys.executable,
+            "-P",
+            "-m",
+            __name__,
+            str(_MAX_SECONDS),
+            stdin=pipe,
+            stdout=pipe,
+            start_new_session=True,
         )
         try:
             output, _ = await child.communicate(pickle.dumps((settings, question)))
@@ -79,5 +86,6 @@ async def _answer(settings: Settings, question: Question) -> WhatIf | str:
 
 
 if __name__ == "__main__":
-    signal.alarm(_MAX_SECONDS)  # the child ends itself, so the limit also holds if its parent is killed
+    # The child ends itself, so the limit also holds if its parent is killed.
+    signal.setitimer(signal.ITIMER_REAL, float(sys.argv[1]))
     pickle.dump(asyncio.run(_answer(*pickle.load(sys.stdin.buffer))), sys.stdout.buffer)  # noqa: S301

@@ -3,34 +3,25 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Mapping
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from tidelog.inspection.active_workers import active_workers
+from tidelog.inspection.spans import of_queue, offsets_at, read_span, was_running
 from tidelog.log.port import TopicPartition
-from tidelog.log.scan import scan
 from tidelog_events import transitions as events
 from tidelog_events.bounds import MAX_PRIORITY
 from tidelog_events.causes import is_dropped
-from tidelog_events.codec import Undecodable, decode_transition
-from tidelog_events.commands import (
-    PauseQueue,
-    QueueCommand,
-    ResumeQueue,
-    SetConcurrencyLimit,
-    SetFairness,
-    SetKeyLimit,
-    SetKeyRateLimit,
-    SetRateLimit,
-)
+from tidelog_events.commands import PauseQueue, QueueCommand, ResumeQueue
 from tidelog_events.identity import JobId, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
 from tidelog_events.wire import to_wire
+from tidelog_projections.read.queue_past import SETTING_COLUMNS
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
@@ -41,7 +32,7 @@ if TYPE_CHECKING:
 Progress: TypeAlias = Callable[[str, int, int], None]
 """Takes the name of a step, how much of it is done, and its total."""
 
-_EVENTS_PER_ATTEMPT: Final = 40
+_RECORDS_PER_ATTEMPT: Final = 40
 """Bounds how much is read of a partition that other queues or heartbeats fill."""
 
 
@@ -170,7 +161,7 @@ class Recorder:
         """A job without an enqueue that starts now, or that was running at the start of the period."""
         if isinstance(event, events.Leased):
             return self._begin(event.job_id, RecordedJob(event.at, event.at, event.at))
-        if getattr(event, "worker_id", None) is not None:
+        if was_running(event):
             since = self._recording.since
             self._running += 1
             return self._begin(event.job_id, RecordedJob(since, since, None, attempts=[Attempt(0, 0)]))
@@ -220,23 +211,11 @@ def _setting(queue: QueueName, action: str, fields: Mapping[str, Json]) -> Queue
 
 def initial_settings(since: Instant, row: QueueRow) -> list[tuple[int, QueueCommand]]:
     """The commands that give a queue the settings of a row."""
-    settings: dict[str, Mapping[str, Json]] = {
-        (PauseQueue if row.paused else ResumeQueue).TYPE: {},
-        SetConcurrencyLimit.TYPE: {"limit": row.concurrency_limit},
-        SetKeyLimit.TYPE: {"limit": row.key_limit},
-        SetRateLimit.TYPE: {
-            "limit": row.rate_limit,
-            "window_seconds": row.rate_window,
-            "burst": row.rate_burst,
-        },
-        SetKeyRateLimit.TYPE: {
-            "limit": row.key_rate_limit,
-            "window_seconds": row.key_rate_window,
-            "burst": row.key_rate_burst,
-        },
-        SetFairness.TYPE: {"fair": row.fair},
-    }
-    return [(since, _setting(row.queue, action, fields)) for action, fields in settings.items()]
+    settings = {**SETTING_COLUMNS, (PauseQueue if row.paused else ResumeQueue).TYPE: {}}
+    return [
+        (since, _setting(row.queue, action, {name: getattr(row, column) for column, name in columns.items()}))
+        for action, columns in settings.items()
+    ]
 
 
 async def record(
@@ -246,24 +225,25 @@ async def record(
     queue = question.queue
     partition = partition_of(queue, await log.partitions(topics.transitions))
     source = TopicPartition(topics.transitions, partition)
-    begin = await log.offset_at(source, question.since / SECOND)
-    end = await log.end_offset(source)
+    offsets = range(*await offsets_at(log, source, (question.since, question.until)))
     recording = Recording(queue, question.since, question.until)
-    recording.lacks_start = 0 < await log.start_offset(source) >= begin
-    recorder = Recorder(recording)
-    async with aclosing(_events(log, source, range(begin, end), queue, progress)) as found:
-        async for event, is_own, read in found:
-            if event.at < question.since:
-                continue
-            if recording.lacks_start and recording.since == question.since:
-                recording.since = min(event.at, question.until)
-            if event.at >= question.until:
+    if 0 < await log.start_offset(source) >= offsets.start:
+        recording.since, recording.lacks_start = question.until, True
+    recorder, max_records = Recorder(recording), max_attempts * _RECORDS_PER_ATTEMPT
+    async with aclosing(read_span(log, source, offsets, of_queue(queue), max_records)) as parts:
+        async for part in parts:
+            progress("Reading the log", part.first.offset - offsets.start, len(offsets))
+            recording.since = min(recording.since, part.first.at)
+            if part.records == max_records:
+                recording.until, recording.is_cut = part.first.at, True
                 break
-            if max(recorder.size, read // _EVENTS_PER_ATTEMPT) >= max_attempts:
-                recording.until, recording.is_cut = event.at, True
-                break
-            if is_own:
+            for event in part.events:
+                if recorder.size >= max_attempts:
+                    recording.until, recording.is_cut = event.at, True
+                    break
                 recorder.add(event)
+            if recording.is_cut:
+                break
     recorder.finish()
     commands = TopicPartition(topics.commands, partition)
     if recording.peak:
@@ -274,31 +254,8 @@ async def record(
     return recording
 
 
-async def _events(
-    log: Log, source: TopicPartition, offsets: range, queue: QueueName, progress: Progress
-) -> AsyncGenerator[tuple[events.Transition, bool, int], None]:
-    """Yield each event, whether it is of the queue, and how many offsets were read before it.
-
-    Of other queues it decodes only one event of each read, which tells the time.
-    """
-    own, prefix = queue.encode(), f"{queue}/".encode()
-    async with aclosing(scan(log, source, offsets.stop, begin=offsets.start)) as parts:
-        async for records, after in parts:
-            progress("Reading the log", after - offsets.start, len(offsets))
-            for each in records:
-                is_own = each.key == own or (each.key or b"").startswith(prefix)
-                if (is_own or each is records[0]) and (event := _event_in(each.value)) is not None:
-                    yield event, is_own, each.offset - offsets.start
-
-
 async def _slots(log: Log, commands: TopicPartition, queue: QueueName, at: Instant | None) -> int:
     """The slots of the workers that served a queue at a time, or now. 0 if one of them did not say."""
     workers = await active_workers(log, commands, until=at)
     serving = {*workers.claiming.get(queue, ()), *workers.running.get(queue, ())}
     return sum(workers.slots[worker] for worker in serving) if serving <= workers.slots.keys() else 0
-
-
-def _event_in(value: bytes | None) -> events.Transition | None:
-    with suppress(Undecodable):
-        return decode_transition(value)
-    return None

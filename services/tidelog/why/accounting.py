@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from tidelog.core.evolve import full_bucket
 from tidelog.core.rate import TokenBucket
+from tidelog.inspection.spans import was_running
 from tidelog.why.timeline import Gap, TimeKind, Timeline, TimePart
 from tidelog_events import transitions as events
 from tidelog_events.identity import JobId
@@ -86,7 +87,7 @@ class Span:
     def _add_other(self, event: events.JobEvent) -> None:
         job_id = self._previous = event.job_id
         if job_id not in self.running:
-            self.running[job_id] = _was_running(event)
+            self.running[job_id] = was_running(event)
             if self.running[job_id]:
                 self._leased.add(job_id)
                 self.unknown_keys.add(job_id)
@@ -98,14 +99,6 @@ class Span:
             self.events.append(_Lease(event.at, job_id, runs, self._has_key.get(job_id)))
             if job_id not in self._has_key:
                 self.unknown_keys.add(job_id)
-
-
-def _was_running(event: events.JobEvent) -> bool:
-    """Whether the job was leased before this event."""
-    if isinstance(event, events.Enqueued | events.Leased):
-        return False
-    is_outcome = isinstance(event, events.JobTransition) and getattr(event, "worker_id", None) is not None
-    return is_outcome or event.state is JobState.LEASED
 
 
 def account(span: Span, past: QueuePast, now: Instant) -> Timeline:

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from tidelog.clock import Clock, wall_clock
 from tidelog.inspection.active_workers import active_workers
-from tidelog.inspection.lag import HasPositions, PartitionLag, partition_lag, wait_until_fresh
+from tidelog.inspection.lag import HasPositions, projection_lags, wait_until_fresh
 from tidelog.log.port import LogError, TopicPartition
-from tidelog.log.tail import newest_records
 from tidelog.why.answer import Why
 from tidelog.why.reasons import EngineState, Evidence, explain
-from tidelog_events.identity import JobId, Partition, partition_of, queue_of
+from tidelog_events.identity import JobId, partition_of, queue_of
 from tidelog_events.states import JobState
-from tidelog_projections.tables.position import ProjectionPosition
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
     from tidelog_projections.read.diagnostics import JobDiagnostics
-
-_LOG_TIMEOUT: Final = 10.0
 
 
 class HasDiagnostics(HasPositions, Protocol):
@@ -51,36 +47,27 @@ async def ask_why(
     """
     queue = queue_of(job_id)
     partition = partition_of(queue, await log.partitions(topics.transitions))
-    is_behind = bool(await wait_until_fresh(log, topics.transitions, projection, queue))
+    behind = await wait_until_fresh(log, topics.transitions, projection, queue)
     diagnostics = visible(await projection.diagnose(job_id))
     job = diagnostics.job
     # An unknown id may be a job whose enqueue waits for an engine.
     needs_engine = diagnostics.archived is None if job is None else not job.state.is_terminal
     commands = TopicPartition(topics.commands, partition)
+    lags = (
+        await projection_lags(log, topics.transitions, await projection.positions(), behind) if behind else []
+    )
     snapshot = Evidence(
         now=clock(),
         job_id=job_id,
         partition=partition,
         diagnostics=diagnostics,
-        lag=await _projection_lag(log, topics, projection, partition) if is_behind else None,
+        lag=lags[0] if lags else None,
         engine=await _engine(log, topics, commands) if needs_engine else EngineState.UNKNOWN,
         workers=await active_workers(log, commands, clock=clock)
         if job is not None and job.state is JobState.SCHEDULED
         else None,
     )
     return Why(job_id, None if job is None else job.state, snapshot.now, tuple(explain(snapshot)))
-
-
-async def _projection_lag(
-    log: Log, topics: Topics, projection: HasPositions, partition: Partition
-) -> PartitionLag | None:
-    source = TopicPartition(topics.transitions, partition)
-    start = ProjectionPosition(partition, next_offset=await log.start_offset(source))
-    position = (await projection.positions()).get(partition, start)
-    newest = (await newest_records(log, [source], timeout=_LOG_TIMEOUT)).get(source)
-    if newest is None or newest.offset < position.next_offset:
-        return None
-    return await partition_lag(log, source, position.next_offset, newest, timeout=_LOG_TIMEOUT)
 
 
 async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineState:

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 from tidelog.clock import Clock, wall_clock
-from tidelog.inspection.lag import sequence_and_time, wait_until_fresh
-from tidelog.log.port import Record, TopicPartition
-from tidelog.log.scan import scan
+from tidelog.inspection.lag import wait_until_fresh
+from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
+from tidelog.log.port import TopicPartition
 from tidelog.why.accounting import Span, account
 from tidelog.why.timeline import MAX_RECORDS, MAX_SECONDS, Timeline
-from tidelog_events.codec import Undecodable, decode_transition
 from tidelog_events.identity import JobId, Sequence, queue_of
 from tidelog_events.instants import Instant
 from tidelog_projections.read.queue_past import JobExtent, job_extent, queue_past
@@ -44,76 +43,35 @@ async def ask_timeline(
     job, span = extent.job, Span(extent.job, extent.due)
     sequence, at = await _read(log, TopicPartition(topics.transitions, job.partition), extent, span)
     wanted = span.unknown_keys if job.concurrency_key else set()
-    past = await projection.read(queue_past, job, sequence, at, wanted)
+    until = span.events[-1].at if span.events else at
+    past = await projection.read(queue_past, job, sequence, at, until, wanted)
     return await asyncio.to_thread(account, span, past, now)
 
 
 async def _read(log: Log, source: TopicPartition, extent: JobExtent, span: Span) -> tuple[Sequence, Instant]:
     """Fill the span, and set its gap. Returns the sequence and time of the first event that was read."""
-    job, left = extent.job, MAX_RECORDS
-    sequence, since = job.enqueue_sequence, extent.due or job.enqueued_at
-    first: tuple[Sequence, Instant] | None = None
-    end = await log.end_offset(source)
+    sequence, since = extent.job.enqueue_sequence, extent.due or extent.job.enqueued_at
+    first: Position | None = None
     try:
         async with asyncio.timeout(MAX_SECONDS):
-            begin = await _offset_at(log, source, since, end) - LEAD_IN
-            async with aclosing(scan(log, source, end, begin=begin)) as parts:
-                async for records, _ in parts:
-                    first = first or _first_position(records)
-                    if first is None or (first[0] > sequence and first[1] >= since):
-                        first = None
+            [begin] = await offsets_at(log, source, [since])
+            offsets = range(begin - LEAD_IN, await log.end_offset(source))
+            async with aclosing(
+                read_span(log, source, offsets, of_queue(span.job.queue), MAX_RECORDS)
+            ) as parts:
+                async for part in parts:
+                    if first is None and part.first.sequence > sequence and part.first.at >= since:
                         break
-                    if _add(span, records[:left], until=extent.last):
-                        break
-                    if (left := left - len(records)) < 0:
+                    first = first or part.first
+                    for event in part.events:
+                        span.add(event)
+                        if event.sequence == extent.last:
+                            return first.sequence, first.at
+                    if part.records == MAX_RECORDS:
                         span.gap = "bound"
-                        break
     except TimeoutError:
         span.gap = "bound"
     if first is None:
         span.gap = span.gap or "retention"
-    return first or (sequence, since)
-
-
-def _add(span: Span, records: list[Record], *, until: Sequence) -> bool:
-    """Add the events of the job's queue that this release can read. Returns whether `until` was the last."""
-    queue = span.job.queue.encode()
-    for record in records:
-        if (record.key or b"").partition(b"/")[0] == queue:
-            with suppress(Undecodable):
-                if (event := decode_transition(record.value)) is not None:
-                    span.add(event)
-                    if event.sequence == until:
-                        return True
-    return False
-
-
-def _first_position(records: list[Record]) -> tuple[Sequence, Instant] | None:
-    positions = map(sequence_and_time, records)
-    return next(
-        ((sequence, at) for sequence, at in positions if sequence is not None and at is not None), None
-    )
-
-
-async def _offset_at(log: Log, source: TopicPartition, at: Instant, end: int) -> int:
-    """The offset of the first event at or after a time, by bisection.
-
-    `Log.offset_at` would not do: it knows when a record was appended, which may be much later after a move.
-    """
-    low, high = await log.start_offset(source), end
-    reader = await log.reader({source: low})
-    try:
-        while low < high:
-            middle = (low + high) // 2
-            reader.seek(source, middle)
-            records: list[Record] = []
-            while not records and reader.position(source) < high:
-                records = await reader.read(max_records=1, timeout=1)
-            position = _first_position(records)
-            if position is not None and position[1] < at:
-                low = records[0].offset + 1
-            else:
-                high = middle
-    finally:
-        await reader.close()
-    return low
+        return sequence, since
+    return first.sequence, first.at
