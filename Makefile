@@ -2,7 +2,7 @@
 # PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest django test test-long kafka demo bench bench-peers queries docs pictures schemas reference format clean torture outages soak takeover fuzz upgrade release
+.PHONY: help venv lock check lowest django test test-long kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate torture outages soak takeover fuzz upgrade release
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -69,6 +69,9 @@ bench-peers: $(READY) ## Compare with other job queues; ARGS="--rounds N --only 
 
 queries: $(READY) ## Measure the dashboard's queries at 1,000,000 jobs; ARGS="--jobs N --mix backlog"
 	@$(BIN)/python -m bench.monitor $(ARGS)
+
+simulate: $(READY) ## Simulate installations with faults for a minute, on all cores; ARGS="--seeds N --from SEED"
+	@$(BIN)/python -m tests.simulation $(ARGS)
 
 torture: $(READY) ## Kill and stop everything for ten minutes on Kafka, then audit; ARGS="--seed N --seconds S"
 	@$(BIN)/python -m tests.torture $(ARGS)

@@ -6,6 +6,7 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from random import Random
 from uuid import uuid4
 
 import aiokafka
@@ -13,6 +14,8 @@ import pytest
 from aiokafka.admin import AIOKafkaAdminClient, RecordsToDelete
 from tests.memory_log import MemoryLog, MemoryStore
 from tests.providers.postgres import create_database, drop_database
+from tests.simulation.conditions import Conditions
+from tests.simulation.network import Connection, Network
 
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.port import (
@@ -29,6 +32,8 @@ from tidelog.log.port import (
 from tidelog.log.postgres.log import PostgresLog
 
 LOGS = ("memory", "postgres", "kafka")
+"""The logs for tests of what depends on the log."""
+ALL_LOGS = (*LOGS, "simulated")
 """The names that `cluster_for` knows."""
 
 SECONDS = 20.0
@@ -107,6 +112,21 @@ class MemoryCluster(Cluster):
             await log.close()
 
 
+class SimulatedCluster(MemoryCluster):
+    """The log of the simulation, with the transactions of Kafka, on real time and without faults."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        loop = asyncio.get_running_loop()
+        conditions = Conditions(Random(0), loop.time)  # noqa: S311 - not for cryptography
+        self._network = Network(self._store, loop, conditions, has_markers=True)
+
+    async def connect(self) -> Log:
+        log = Connection(self._network, "test")
+        self._logs.append(log)
+        return log
+
+
 class PostgresCluster(Cluster):
     """A database of its own, on a server that all tests share."""
 
@@ -170,10 +190,12 @@ class KafkaCluster(Cluster):
 
 
 def cluster_for(request: pytest.FixtureRequest) -> Cluster:
-    """The cluster for a fixture's parameter, which is one of `LOGS`."""
+    """The cluster for a fixture's parameter, which is one of `ALL_LOGS`."""
     match request.param:
         case "memory":
             return MemoryCluster()
+        case "simulated":
+            return SimulatedCluster()
         # Not arguments of the fixture, so that only these tests start the services.
         case "postgres":
             return PostgresCluster(request.getfixturevalue("postgres_server"))

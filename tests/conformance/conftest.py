@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.conformance.cluster import LOGS, Cluster, cluster_for
+from tests.conformance.cluster import ALL_LOGS, Cluster, cluster_for
 
 from tidelog.log.port import Log
 
 
-@pytest.fixture(params=LOGS)
+@pytest.fixture(params=ALL_LOGS)
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     cluster = cluster_for(request)
     yield cluster

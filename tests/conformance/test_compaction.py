@@ -8,11 +8,11 @@ from __future__ import annotations
 import random
 
 import pytest
-from tests.conformance.cluster import LOGS, Cluster, append, fold, read_count, read_to_end, record
+from tests.conformance.cluster import ALL_LOGS, Cluster, append, fold, read_count, read_to_end, record
 
 from tidelog.log.port import Cleanup, Log, TopicPartition
 
-pytestmark = pytest.mark.parametrize("cluster", [log for log in LOGS if log != "kafka"], indirect=True)
+pytestmark = pytest.mark.parametrize("cluster", [log for log in ALL_LOGS if log != "kafka"], indirect=True)
 
 
 async def test_a_reader_still_sees_a_recent_tombstone(cluster: Cluster, log: Log) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from tests.memory_log.store import Listener, MemoryStore
 
@@ -78,16 +78,19 @@ class _MemoryWriter(_Connected, Writer):
         self._closed = True
 
 
-class _MemoryReader(_Connected, SignalledReader):
-    def __init__(self, store: MemoryStore, offsets: Mapping[TopicPartition, int]) -> None:
+class MemoryReader(_Connected, SignalledReader):
+    def __init__(
+        self, store: MemoryStore, offsets: Mapping[TopicPartition, int], isolation: Isolation
+    ) -> None:
         _Connected.__init__(self, store)
         SignalledReader.__init__(self, offsets)
         self._tps = tuple(offsets)
+        self._isolation = isolation
         self._listener: Listener = (asyncio.get_running_loop(), self._signal.set)
         store.listen(self._tps, self._listener)
 
     async def _take(self, max_records: int) -> list[Record]:
-        records = self._open_store().take(self._positions, max_records)
+        records = self._open_store().take(self._positions, max_records, self._isolation)
         if records:
             self._move_to_end(TopicPartition(records[-1].topic, records[-1].partition))
         return records
@@ -140,7 +143,7 @@ class MemoryLog(_Connected, Log):
 
     def __init__(self, store: MemoryStore | None = None) -> None:
         super().__init__(store or MemoryStore())
-        self._children: WeakSet[Producer | Writer | Reader | Member] = WeakSet()
+        self._children: WeakKeyDictionary[Producer | Writer | Reader | Member, None] = WeakKeyDictionary()
 
     @property
     def address(self) -> str:
@@ -179,12 +182,8 @@ class MemoryLog(_Connected, Log):
     async def start_offset(self, tp: TopicPartition) -> int:
         return self._open_store().bounds(tp)[0]
 
-    async def end_offset(
-        self,
-        tp: TopicPartition,
-        isolation: Isolation = Isolation.COMMITTED,  # noqa: ARG002 - no transaction is ever open
-    ) -> int:
-        return self._open_store().bounds(tp)[1]
+    async def end_offset(self, tp: TopicPartition, isolation: Isolation = Isolation.COMMITTED) -> int:
+        return self._open_store().bounds(tp, isolation)[1]
 
     async def offset_at(self, tp: TopicPartition, at: float) -> int:
         return self._open_store().offset_at(tp, at)
@@ -201,11 +200,9 @@ class MemoryLog(_Connected, Log):
         return self._register(_MemoryWriter(self._open_store(), transactional_id))
 
     async def reader(
-        self,
-        offsets: Mapping[TopicPartition, int],
-        isolation: Isolation = Isolation.COMMITTED,  # noqa: ARG002 - no transaction is ever open
+        self, offsets: Mapping[TopicPartition, int], isolation: Isolation = Isolation.COMMITTED
     ) -> Reader:
-        return self._register(_MemoryReader(self._open_store(), offsets))
+        return self._register(MemoryReader(self._open_store(), offsets, isolation))
 
     async def join(self, group: str, topic: str) -> Member:
         return self._register(_MemoryMember(self._open_store(), group, topic))
@@ -217,5 +214,5 @@ class MemoryLog(_Connected, Log):
                 await child.close()
 
     def _register(self, child: _Child) -> _Child:
-        self._children.add(child)
+        self._children[child] = None  # not a set, so that they are closed in order
         return child

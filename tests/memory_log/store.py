@@ -1,4 +1,8 @@
-"""The content of a log in memory: topics, records, writers' epochs and consumer groups. It is thread-safe."""
+"""The content of a log in memory: topics, records, transactions and consumer groups. It is thread-safe.
+
+`append` commits at once and leaves no gaps, as Postgres does. `begin` opens a transaction as in Kafka: it
+holds back readers until its markers are written, and these take offsets.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ from tidelog.log.port import (
     Fenced,
     GroupDescription,
     GroupMember,
+    Isolation,
     NewRecord,
     Record,
     TopicDescription,
@@ -63,25 +68,45 @@ class _Entry(NamedTuple):
     appended_at: float
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
+class Transaction:
+    """A writer's transaction. `unmarked` has its offsets in each partition that lacks its marker."""
+
+    fence: tuple[str, int]
+    unmarked: dict[_Partition, list[int]]
+    is_committed: bool = False
+
+
+@dataclass(slots=True, eq=False)
 class _Partition:
-    """A partition: its records in order, and the listeners for new ones."""
+    """A partition: its records in order, the first offsets of open transactions, and its listeners."""
 
     spec: TopicSpec
     index: int
     entries: list[_Entry] = field(default_factory=list)
     start: int = 0
     end: int = 0
+    open: list[int] = field(default_factory=list)
     listeners: list[Listener] = field(default_factory=list)
+
+    def end_for(self, isolation: Isolation) -> int:
+        return self.open[0] if self.open and isolation is Isolation.COMMITTED else self.end
 
     def append(self, new: NewRecord, now: float) -> None:
         record = Record(self.spec.name, self.index, self.end, new.key, new.value, new.headers)
         self.entries.append(_Entry(self.end, record, now))
         self.end += 1
 
-    def slice(self, offset: int, limit: int) -> list[Record]:
+    def mark(self, offsets: list[int], *, is_committed: bool) -> None:
+        """End the transaction that has these offsets. The records of an aborted one become a gap."""
+        self.open.remove(offsets[0])
+        self.end += 1
+        if not is_committed:
+            self.entries = [entry for entry in self.entries if entry.offset not in offsets]
+
+    def slice(self, offset: int, end: int, limit: int) -> list[Record]:
         first = bisect_left(self.entries, offset, key=attrgetter("offset"))
-        return [entry.record for entry in self.entries[first : first + limit]]
+        return [entry.record for entry in self.entries[first : first + limit] if entry.offset < end]
 
     def clean(self, now: float) -> None:
         if self.spec.cleanup is Cleanup.COMPACT:
@@ -90,12 +115,16 @@ class _Partition:
             self._trim(now - self.spec.retention_seconds)
 
     def _compact(self, now: float) -> None:
-        newest = {entry.record.key: entry.offset for entry in self.entries}
+        end = self.end_for(Isolation.COMMITTED)
+        newest = {entry.record.key: entry.offset for entry in self.entries if entry.offset < end}
         self.entries = [
             entry
             for entry in self.entries
-            if newest[entry.record.key] == entry.offset
-            and (entry.record.value is not None or entry.appended_at > now - TOMBSTONE_SECONDS)
+            if entry.offset >= end
+            or (
+                newest[entry.record.key] == entry.offset
+                and (entry.record.value is not None or entry.appended_at > now - TOMBSTONE_SECONDS)
+            )
         ]
 
     def _trim(self, oldest: float) -> None:
@@ -152,6 +181,7 @@ class MemoryStore:
         self._lock = threading.Lock()
         self._topics: dict[str, list[_Partition]] = {}
         self._epochs: dict[str, int] = {}
+        self._transactions: dict[str, Transaction] = {}
         self._groups: dict[tuple[str, str], _Group] = {}
         self._members = 0
 
@@ -203,44 +233,66 @@ class MemoryStore:
                     found.setdefault(name, []).append((topic, state))
             return [_describe_group(name, parts) for name, parts in found.items()]
 
-    def bounds(self, tp: TopicPartition) -> tuple[int, int]:
+    def bounds(self, tp: TopicPartition, isolation: Isolation = Isolation.COMMITTED) -> tuple[int, int]:
         """The start and end offsets."""
         with self._lock:
             partition = self._partition(tp.topic, tp.partition)
-            return partition.start, partition.end
+            return partition.start, partition.end_for(isolation)
 
     def offset_at(self, tp: TopicPartition, at: float) -> int:
         with self._lock:
             partition = self._partition(tp.topic, tp.partition)
             later = (entry.offset for entry in partition.entries if entry.appended_at >= at)
-            return next(later, partition.end)
+            return next(later, partition.end_for(Isolation.COMMITTED))
 
     def open_writer(self, transactional_id: str) -> int:
-        """Fence earlier writers, and return the epoch of the new one."""
+        """Fence earlier writers, end their transaction, and return the epoch of the new one."""
+        self._end_transaction(transactional_id)
         with self._lock:
             epoch = self._epochs.get(transactional_id, 0) + 1
             self._epochs[transactional_id] = epoch
             return epoch
 
+    def is_newest(self, fence: tuple[str, int]) -> bool:
+        """Whether a writer, given by its transactional id and epoch, may still append."""
+        return self._epochs.get(fence[0]) == fence[1]
+
     def append(self, records: Sequence[NewRecord], *, fence: tuple[str, int] | None = None) -> None:
         """Append all records. With a fence (transactional id, epoch) only if that epoch is the newest."""
-        check_sizes(records)
         with self._lock:
-            if fence is not None and self._epochs.get(fence[0]) != fence[1]:
-                raise Fenced(f"A newer writer {fence[0]!r} was opened. Nothing was appended.")
-            targets = [self._partition(record.topic, record.partition) for record in records]
-            for record, target in zip(records, targets, strict=True):
-                if record.key is None and target.spec.cleanup is Cleanup.COMPACT:
-                    raise missing_key(record.topic)
-            now = self._clock()
-            for record, target in zip(records, targets, strict=True):
-                target.append(record, now)
-            partitions = {id(target): target for target in targets}.values()
+            written = self._write(records, fence)
+            listeners = [listener for partition in written for listener in partition.listeners]
+        for listener in listeners:
+            _call(listener)
+
+    def begin(self, records: Sequence[NewRecord], fence: tuple[str, int]) -> Transaction:
+        """Append all records in an open transaction."""
+        self._check_fence(fence)
+        self._end_transaction(fence[0])
+        with self._lock:
+            transaction = self._transactions[fence[0]] = Transaction(fence, self._write(records, fence))
+            for partition, offsets in transaction.unmarked.items():
+                partition.open.append(offsets[0])
+        return transaction
+
+    def commit_transaction(self, transaction: Transaction) -> None:
+        """Decide that a transaction is committed. Readers see it after `write_markers`."""
+        self._check_fence(transaction.fence)
+        transaction.is_committed = True
+
+    def write_markers(self, transaction: Transaction, limit: int | None = None) -> None:
+        """End a transaction in its next partitions, by default in all. Aborts it unless it is committed."""
+        with self._lock:
+            partitions = list(transaction.unmarked)[:limit]
+            for partition in partitions:
+                partition.mark(transaction.unmarked.pop(partition), is_committed=transaction.is_committed)
             listeners = [listener for partition in partitions for listener in partition.listeners]
         for listener in listeners:
             _call(listener)
 
-    def take(self, positions: dict[TopicPartition, int], max_records: int) -> list[Record]:
+    def take(
+        self, positions: dict[TopicPartition, int], max_records: int, isolation: Isolation
+    ) -> list[Record]:
         """Return the next records, and advance the positions. Partitions are read in the order of
         `positions`."""
         taken: list[Record] = []
@@ -250,12 +302,12 @@ class MemoryStore:
                 partition = self._partition(tp.topic, tp.partition)
                 if not partition.start <= offset <= partition.end:
                     raise out_of_range(tp, offset, partition.start, partition.end)
-                wanted = max_records - len(taken)
-                if not wanted or offset == partition.end:
+                wanted, end = max_records - len(taken), partition.end_for(isolation)
+                if not wanted or offset >= end:
                     continue
-                found = partition.slice(offset, wanted)
+                found = partition.slice(offset, end, wanted)
                 taken += found
-                moved[tp] = found[-1].offset + 1 if len(found) == wanted else partition.end
+                moved[tp] = found[-1].offset + 1 if len(found) == wanted else end
         # Not earlier: after an error no position may have advanced.
         positions.update(moved)
         return taken
@@ -325,6 +377,30 @@ class MemoryStore:
             for partitions in self._topics.values():
                 for partition in partitions:
                     partition.clean(self._clock())
+
+    def _check_fence(self, fence: tuple[str, int] | None) -> None:
+        if fence is not None and not self.is_newest(fence):
+            raise Fenced(f"A newer writer {fence[0]!r} was opened. Nothing was appended.")
+
+    def _write(
+        self, records: Sequence[NewRecord], fence: tuple[str, int] | None
+    ) -> dict[_Partition, list[int]]:
+        """Append all records or none. Returns their offsets."""
+        check_sizes(records)
+        self._check_fence(fence)
+        targets = [self._partition(record.topic, record.partition) for record in records]
+        for record, target in zip(records, targets, strict=True):
+            if record.key is None and target.spec.cleanup is Cleanup.COMPACT:
+                raise missing_key(record.topic)
+        now, written = self._clock(), {}
+        for record, target in zip(records, targets, strict=True):
+            written.setdefault(target, []).append(target.end)
+            target.append(record, now)
+        return written
+
+    def _end_transaction(self, transactional_id: str) -> None:
+        if (transaction := self._transactions.pop(transactional_id, None)) is not None:
+            self.write_markers(transaction)
 
     def _rebalance(self, group: str, topic: str) -> list[Listener]:
         state = self._groups[group, topic]

@@ -29,9 +29,11 @@ from tidelog_events.transitions import (
     JobTransition,
     Leased,
     Purged,
+    PurgeRequested,
     ScheduleEvent,
     SchedulePut,
     ScheduleTicked,
+    ScheduleTriggered,
     Transition,
 )
 
@@ -39,7 +41,6 @@ _READ_SECONDS: Final = 0.5
 _READ_RECORDS: Final = 2_000
 _MAX_PROBLEMS: Final = 1_000
 _PARENT_MARGIN: Final = Micros(60 * SECOND)
-"""How much longer than a job its last event is kept, because its children are checked later."""
 
 Waiting: TypeAlias = dict[Partition, deque[tuple[Number, Instant]]]
 """Events by partition, each with its time."""
@@ -52,6 +53,9 @@ class Audit:
         partitions: the number of partitions.
         retention: how long ended jobs are kept.
         handlers, observers: their journals.
+        tick: the time between two ticks of each schedule.
+        skew: how much the clocks of two hosts may differ.
+        margin: how much longer than its retention a job is remembered. Its children are checked later.
 
     Attributes:
         problems: the first thousand broken rules.
@@ -61,7 +65,17 @@ class Audit:
         limits: follows order keys, deadlines, limits and pauses.
     """
 
-    def __init__(self, partitions: int, retention: Micros, handlers: Journal, observers: Journal) -> None:
+    def __init__(
+        self,
+        partitions: int,
+        retention: Micros,
+        handlers: Journal,
+        observers: Journal,
+        *,
+        tick: Micros = Micros(SECOND),
+        skew: Micros = Micros(0),
+        margin: float = _PARENT_MARGIN,
+    ) -> None:
         self.problems: list[str] = []
         self.counts: Counter[str] = Counter()
         self.unended: set[JobId] = set()
@@ -70,6 +84,9 @@ class Audit:
         self.ends = dict.fromkeys(numbers, Number(-1))
         self._times = dict.fromkeys(numbers, Instant(0))
         self._retention = retention
+        self._tick = tick
+        self._skew = skew
+        self._margin = margin
         self._handlers = handlers
         self._observers = observers
         self._sent: set[JobId] = set()
@@ -78,6 +95,7 @@ class Audit:
         self._members: defaultdict[JobId, list[JobId]] = defaultdict(list)
         self._handler_lines: defaultdict[JobId, list[Line]] = defaultdict(list)
         self._last_events: dict[JobId, JobEvent] = {}
+        self._first_ends: dict[JobId, JobEvent] = {}
         self._purged: deque[tuple[Instant, JobId]] = deque()
         self._next_ticks: dict[ScheduleId, Instant] = {}
         self._pickup_seconds: list[float] = []
@@ -146,17 +164,18 @@ class Audit:
                     self._report(self._check_ticks(event))
         self._report(self._check_deliveries())
 
-    def finish(self, tables: Tables) -> None:
-        """Check all jobs that are not purged, and the tables. The log has ended."""
+    def finish(self, tables: Tables | None = None) -> None:
+        """Check all jobs that are not purged, and the tables if there are any. The log has ended."""
         histories = {job_id: self._check_job(job_id) for job_id in list(self._events)}
         self._report(f"{job_id} was acknowledged, but is not in the log" for job_id in self._acknowledged)
         self._report(
             f"{job_id} was run by a handler, but is not in the log"
             for job_id, lines in self._handler_lines.items()
-            if runs_of(lines)  # not if a handler of a purged job has ended late
+            if runs_of(lines) and job_id not in self._last_events  # a handler may outlive its job's purge
         )
-        self._report(tables.check(histories))
-        self.counts["rows compared"] = len(tables.rows)
+        if tables is not None:
+            self._report(tables.check(histories))
+            self.counts["rows compared"] = len(tables.rows)
 
     def new_pickup_seconds(self) -> list[float]:
         """How long jobs that wait for no others waited for their first lease, since the last call."""
@@ -193,7 +212,7 @@ class Audit:
     def _take_job_event(self, event: JobEvent) -> None:
         job_id = event.job_id
         if isinstance(event, Enqueued):
-            if job_id not in self._sent:
+            if job_id not in self._sent and job_id not in self._last_events:  # a purge may free an id
                 self._report([f"{job_id} is in the log, but was never sent"])
             self.counts["jobs enqueued"] += 1
             self._sent.discard(job_id)
@@ -205,6 +224,7 @@ class Audit:
         self._last_events[job_id] = event
         if event.state.is_terminal:
             self.unended.discard(job_id)
+            self._first_ends.setdefault(job_id, event)
         else:
             self.unended.add(job_id)
         first = events[0]
@@ -222,14 +242,17 @@ class Audit:
         if event.job_id not in self._events:
             yield f"{event.job_id} was purged, but is not in the log"
             return
-        last = [each for each in self._events[event.job_id] if isinstance(each, JobTransition)][-1]
-        if not last.state.is_terminal or event.at < last.at + self._retention:
+        *_, last = (e for e in self._events[event.job_id] if isinstance(e, JobTransition | PurgeRequested))
+        kept = 0 if isinstance(last, PurgeRequested) else self._retention
+        if not last.state.is_terminal or event.at < last.at + kept:
             yield f"{event.job_id} was purged too early"
         self._check_job(event.job_id)
         del self._events[event.job_id]
         self._purged.append((event.at, event.job_id))
-        while self._purged[0][0] < event.at - self._retention - _PARENT_MARGIN:
-            del self._last_events[self._purged.popleft()[1]]
+        while self._purged[0][0] < event.at - self._retention - self._margin:
+            _, job_id = self._purged.popleft()
+            del self._last_events[job_id]
+            self._first_ends.pop(job_id, None)
 
     def _check_job(self, job_id: JobId) -> History:
         history = History(job_id, self._events[job_id])
@@ -237,28 +260,30 @@ class Audit:
         expected = expected_state(job_id)
         if history.state is not expected and not (expected is None and history.state.is_terminal):
             self._report([f"{job_id} ended as {history.state}, not as {expected}"])
-        self._report(check_parents(history, self._members.pop(job_id, ()), self._last_events))
-        lines = self._handler_lines.pop(job_id, [])
-        self._report(check_handlers(history, runs_of(lines)))
-        self._report(check_steps(history, lines))
+        self._report(check_parents(history, self._members.pop(job_id, ()), self._first_ends, self._skew))
+        for life, lines, kept_steps in history.lives(self._handler_lines.pop(job_id, [])):
+            self._report(check_handlers(life, runs_of(lines)))
+            self._report(check_steps(life, lines, kept_steps))
         self.counts[f"jobs: {history.state}"] += 1
         self.counts.update(f"leases: {end.TYPE}" for lease in history.leases for end in lease.ended_by)
         return history
 
     def _check_ticks(self, event: ScheduleEvent) -> Iterator[str]:
-        """Each second between two ticks must have created a job, or have been skipped."""
+        """Each tick must have created a job, or have been skipped."""
+        if isinstance(event, ScheduleTriggered):
+            self.sent([event.job_id])
         if isinstance(event, ScheduleTicked) and event.next_due is not None:
             self.sent(event.minted)
             self.acknowledged(event.minted)
             first, end = self._next_ticks[event.schedule_id], event.next_due
             ticks = [*map(_tick_of, event.minted), *event.skipped]
-            expected, found = (end - first) // SECOND, len(event.minted) + event.skipped_count
+            expected, found = (end - first) // self._tick, len(event.minted) + event.skipped_count
             where = f"{event.schedule_id}, event {event.partition}:{event.sequence}"
             if found != expected:
                 yield f"{where}: {found} ticks instead of {expected}"
             if len(set(ticks)) != len(ticks):
                 yield f"{where}: a tick is repeated"
-            if any(not first <= tick < end or tick % SECOND for tick in ticks):
+            if any(not first <= tick < end or tick % self._tick for tick in ticks):
                 yield f"{where}: a tick was not due"
         if isinstance(event, SchedulePut | ScheduleTicked) and event.next_due is not None:
             self._next_ticks[event.schedule_id] = event.next_due

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 from tests.torture.encrypted import plain
@@ -12,8 +13,8 @@ from tests.torture.jobs import SIGNAL, Kind
 from tests.torture.journal import Ending, Line, Run
 
 from tidelog_events.identity import JobId
-from tidelog_events.instants import Instant
-from tidelog_events.states import LEGAL_STEPS, JobState
+from tidelog_events.instants import Instant, Micros
+from tidelog_events.states import LEGAL_STEPS, DependencyMode, JobState
 from tidelog_events.transitions import (
     CursorSaved,
     DeadLettered,
@@ -27,6 +28,7 @@ from tidelog_events.transitions import (
     Requeued,
     RetryScheduled,
     Returned,
+    Revived,
     StepRecorded,
     Succeeded,
 )
@@ -71,6 +73,25 @@ class History:
             ordinal += isinstance(event, JobTransition)
             state, attempt = event.state, event.attempt
 
+    def lives(self, lines: Sequence[Line]) -> Iterator[tuple[History, list[Line], list[str]]]:
+        """Split it where its attempts count from the start again. Call `check` first.
+
+        Yields each part, the handlers' lines about it, and the steps that it keeps from earlier parts.
+        """
+        parts: list[list[JobEvent]] = []
+        for event in self.events:
+            if not parts or isinstance(event, Requeued | Revived):
+                parts.append([])
+            parts[-1].append(event)
+        kept: list[str] = []
+        for events, end in zip(parts, [*(part[0].sequence for part in parts[1:]), inf], strict=True):
+            begin = events[0].sequence
+            leases = [lease for lease in self.leases if begin <= lease.granted.sequence < end]
+            own = [line for line in lines if begin <= line.get("lease", begin) < end]
+            kept = kept[: getattr(events[0], "kept_steps", None)]
+            yield History(self.job_id, events, leases), own, kept
+            kept = [*kept, *(event.name for event in events if isinstance(event, StepRecorded))]
+
     def _check_lease(self, event: JobEvent, state: JobState | None) -> Iterator[str]:
         lease = self.leases[-1] if self.leases else None
         is_valid = lease is not None and not lease.ended_by
@@ -82,7 +103,7 @@ class History:
             self.leases.append(Lease(event, event.lease_expiry))
             return
         is_end = isinstance(event, JobTransition) and (
-            state is JobState.LEASED or isinstance(event, _ENDS_LEASE)
+            state is JobState.LEASED or (isinstance(event, _ENDS_LEASE) and event.worker_id is not None)
         )
         is_fenced = isinstance(event, LeaseRenewed | StepRecorded | CursorSaved) and event.worker_id
         if not is_end and not is_fenced:
@@ -107,7 +128,7 @@ class History:
 
 
 def _check_step(event: JobEvent, state: JobState | None, ordinal: int, attempt: int) -> Iterator[str]:
-    expected = {Leased: attempt + 1, Requeued: 0}.get(type(event), attempt)
+    expected = {Leased: attempt + 1, Requeued: 0, Revived: 0}.get(type(event), attempt)
     if event.attempt != expected:
         yield f"the attempt is {event.attempt}, not {expected}"
     if not isinstance(event, JobTransition):
@@ -121,23 +142,32 @@ def _check_step(event: JobEvent, state: JobState | None, ordinal: int, attempt: 
 
 
 def check_parents(
-    history: History, members: Iterable[JobId], last_events: Mapping[JobId, JobEvent]
+    history: History, members: Iterable[JobId], ends: Mapping[JobId, JobEvent], skew: Micros
 ) -> Iterator[str]:
-    """Find parents and members of a batch that had not ended when the job was first leased."""
+    """Find parents and members of a batch that had not ended when the job was first leased.
+
+    `ends` has the first end of each job, and `skew` is how much the clocks of two partitions may differ.
+    """
     first = history.events[0]
     if not isinstance(first, Enqueued) or not history.leases:
         return
     leased = history.leases[0].granted
-    for parent_id in (*first.parents, *members):
-        end = last_events.get(parent_id)
-        if end is None:
-            yield f"{history.job_id} waits for {parent_id}, which is not in the log"
-        elif leased.sequence < end.sequence if leased.partition == end.partition else leased.at < end.at:
-            yield f"{history.job_id} was leased before {parent_id} had ended"
+
+    def had_ended(job_id: JobId) -> bool:
+        if (end := ends.get(job_id)) is None:
+            return False
+        is_local = end.partition == leased.partition
+        return end.sequence < leased.sequence if is_local else end.at <= leased.at + skew
+
+    if first.mode is DependencyMode.ON_FAILURE and any(map(had_ended, first.parents)):
+        return
+    for job_id in (*first.parents, *members):
+        if not had_ended(job_id):
+            yield f"{history.job_id} was leased before {job_id} had ended"
 
 
-def check_steps(history: History, lines: Iterable[Line]) -> Iterator[str]:
-    """Find steps that ran again after their record, and signals that were lost."""
+def check_steps(history: History, lines: Iterable[Line], kept: Collection[str] = ()) -> Iterator[str]:
+    """Find steps that ran again after their record, and lost signals. A requeue has left it `kept`."""
     job_id = history.job_id
     recorded: dict[str, StepRecorded] = {}
     for event in history.events:
@@ -148,7 +178,7 @@ def check_steps(history: History, lines: Iterable[Line]) -> Iterator[str]:
             yield f"{job_id} waits for a signal that it has"
     runs = [(line["step"], line["attempt"]) for line in lines if "step" in line]
     for name, attempt in runs:
-        if name in recorded and attempt > recorded[name].attempt:
+        if name in kept or (name in recorded and attempt > recorded[name].attempt):
             yield f"{job_id}: the step {name} ran again in attempt {attempt}"
     for name, step in recorded.items():
         if step.kind == "Step" and (
@@ -174,7 +204,7 @@ def check_handlers(history: History, runs: Iterable[Run]) -> Iterator[str]:
             if f"-{run.pid}-" not in lease.granted.worker_id:
                 yield f"{history.job_id}: process {run.pid} ran a lease of {lease.granted.worker_id}"
         for end in lease.ended_by:
-            ending = _ENDINGS.get(type(end))
+            ending = None if getattr(end, "error", "").startswith("TimedOut") else _ENDINGS.get(type(end))
             if ending is not None and ending not in {run.ending for run in of_lease}:
                 yield f"{history.job_id}: attempt {attempt} {end.TYPE}, but no handler {ending}"
             if (

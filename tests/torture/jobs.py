@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
 from tests.torture import encrypted
-from tests.torture.journal import Ending, Journal
+from tests.torture.journal import Journal, record_step, recorded
 
 from tidelog import App, CatchUp, JobContext, Retry, Schedule, every
 from tidelog_events.identity import JobId, QueueName
@@ -58,6 +57,8 @@ class Kind(StrEnum):
     """The first member of a batch. Its success starts the jobs in `follow_ups_of`."""
     STEPPED = "stepped"
     """It records steps, sleeps, and waits for a signal that the client sends."""
+    STEERED = "steered"
+    """An operator may do anything to it. Only the simulation has such jobs."""
 
 
 _END_STATES: Final = {
@@ -65,6 +66,7 @@ _END_STATES: Final = {
     Kind.CANCELLED: JobState.CANCELLED,
     Kind.ORPHANED: JobState.CANCELLED,
     Kind.HURRIED: None,
+    Kind.STEERED: None,
 }
 
 
@@ -104,23 +106,8 @@ SCHEDULES: Final = (
 )
 
 
-@contextmanager
-def _recorded(ctx: JobContext) -> Iterator[None]:
-    """Write to the journal that a handler was called, and how it ended."""
-    journal = Journal(Path(os.environ[HANDLER_JOURNAL]))
-    run = {"job_id": ctx.job_id, "attempt": ctx.attempt, "pid": os.getpid()}
-    journal.write(**run)
-    ending = Ending.RETURNED
-    try:
-        yield
-    except asyncio.CancelledError:
-        ending = Ending.STOPPED
-        raise
-    except BaseException:
-        ending = Ending.RAISED
-        raise
-    finally:
-        journal.write(**run, ending=ending)
+def _journal() -> Journal:
+    return Journal(Path(os.environ[HANDLER_JOURNAL]))
 
 
 async def _work(ctx: JobContext, seconds: float) -> None:
@@ -133,7 +120,7 @@ async def _work(ctx: JobContext, seconds: float) -> None:
 
 @app.job(Kind.ASYNC, queue=QUEUES[0], retry=RETRY)
 async def run_async(ctx: JobContext, seconds: float) -> int:
-    with _recorded(ctx):
+    with recorded(_journal(), ctx):
         ctx.add_tag("attempt", str(ctx.attempt))
         await _work(ctx, seconds)
         return ctx.attempt
@@ -141,7 +128,7 @@ async def run_async(ctx: JobContext, seconds: float) -> int:
 
 @app.job(Kind.THREAD, queue=QUEUES[0], retry=RETRY)
 def run_in_thread(ctx: JobContext, seconds: float) -> int:
-    with _recorded(ctx):
+    with recorded(_journal(), ctx):
         ctx.cancelled.wait_blocking(seconds)
         ctx.raise_if_cancelled()
         return ctx.attempt
@@ -149,7 +136,7 @@ def run_in_thread(ctx: JobContext, seconds: float) -> int:
 
 @app.job(Kind.FLAKY, queue=QUEUES[0], retry=RETRY)
 async def fail_once(ctx: JobContext, seconds: float) -> int:
-    with _recorded(ctx):
+    with recorded(_journal(), ctx):
         ctx.add_tag(f"attempt-{ctx.attempt}")
         await _work(ctx, seconds)
         if ctx.attempt == 1:
@@ -159,14 +146,14 @@ async def fail_once(ctx: JobContext, seconds: float) -> int:
 
 @app.job(Kind.FAILING, queue=QUEUES[0], retry=Retry(max_attempts=1))
 async def fail(ctx: JobContext, seconds: float) -> None:
-    with _recorded(ctx):
+    with recorded(_journal(), ctx):
         await _work(ctx, seconds)
         raise RuntimeError("every attempt fails")
 
 
 @app.job(Kind.SPREADING, queue=QUEUES[0], retry=RETRY)
 async def spread(ctx: JobContext, seconds: float) -> int:
-    with _recorded(ctx):
+    with recorded(_journal(), ctx):
         for job_id in follow_ups_of(ctx.job_id):
             queue, _, key = job_id.partition("/")
             request = run_async.job(seconds=0.0)
@@ -176,14 +163,14 @@ async def spread(ctx: JobContext, seconds: float) -> int:
 
 
 async def _step(ctx: JobContext, name: str, seconds: float) -> int:
-    Journal(Path(os.environ[HANDLER_JOURNAL])).write(job_id=ctx.job_id, attempt=ctx.attempt, step=name)
+    record_step(_journal(), ctx, name)
     await _work(ctx, seconds)
     return ctx.attempt
 
 
 @app.job(Kind.STEPPED, queue=QUEUES[0], retry=RETRY)
 async def run_in_steps(ctx: JobContext, seconds: float) -> int:
-    with _recorded(ctx):
+    with recorded(_journal(), ctx):
         await asyncio.gather(*(ctx.step(name, _step, ctx, name, seconds / 3) for name in "ab"))
         ctx.save_cursor(ctx.attempt)
         await ctx.sleep("nap", seconds / 3)

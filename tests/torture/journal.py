@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -10,6 +13,7 @@ from typing import Any, TypeAlias
 
 import orjson
 
+from tidelog import JobContext
 from tidelog_events.identity import JobId
 
 Line: TypeAlias = dict[str, Any]
@@ -56,6 +60,29 @@ class Journal:
         text = text[: text.rfind(b"\n") + 1]
         self._read_to += len(text)
         return [orjson.loads(line) for line in text.splitlines()]
+
+
+@contextmanager
+def recorded(journal: Journal, ctx: JobContext) -> Iterator[None]:
+    """Write to the journal that a handler was called, and how it ended."""
+    run = {"job_id": ctx.job_id, "attempt": ctx.attempt, "lease": ctx.lease, "pid": os.getpid()}
+    journal.write(**run)
+    ending = Ending.RETURNED
+    try:
+        yield
+    except asyncio.CancelledError:
+        ending = Ending.STOPPED
+        raise
+    except BaseException:
+        ending = Ending.RAISED
+        raise
+    finally:
+        journal.write(**run, ending=ending)
+
+
+def record_step(journal: Journal, ctx: JobContext, name: str) -> None:
+    """Write to the journal that the function of a step was called."""
+    journal.write(job_id=ctx.job_id, attempt=ctx.attempt, lease=ctx.lease, step=name)
 
 
 def runs_of(lines: Iterable[Line]) -> list[Run]:

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 from fractions import Fraction
 
+from msgspec.structs import replace
+
 from tidelog_events.causes import is_dropped
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import Instant
@@ -14,12 +16,15 @@ from tidelog_events.transitions import (
     Enqueued,
     JobEvent,
     JobSkipped,
+    JobTransition,
     KeyLimitSet,
     KeyRateLimitSet,
     Leased,
     Purged,
     QueuePaused,
     QueueResumed,
+    Requeued,
+    Revived,
     Transition,
 )
 
@@ -27,7 +32,7 @@ Key = tuple[QueueName, str | None]
 
 
 class Limits:
-    """Follows the events. No job is requeued, and each limit is set once.
+    """Follows the events.
 
     Attributes:
         stopping: the jobs that stop their order keys.
@@ -51,6 +56,8 @@ class Limits:
                 self._jobs[event.job_id] = event
                 if event.order_key is not None and not event.state.is_terminal:
                     self._lines.setdefault((event.queue, event.order_key), []).append(event.job_id)
+            case Requeued() | Revived() if event.job_id in self._jobs:
+                self._restart(self._jobs[event.job_id])
             case JobEvent() if event.job_id in self._jobs:
                 yield from self._check_job(self._jobs[event.job_id], event)
             case Purged():
@@ -64,12 +71,20 @@ class Limits:
                 self._key_limits[event.queue] = event.limit
             case KeyRateLimitSet():
                 self._rates[event.queue] = event
+                self._full_at = {key: at for key, at in self._full_at.items() if key[0] != event.queue}
             case QueuePaused():
                 self._paused[event.queue] = event.until
             case QueueResumed():
                 until = self._paused.pop(event.queue, None)
                 if event.automatic and (until is None or event.at < until):
                     yield f"the pause of {event.queue} ended too early"
+
+    def _restart(self, job: Enqueued) -> None:
+        self._jobs[job.job_id] = replace(job, deadline=None)
+        if job.job_id in self.stopping:
+            self.stopping.remove(job.job_id)
+        elif job.order_key is not None:  # it was skipped
+            self._lines.setdefault((job.queue, job.order_key), []).append(job.job_id)
 
     def _check_job(self, job: Enqueued, event: JobEvent) -> Iterator[str]:
         job_id, key = job.job_id, (job.queue, job.concurrency_key)
@@ -92,14 +107,18 @@ class Limits:
                 del self._leased[key]
         if is_dropped(event) and not is_overdue:
             yield f"{job_id} was dropped before its deadline"
-        if job.order_key is not None and event.state.is_terminal:
+        if (
+            job.order_key is not None
+            and event.state.is_terminal
+            and isinstance(event, JobTransition | JobSkipped)
+        ):
             self._end_in_order((job.queue, job.order_key), event)
 
     def _check_key(self, key: Key, event: Leased) -> Iterator[str]:
         limit, rate = self._key_limits.get(event.queue), self._rates.get(event.queue)
         if limit is not None and self._leased[key] > limit:
             yield f"{event.job_id} started above the limit of its key"
-        if rate is not None:
+        if rate is not None and rate.limit is not None:
             interval = Fraction(rate.window_seconds, rate.limit)
             self._full_at[key] = max(self._full_at.get(key, event.at), event.at) + interval
             if self._full_at[key] - event.at > rate.burst * interval:

@@ -1,0 +1,60 @@
+"""Sums up many runs: what occurred in them, and what did not."""
+
+from __future__ import annotations
+
+from collections import Counter
+from textwrap import fill
+
+from tests.simulation.conditions import Fault
+
+from tidelog_events.commands import COMMANDS_BY_TYPE
+from tidelog_events.states import LEGAL_STEPS
+from tidelog_events.transitions import TRANSITION_CLASSES
+
+_DAY = 86_400
+_POSSIBLE = {
+    "events": [cls.TYPE for cls in TRANSITION_CLASSES],
+    "changes of state": sorted(f"{before} to {after}" for before, after in LEGAL_STEPS),
+    "commands": list(COMMANDS_BY_TYPE),
+    "faults": list(Fault),
+}
+
+
+class Coverage:
+    """For each thing that may occur, the number of runs in which it did."""
+
+    def __init__(self):
+        self._runs = {group: Counter() for group in _POSSIBLE}
+        self._totals = Counter()
+
+    def add(self, result):
+        for group, names in result.occurred.items():
+            self._runs[group].update(names)
+        self._totals.update(
+            runs=1,
+            failed=result.violation is not None,
+            days=result.seconds / _DAY,
+            suspended=result.suspended / _DAY,
+            takeovers=result.takeovers,
+            cpu=result.cpu_seconds,
+        )
+
+    @property
+    def missing(self):
+        """What occurred in no run."""
+        return [name for group, names in _POSSIBLE.items() for name in names if not self._runs[group][name]]
+
+    def __str__(self):
+        totals = self._totals
+        paragraphs = [
+            f"Runs with {group}: {', '.join(f'{name} ({runs})' for name, runs in counts.most_common())}."
+            for group, counts in self._runs.items()
+        ]
+        paragraphs.append(f"Did NOT occur: {', '.join(self.missing) or 'nothing'}.")
+        cpu = totals["cpu"] / max(totals["runs"], 1)
+        paragraphs.append(
+            f"{totals['runs']} seeds, {totals['failed']} failed, {totals['takeovers']} takeovers checked."
+            f" {totals['days']:.1f} simulated days, of which all processes were suspended for"
+            f" {totals['suspended']:.1f}. {cpu:.3f} s of CPU for each seed."
+        )
+        return "\n\n".join(fill(paragraph, 110) for paragraph in paragraphs)

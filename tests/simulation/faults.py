@@ -1,0 +1,110 @@
+"""Injects the faults of a plan into an installation."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from tests.simulation.conditions import Fault
+from tests.simulation.installation import TOPICS
+from tests.simulation.network import SESSION_SECONDS
+from tests.simulation.plan import WEEK
+from tests.simulation.scheduler import Fuse
+
+from tidelog.core.changelog import positions_in
+from tidelog.log.port import Isolation, TopicPartition
+
+_REBALANCES = 6
+
+
+async def inject(installation, injection):
+    """Start a fault. Returns at once, unless it is a pause of the plan."""
+    fault, host, seconds = injection.fault, injection.host, injection.seconds
+    conditions = installation.conditions
+
+    def after_steps(blow):
+        installation.hosts[host].fuses.append(Fuse(injection.steps, blow))
+
+    match fault:
+        case Fault.CRASH:
+            after_steps(partial(_crash, installation, host, seconds))
+        case Fault.ZOMBIE:
+            after_steps(partial(_freeze, installation, host, seconds))
+        case Fault.STORE_LOST | Fault.STORE_OLD | Fault.STORE_DAMAGED:
+            after_steps(partial(_crash, installation, host, min(seconds, 2.0), fault))
+        case Fault.RESTART:
+            conditions.occurred.add(fault)
+            installation.stop(host)
+        case Fault.CLOCK_JUMP | Fault.CLOCK_SKEW:
+            conditions.occurred.add(fault)
+            installation.hosts[host].clock_offset = seconds
+        case Fault.REBALANCES:
+            for _ in range(_REBALANCES):
+                installation.loop.call_later(installation.rng.uniform(0, seconds), _rebalance, installation)
+        case Fault.IDLE:
+            conditions.occurred.add(fault)
+            await asyncio.sleep(seconds)
+        case Fault.QUIET:
+            after_steps(partial(_suspend, installation, seconds))
+        case _:
+            conditions.begin(fault, host, seconds)
+            if fault in (Fault.LOG_AWAY, Fault.LOG_SILENT) and seconds > SESSION_SECONDS:
+                installation.end_sessions(host)
+
+
+def cease(installation):
+    """No fault begins or lasts from now on. Processes that are down or frozen come back in their time."""
+    installation.conditions.end_all()
+    for host in installation.hosts.values():
+        host.clock_offset = 0.0
+        host.fuses.clear()
+
+
+def clean_log(installation):
+    """Apply compaction and retention. Unread links stay: the contract lets jobs hang if they are deleted."""
+    store, ledger = installation.network.store, installation.ledger
+    has_unread_links = any(
+        getattr(positions_in(fold.entries), "links", 0)
+        < store.bounds(TopicPartition(TOPICS.links, partition), Isolation.UNCOMMITTED)[1]
+        for partition, fold in enumerate(ledger.folds)
+    )
+    store.set_retention(TOPICS.links, None if has_unread_links else WEEK)
+    store.clean()
+
+
+def _crash(installation, host, seconds, fault_of_store=None):
+    installation.conditions.occurred.add(Fault.CRASH)
+    installation.kill(host, seconds)
+    if fault_of_store is not None:
+        installation.disks.spoil(fault_of_store)
+
+
+def _freeze(installation, host, seconds):
+    installation.conditions.occurred.add(Fault.ZOMBIE)
+    installation.processes[host].freeze(installation.scheduler.now + seconds)
+    if seconds > SESSION_SECONDS:
+        installation.end_sessions(host)
+
+
+def _rebalance(installation):
+    """A member loses its partitions, or a stranger joins its group for a moment and takes some."""
+    if not installation.network.members:
+        return
+    installation.conditions.occurred.add(Fault.REBALANCES)
+    rng, store, loop = installation.rng, installation.network.store, installation.loop
+    member = rng.choice(installation.network.members)
+    stranger = store.join(*member.group, (loop, lambda: None))
+    loop.call_later(rng.random() ** 3, store.leave, *member.group, stranger)
+    if rng.random() < 0.5:
+        member.expel()
+
+
+def _suspend(installation, seconds):
+    def clean():
+        if seconds > WEEK:
+            installation.ledger.may_be_lost.update(+installation.ledger.unanswered)
+        clean_log(installation)
+
+    installation.conditions.occurred.add(Fault.QUIET)
+    installation.suspend(seconds)
+    installation.loop.call_later(seconds - 1, clean)

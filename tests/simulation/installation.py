@@ -1,0 +1,200 @@
+"""Engines, workers, observers and a client: the product's own classes, each in a supervised process."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from contextlib import nullcontext
+from functools import partial
+from itertools import count
+from pathlib import Path
+from random import Random
+
+from tests.memory_log import MemoryStore
+from tests.simulation import jobs
+from tests.simulation.conditions import Conditions, Fault
+from tests.simulation.disk import Disks
+from tests.simulation.ledger import Invariant, Ledger
+from tests.simulation.load import Actor
+from tests.simulation.machine import EPOCH
+from tests.simulation.network import SESSION_SECONDS, Connection, Network
+from tests.simulation.scheduler import Host, Process, Scheduler
+
+from tidelog.client.client import Client
+from tidelog.client.exchange import Exchange
+from tidelog.core.retention import Retention
+from tidelog.engine import Engine, EngineSettings, ProcessorSettings
+from tidelog.log.port import LogUnavailable
+from tidelog.log.topics import Topics
+from tidelog.observer.observer import Observer, ObserverSettings, run_observer
+from tidelog.worker.driver import WorkerHangs
+from tidelog.worker.settings import WorkerSettings
+from tidelog.worker.worker import Worker
+from tidelog_events.identity import partition_of
+from tidelog_events.instants import from_seconds
+
+TOPICS = Topics()
+_REPLY_PARTITIONS = 4
+_RESTART_SECONDS = 2.0
+# Idle processes look around less often than by default. Otherwise that would be most of the work.
+_ENGINE = EngineSettings(poll=1.0)
+_IDLE_SECONDS = 20.0
+_OBSERVER = ObserverSettings(grace_seconds=2.0, read_seconds=4.0, redrive_seconds=30.0)
+
+
+def _queues(setup):
+    """Names that go round the partitions."""
+    names = (f"q{number}" for number in count())
+    return [
+        next(name for name in names if partition_of(name, setup.partitions) == index % setup.partitions)
+        for index in range(setup.queues)
+    ]
+
+
+class Installation:
+    """All that a run has.
+
+    Attributes:
+        processes: the newest one of each host.
+        engines: by host. Those of dead processes are removed.
+        busy: the actions that the client has not finished.
+        suspended_seconds: for how long all processes were suspended.
+    """
+
+    def __init__(self, plan):
+        self.setup = setup = plan.setup
+        self.rng = Random(plan.seed)  # noqa: S311 - not for cryptography
+        self.scheduler = scheduler = Scheduler(self.rng)
+        self.loop = scheduler.outside.loop
+        self.conditions = Conditions(self.rng, self.loop.time)
+        self.disks = Disks(scheduler, self.conditions)
+        store = MemoryStore(clock=lambda: EPOCH + scheduler.now)
+        store.create_topics(TOPICS.specs(setup.partitions, _REPLY_PARTITIONS))
+        self.network = Network(store, self.loop, self.conditions, setup.has_markers, setup.max_read)
+        kept = from_seconds(setup.retention)
+        self.retention = Retention(kept, kept, 2 * kept, 2 * kept, from_seconds(setup.remember))
+        errors = [
+            step.seconds for step in plan.injections if step.fault in (Fault.CLOCK_JUMP, Fault.CLOCK_SKEW)
+        ]
+        skew = from_seconds(max([0, *errors]) - min([0, *errors]))
+        self.ledger = Ledger(TOPICS, setup.partitions, self.retention, skew)
+        self.hosts = {name: Host(name) for name in setup.hosts}
+        self.processes, self.engines, self._stops = {}, {}, {}
+        self.busy = set()
+        self.suspended_seconds = self._suspended_until = 0.0
+        self._seed = plan.seed
+        self._queues = _queues(setup)
+        self._requests = asyncio.Queue()
+
+    def start(self, host):
+        """Start the process of a host, unless it has one. It is started again whenever it ends."""
+        if host in self.processes and self.processes[host].is_alive:
+            return
+        process = self.processes[host] = Process(self.scheduler, self.hosts[host])
+        process.freeze(self._suspended_until)
+        stop = self._stops[host] = asyncio.Event()
+        main = getattr(self, f"_run_{host.partition('-')[0]}")
+        process.loop.create_task(main(host, stop)).add_done_callback(partial(self._exited, host))
+
+    def stop(self, host):
+        """Send SIGTERM."""
+        self._stops[host].set()
+
+    def kill(self, host, seconds):
+        """Send SIGKILL. The next process starts some seconds later."""
+        self.processes[host].is_alive = False
+        self.engines.pop(host, None)
+        self.end_sessions(host)
+        if host.startswith("client"):
+            self.busy.clear()
+            self._requests = asyncio.Queue()
+        self.loop.call_later(seconds, self.start, host)
+
+    def suspend(self, seconds):
+        """Freeze all processes, also those that start meanwhile."""
+        self.suspended_seconds += seconds
+        self._suspended_until = self.scheduler.now + seconds
+        for process in self.processes.values():
+            process.freeze(self._suspended_until)
+        self.end_sessions(None)
+
+    async def sleep(self, seconds):
+        """Sleep, and on until the end of a suspension."""
+        await asyncio.sleep(seconds)
+        while self.scheduler.now < self._suspended_until:  # noqa: ASYNC110  it knows when to wake
+            await asyncio.sleep(self._suspended_until - self.scheduler.now)
+
+    def end_sessions(self, host):
+        """The host, or each if it is None, sends no heartbeats from now on. So it loses its partitions."""
+        for member in self.network.members:
+            if host in (None, member.connection.host):
+                self.loop.call_later(SESSION_SECONDS, member.expel)
+
+    def request(self, action, number):
+        """Let the client carry out an action, as soon as it runs."""
+        self.busy.add(number)
+        self._requests.put_nowait((action, number))
+
+    def _exited(self, host, task):
+        if not isinstance(error := task.exception(), LogUnavailable | WorkerHangs | None):
+            self.ledger.report(Invariant.EXCEPTIONS, "".join(traceback.format_exception(error)))
+        self.kill(host, _RESTART_SECONDS)
+
+    async def _run_engine(self, host, stop):
+        setup = self.setup
+        engine = self.engines[host] = Engine(
+            Connection(self.network, host),
+            TOPICS,
+            retention=self.retention,
+            store=Path("/simulated", "shared" if setup.shares_disk else host),
+            settings=_ENGINE,
+            processor_settings=ProcessorSettings(
+                max_commands=setup.max_commands, max_bytes=setup.max_bytes, idle_seconds=_IDLE_SECONDS
+            ),
+        )
+        await engine.run(stop)
+
+    async def _run_worker(self, host, stop):
+        async def connect():
+            return Connection(self.network, host)
+
+        settings = WorkerSettings(
+            queues=tuple(self._queues),
+            concurrency=8,
+            lease_seconds=self.setup.lease,
+            wait_seconds=self.setup.lease,
+            grace_seconds=1.0,
+            max_hanging=0,
+            quarantine_after=1.0,
+        )
+        async with self._client(host) as client:
+            worker = Worker(
+                registry=jobs.app.registry,
+                open_log=connect,
+                topics=TOPICS,
+                settings=settings,
+                client=client,
+                state=self,
+            )
+            await worker.run(stop)
+
+    async def _run_observer(self, host, stop):
+        definition = jobs.observer_of(self.ledger, self.conditions)
+        starts = dict.fromkeys(range(self.setup.partitions), 0)
+        log = Connection(self.network, host)
+        create = partial(Observer, log, TOPICS, definition, starts=starts, settings=_OBSERVER)
+        await run_observer(jobs.OBSERVER, create, stop)
+
+    async def _run_client(self, host, _stop):
+        async def act(action, number):
+            rng = Random(f"{self._seed} {number}")  # noqa: S311 - not for cryptography
+            await action(Actor(client, self.ledger, self._queues, number, rng))
+            self.busy.discard(number)
+
+        async with self._client(host) as client, asyncio.TaskGroup() as actions:
+            while True:
+                actions.create_task(act(*await self._requests.get()))
+
+    def _client(self, host):
+        exchange = Exchange(lambda: nullcontext(Connection(self.network, host)), TOPICS)
+        return Client.using(exchange, self.setup.partitions)

@@ -1,0 +1,102 @@
+"""The application: one job whose arguments say what it does, and an observer. Both write to the journals."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from contextlib import suppress
+
+from tests.simulation.conditions import Fault
+from tests.torture.jobs import OBSERVED_STATES, SIGNAL, Kind
+from tests.torture.journal import record_step, recorded
+
+from tidelog import App, JobContext, ObserverContext, Retry, SignalTimeout, Snooze
+
+RETRY = Retry(max_attempts=1_000, delays=[0.5, 2])
+"""An expired lease counts as an attempt, and faults must not use up the attempts of a job."""
+NEVER = 60 * 86_400
+"""Seconds that no run lasts."""
+OBSERVER = "simulation"
+_TIMEOUT_SECONDS = 16
+
+app = App(redact=None)
+
+
+@app.job("scripted", retry=RETRY, timeout=_TIMEOUT_SECONDS)
+async def scripted(ctx: JobContext, script: str, seconds: float, other_queue: str) -> int:
+    """Work for some seconds, and do what the script says. `ctx.state` is the installation."""
+    ledger = ctx.state.ledger
+    with recorded(ledger.handlers, ctx):
+        await _hang_if_due(ctx.state.conditions)
+        if script == "steps":
+            await _run_steps(ctx, seconds)
+        elif script == "spread":
+            _follow_up(ctx, other_queue)
+        elif script == "progress":
+            ctx.progress(1, 2)
+            ctx.save_cursor(ctx.lease)
+        await asyncio.sleep(seconds)
+        if script == "snooze" and ctx.attempt == 1:
+            raise Snooze(delay=2)
+        # After a requeue, the lease may be even.
+        if {"fail": True, "fail once": ctx.attempt == 1, "gamble": ctx.lease % 2}.get(script):
+            raise RuntimeError(script)
+        return ctx.attempt
+
+
+async def _hang_if_due(conditions):
+    """Ignore all cancellations, until some time after the handler's timeout."""
+    if conditions.strikes(Fault.HANGING_HANDLERS, socket.gethostname()):
+        until = time.monotonic() + _TIMEOUT_SECONDS + conditions.rng.choice([2, 10, NEVER])
+        while time.monotonic() < until:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(until - time.monotonic())
+
+
+async def _step(ctx: JobContext, name: str, seconds: float) -> int:
+    record_step(ctx.state.ledger.handlers, ctx, name)
+    await asyncio.sleep(seconds)
+    return ctx.attempt
+
+
+async def _run_steps(ctx, seconds):
+    await asyncio.gather(*(ctx.step(name, _step, ctx, name, 1 + seconds / 2) for name in "ab"))
+    ctx.save_cursor(ctx.attempt)
+    await ctx.sleep("nap", 1)
+    is_steered = f"/{Kind.STEERED}." in ctx.job_id
+    with suppress(SignalTimeout):
+        await ctx.wait_for(SIGNAL, timeout=4 if is_steered else NEVER)
+    await ctx.step("c", _step, ctx, "c", 0)
+    if is_steered and ctx.lease % 2:
+        raise RuntimeError("so that it can be requeued with its steps")
+
+
+def _follow_up(ctx, other_queue):
+    """One job in its own queue and batch, and one in another queue."""
+    key = ctx.job_id.partition("/")[2]
+    job = scripted.job(script="work", seconds=0.0, other_queue="")
+    own = ctx.follow_up(job, queue=ctx.queue, key=f"{Kind.ASYNC}.in-{key}", same_batch=bool(ctx.member_of))
+    other = ctx.follow_up(job, queue=other_queue, key=f"{Kind.ASYNC}.after-{key}", parents=[ctx.job_id])
+    ctx.state.ledger.audit.sent([own, other])
+
+
+def observer_of(ledger, conditions):
+    """It takes time for some events, and fails at others. Some of those succeed only in a redrive."""
+
+    async def observe(ctx: ObserverContext) -> None:
+        lot = ctx.sequence % 16
+        await _hang_if_due(conditions)
+        if (lot == 0 and not ctx.is_redrive) or (lot == 1 and ctx.try_number == 1):
+            raise RuntimeError("not this time")
+        if lot in (2, 3):
+            await asyncio.sleep(3)
+        if lot % 2 == 0:
+            ledger.check_lookup(ctx.transition, await ctx.job())
+        ledger.observed(ctx)
+
+    observers = App(redact=None)
+    retry = Retry(max_attempts=2, delays=[0.5])
+    observers.observer(OBSERVER, states=OBSERVED_STATES, start="beginning", timeout=5, retry=retry)(observe)
+    [definition] = observers.observers
+    return definition

@@ -1,0 +1,229 @@
+"""Sees each append at the moment of its commit, and checks all that the log alone can show.
+
+It keeps what compaction and retention delete. So it knows what the state of each partition must be.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections import Counter
+from enum import StrEnum
+from hashlib import sha256
+from math import inf
+
+import msgspec
+import orjson
+from tests.core.log_checker import LogChecker, fields_of
+from tests.torture.audit import Audit
+
+from tidelog.core.changelog import POSITION_KEY, dirty_range, positions_in
+from tidelog.observer.dead_letters import DeadLetter
+from tidelog_events.codec import decode_transition, values_in
+from tidelog_events.instants import SECOND
+from tidelog_events.transitions import JobEvent, JobSignalled, JobTransition, Purged, Revived, Succeeded
+
+TICK_SECONDS = 20
+
+
+class Invariant(StrEnum):
+    """What must hold in each run."""
+
+    AUDIT = "audit"
+    """The torture's audit: leases, handlers, steps, parents, limits, ticks and the observer's deliveries."""
+    CONTRACT = "contract"
+    """Each event follows the rules of the contract, as the checker of the core's tests knows them."""
+    TAKEOVER = "takeover"
+    """The state after each takeover, and at the end, equals a fold of the whole log."""
+    PROJECTION = "projection"
+    """The projector's fold equals the engine's state."""
+    REPLIES = "replies"
+    """Each command in the log is answered once, and a parent that was acknowledged is known."""
+    LOOKUP = "lookup"
+    """An observer gets a job as its event left it."""
+    LIVENESS = "liveness"
+    """Once the faults cease, everything due ends, and the observer catches up."""
+    EXCEPTIONS = "exceptions"
+    """No process meets an exception that it does not expect, even if it recovers."""
+
+
+class _Journal(list):
+    """A `Journal` in memory."""
+
+    def write(self, **line):
+        self.append(line)
+
+    def read(self):
+        lines = self.copy()
+        self.clear()
+        return lines
+
+
+class PartitionFold:
+    """A fold of all that was ever committed to one partition.
+
+    Attributes:
+        checker: has the jobs and the settings that the events lead to.
+        entries: the newest state entry of each key.
+        purged: when each job was purged whose id stays taken for a while. None for other purged jobs.
+        unprojected: the events that the projector's fold has not got yet.
+        unwritten: for each job whose entry lacks events, the sequence of the first one.
+        backlog_end: the end of `commands` at the last takeover.
+    """
+
+    def __init__(self, checker):
+        self.checker = checker
+        self.entries = {}
+        self.purged = {}
+        self.unprojected = []
+        self.unwritten = {}
+        self.backlog_end = 0
+
+    def taken_over(self, backlog_end):
+        """A new engine does not know whose turn it was (contract: Fair turns)."""
+        self.backlog_end = backlog_end
+        self.checker.served = {queue: {} for queue in self.checker.served}
+
+    def add(self, event):
+        """Raises `AssertionError` if the event breaks a rule."""
+        job = self.checker.jobs.get(getattr(event, "job_id", None))
+        if isinstance(event, JobSignalled) and positions_in(self.entries).commands < self.backlog_end:
+            job.steps.timeouts.pop(event.name, None)  # it was sent before the takeover (contract: Signals)
+        self.checker.see(event)
+        self.unprojected.append(event)
+        if isinstance(event, JobEvent | Purged):
+            self.unwritten.setdefault(event.job_id, event.sequence)
+        if isinstance(event, Purged):
+            self.purged[event.job_id] = None if job.purge_requested else event.at
+
+
+class Ledger:
+    """What has happened in a run.
+
+    Attributes:
+        violations: each broken invariant, with a message.
+        digest: of all records, in the order of their commits.
+        occurred: the types of events, the changes of state and the types of commands that it has.
+        unanswered: for each command id, how many of its copies in the log have no reply yet.
+        may_be_lost: the commands that retention may have deleted before an engine read them.
+        revived: the jobs that were revived.
+    """
+
+    def __init__(self, topics, partitions, retention, skew):
+        self.violations = []
+        self.digest = sha256()
+        self.occurred = {"events": set(), "changes of state": set(), "commands": set()}
+        self.unanswered = Counter()
+        self.may_be_lost, self.revived = set(), set()
+        self.handlers, self._observers = _Journal(), _Journal()
+        self.audit = Audit(
+            partitions,
+            retention.succeeded,
+            self.handlers,
+            self._observers,
+            tick=TICK_SECONDS * SECOND,
+            skew=skew,
+            margin=inf,
+        )
+        self.folds = [PartitionFold(LogChecker(retention, n, partitions)) for n in range(partitions)]
+        self._records_after = {}
+        self._letters, self._observed = set(), set()
+        self._takers = {
+            topics.commands: self._take_commands,
+            topics.replies: self._take_replies,
+            topics.transitions: self._take_event,
+            topics.state: self._take_entry,
+            topics.observer_dead_letters: self._take_letter,
+            topics.links: lambda _: None,
+            topics.rejects: lambda record: self.report(Invariant.REPLIES, f"rejected: {record.headers}"),
+        }
+
+    @property
+    def jobs(self):
+        """All jobs that are not purged, as `LoggedJob`."""
+        return [job for fold in self.folds for job in fold.checker.jobs.values()]
+
+    @property
+    def open_letters(self):
+        """The observer's dead letters whose events it has not handled yet."""
+        return self._letters - self._observed
+
+    def report(self, invariant, *messages):
+        self.violations += [(invariant, message) for message in messages]
+
+    def report_assertion(self, invariant, subject, error):
+        """Report a failed `assert` of a checker, with its line."""
+        line = traceback.extract_tb(error.__traceback__)[-1].line
+        self.report(invariant, f"{subject}: {line}")
+
+    def take(self, records):
+        """The log has committed these records."""
+        self.digest.update(msgspec.msgpack.encode(records))
+        for record in records:
+            self._takers[record.topic](record)
+
+    def run_audit(self, events=()):
+        self.audit.take(events)
+        self.report(Invariant.AUDIT, *self.audit.problems)
+
+    def observed(self, ctx):
+        """The observer's handler has succeeded."""
+        self._observed.add((ctx.partition, ctx.sequence))
+        self._observers.write(partition=ctx.partition, sequence=ctx.sequence)
+
+    def check_lookup(self, event, job):
+        if job is None or fields_of(job) != self._records_after[event.partition, event.sequence]:
+            self.report(Invariant.LOOKUP, f"for event {event.partition}:{event.sequence} it got {job}")
+
+    def _take_commands(self, record):
+        for command in map(orjson.loads, values_in(record.value)):
+            self.occurred["commands"].add(command["type"])
+            if "reply_to" in command and command["type"] != "claim":  # a takeover forgets parked claims
+                self.unanswered[command["command_id"]] += 1
+
+    def _take_replies(self, record):
+        for reply in map(orjson.loads, values_in(record.value)):
+            if reply["type"] == "hello":
+                self.folds[reply["partition"]].taken_over(reply["position"])
+            elif reply["type"] not in ("claim", "cancel_requested"):
+                self.unanswered[reply["command_id"]] -= 1
+                if self.unanswered[reply["command_id"]] < 0 or reply["result"] == "Invalid":
+                    self.report(Invariant.REPLIES, f"a reply too many, or to an invalid command: {reply}")
+
+    def _take_event(self, record):
+        event, fold = decode_transition(record.value), self.folds[record.partition]
+        self.occurred["events"].add(event.TYPE)
+        if isinstance(event, JobTransition):
+            job = fold.checker.jobs.get(event.job_id)
+            self.occurred["changes of state"].add(f"{job and job.record.state} to {event.state}")
+        if isinstance(event, Succeeded):
+            self.audit.acknowledged(event.follow_ups)
+        elif isinstance(event, Revived):
+            self.revived.add(event.job_id)
+        self.run_audit([event])
+        try:
+            fold.add(event)
+        except (AssertionError, KeyError) as error:
+            self.report_assertion(Invariant.CONTRACT, record.value.decode(), error)
+        else:
+            if isinstance(event, JobEvent) and event.state.is_terminal:
+                job = fold.checker.jobs[event.job_id]
+                self._records_after[event.partition, event.sequence] = fields_of(job.record)
+
+    def _take_entry(self, record):
+        fold, key = self.folds[record.partition], record.key.decode()
+        fold.unwritten.pop(key, None)
+        if record.value is None:
+            fold.entries.pop(key, None)
+        else:
+            fold.entries[key] = record.value
+        if key == POSITION_KEY:  # the last entry of a transaction
+            replayed = dirty_range(record.value)
+            for job_id, sequence in fold.unwritten.items():
+                if sequence not in replayed:
+                    self.report(Invariant.TAKEOVER, f"a takeover would now miss event {sequence} of {job_id}")
+
+    def _take_letter(self, record):
+        """A dead letter resolves its event, as a delivery does."""
+        if (letter := DeadLetter.read(record)) is not None:
+            self._letters.add((letter.partition, letter.sequence))
+            self._observers.write(partition=letter.partition, sequence=letter.sequence)

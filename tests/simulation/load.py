@@ -1,0 +1,288 @@
+"""What the client does. Between them, the actions and the workers send every command.
+
+The kind in a job's key tells the audit how it must end. Operators touch only the kind `STEERED`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+from tests.simulation.jobs import NEVER, RETRY, scripted
+from tests.simulation.ledger import TICK_SECONDS, Invariant
+from tests.torture.jobs import SIGNAL, Kind
+
+from tidelog import NewJob, Retry, Schedule, Signal
+from tidelog.client.errors import (
+    BatchIncomplete,
+    BatchUnconfirmed,
+    CommandRefused,
+    ReplyTimeout,
+    SendUnconfirmed,
+    UnknownParent,
+)
+from tidelog.log.port import LogUnavailable
+from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
+
+_REPLY_SECONDS = 8.0
+_SCRIPTS = {
+    Kind.FLAKY: "fail once",
+    Kind.FAILING: "fail",
+    Kind.SPREADING: "spread",
+    Kind.STEPPED: "steps",
+}
+_MODES = ("OnSuccess", "OnSuccess", "OnAnyTerminal", "OnFailure")
+
+
+async def insist(call, *args, **options):
+    """Send a command again until there is a reply, whatever that says."""
+    while True:
+        with suppress(LogUnavailable, ReplyTimeout):
+            with suppress(CommandRefused):
+                await call(*args, **options, timeout=_REPLY_SECONDS)
+            return
+        await asyncio.sleep(1)
+
+
+class Actor:
+    """Carries out one action. Its jobs are in one queue, unless they are relatives."""
+
+    def __init__(self, client, ledger, queues, number, rng):
+        self.client = client
+        self.ledger = ledger
+        self.queues = queues
+        self.rng = rng
+        self.queue = rng.choice(queues)
+        self._keys = (f"{number}-{index}" for index in count())
+
+    def key(self, kind):
+        return f"{kind}.{next(self._keys)}"
+
+    def job(self, kind, script=None, *, queue=None, **options):
+        rng = self.rng
+        request = scripted.job(
+            script=script or _SCRIPTS.get(kind) or rng.choice(["work", "work", "progress", "snooze"]),
+            seconds=round(rng.choice([0, 0, 0.1, 0.1, 1, 1, 12]) * rng.random(), 3),
+            other_queue=rng.choice(self.queues),
+        )
+        options.setdefault("retry", Retry(max_attempts=1) if kind is Kind.FAILING else RETRY)
+        return NewJob(request, queue=queue or self.queue, key=self.key(kind), **options)
+
+    def steered(self, script=None, **options):
+        """A job that may well fail."""
+        retry = self.rng.choice([Retry(max_attempts=1), Retry(max_attempts=2, delays=[1], max_expiries=1)])
+        return self.job(Kind.STEERED, script or self.rng.choice(["work", "gamble"]), retry=retry, **options)
+
+    def child(self, kind, *parents, **options):
+        queue = self.rng.choice(self.queues)
+        return self.job(kind, queue=queue, parents=[parent.job_id for parent in parents], **options)
+
+    async def enqueue(self, *jobs):
+        """Send the jobs, atomically or not, until each is accepted or refused."""
+        self.ledger.audit.sent(job.job_id for job in jobs)
+        is_atomic, results = self.rng.random() < 0.4, [None]
+        while not all(isinstance(result, str | CommandRefused) for result in results):
+            try:
+                results = await self.client.enqueue_many(jobs, atomic=is_atomic, timeout=_REPLY_SECONDS)
+            except BatchIncomplete as error:
+                results = error.results
+            except (LogUnavailable, BatchUnconfirmed):
+                await asyncio.sleep(1)
+                continue
+            self.ledger.audit.acknowledged(result for result in results if isinstance(result, str))
+        self._check_parents_are_known(jobs, results)
+
+    def _check_parents_are_known(self, jobs, results):
+        """Unless they were purged, lost by retention, or may have waited for parents themselves."""
+        known = {job.job_id for job, result in zip(jobs, results, strict=True) if result == job.job_id}
+        known -= {job.job_id for job in jobs if job.parents or job.command_id in self.ledger.may_be_lost}
+        known -= {job_id for fold in self.ledger.folds for job_id in fold.purged}
+        for job, result in zip(jobs, results, strict=True):
+            if isinstance(result, UnknownParent) and known.issuperset(job.parents):
+                self.ledger.report(Invariant.REPLIES, str(result))
+
+
+async def plain_jobs(actor):
+    kinds = actor.rng.choices([Kind.ASYNC, Kind.FLAKY, Kind.FAILING], [4, 1, 1], k=actor.rng.randint(1, 3))
+    choose = actor.rng.choice
+    await actor.enqueue(*(actor.job(k, delay=choose([None, 4]), priority=choose([1, 2, 4])) for k in kinds))
+
+
+async def job_without_reply(actor):
+    job = actor.job(Kind.ASYNC)
+    actor.ledger.audit.sent([job.job_id])
+    with suppress(LogUnavailable, SendUnconfirmed):
+        await actor.client.send(job, timeout=_REPLY_SECONDS)
+
+
+async def family(actor):
+    parents = [actor.job(Kind.ASYNC), actor.job(Kind.FLAKY, queue=actor.rng.choice(actor.queues))]
+    child = actor.child(Kind.AFTER_SUCCESS, *parents)
+    await actor.enqueue(*parents, child, actor.child(Kind.AFTER_SUCCESS, child))
+
+
+async def failing_family(actor):
+    parent = actor.job(Kind.FAILING)
+    mode = actor.rng.choice(["OnAnyTerminal", "OnFailure"])
+    children = actor.child(Kind.ORPHANED, parent), actor.child(Kind.AFTER_FAILURE, parent, mode=mode)
+    await actor.enqueue(parent, *children)
+
+
+async def batch(actor):
+    waiting = actor.job(Kind.BATCH, batch=True)
+    await actor.enqueue(waiting, actor.job(Kind.SPREADING, member_of=waiting.job_id))
+    await insist(actor.client.close_batch, waiting.job_id)
+
+
+async def ordered_jobs(actor):
+    kinds = actor.rng.choices([Kind.ASYNC, Kind.FLAKY, Kind.FAILING], k=2)
+    await actor.enqueue(actor.steered(order_key="line"), *(actor.job(k, order_key="line") for k in kinds))
+
+
+async def keyed_jobs(actor):
+    jobs = [actor.job(Kind.ASYNC, concurrency_key=actor.rng.choice("aab")) for _ in range(3)]
+    await actor.enqueue(*jobs, actor.job(Kind.HURRIED, expires_in=actor.rng.uniform(0.001, 3)))
+
+
+async def unique_job(actor):
+    on_conflict = actor.rng.choice(["reject", "replace"])
+    await actor.enqueue(actor.steered(unique_key="one", on_conflict=on_conflict, delay=2))
+
+
+async def job_with_steps(actor):
+    job = actor.job(Kind.STEPPED) if actor.rng.random() < 0.5 else actor.steered("steps")
+    await actor.enqueue(job)
+    await asyncio.sleep(actor.rng.uniform(0, 7))
+    await insist(actor.client.signal_job, job.job_id, SIGNAL, 1)
+
+
+async def job_with_signal(actor):
+    job = actor.steered(signal=Signal(SIGNAL, actor.rng.choice([None, 1])))
+    await actor.enqueue(job)
+    await asyncio.sleep(actor.rng.uniform(0, 3))
+    await insist(actor.client.requeue, job.job_id)
+    await insist(actor.client.signal, SIGNAL, queue=actor.queue)
+
+
+async def cancelled_job(actor):
+    job = actor.job(Kind.CANCELLED, delay=NEVER)
+    await actor.enqueue(job)
+    await insist(actor.client.cancel, job.job_id)
+
+
+async def unroutable_job(actor):
+    """It is quarantined, and stops its order key."""
+    job = NewJob("unknown", queue=actor.queue, key=actor.key(Kind.STEERED), order_key="line")
+    await actor.enqueue(job, actor.job(Kind.ASYNC, order_key="line", delay=4))
+    await asyncio.sleep(2)
+    if actor.rng.random() < 0.5:
+        await insist(actor.client.skip, job.job_id)
+    await insist(actor.client.requeue, job.job_id)
+
+
+async def repair(actor):
+    """A job fails. An operator requeues it, and revives what was cancelled because of it."""
+    if actor.rng.random() < 0.5:
+        failed = actor.steered("gamble")
+        waiting = actor.child(Kind.STEERED, failed, mode=actor.rng.choice(_MODES))
+        await actor.enqueue(failed, waiting)
+    else:
+        waiting = actor.steered(batch=True, mode=actor.rng.choice(_MODES))
+        failed = actor.steered("gamble", member_of=waiting.job_id)
+        await actor.enqueue(waiting, failed)
+        await insist(actor.client.close_batch, waiting.job_id)
+    await asyncio.sleep(3)
+    await insist(actor.client.requeue, failed.job_id)
+    await asyncio.sleep(actor.rng.choice([0, 1]))
+    await insist(actor.client.revive, waiting.job_id)
+
+
+async def steer(actor):
+    """An operator sends commands about a job, which mostly fit its state."""
+    client, rng = actor.client, actor.rng
+    await actor.enqueue(actor.steered(delay=rng.choice([None, 5])))
+    for _ in range(3):
+        await asyncio.sleep(rng.choice([0, 0.05, 2]))
+        jobs = [job.record for job in actor.ledger.jobs if f"/{Kind.STEERED}." in job.record.job_id]
+        if not jobs:
+            return
+        job = rng.choice(jobs)
+        calls = [client.purge, client.revive] if job.state.is_terminal else [client.cancel]
+        if job.state in WAITING_STATES:
+            calls += [client.pause_job, client.resume_job, partial(client.reschedule, delay=1)]
+        elif job.state in REQUEUEABLE_STATES:
+            options = rng.choice([{}, {}, {"fresh": True}, {"from_step": "nap"}])
+            calls = [client.purge, client.skip, *[partial(client.requeue, **options)] * 2]
+        await insist(rng.choice(calls), job.job_id, if_version=rng.choice([None, job.version]))
+
+
+async def change_queue(actor):
+    client, choose = actor.client, actor.rng.choice
+    calls = [
+        partial(client.pause_queue, duration=choose([None, 2])),
+        client.resume_queue,
+        partial(client.set_concurrency_limit, limit=choose([None, 2, 3])),
+        partial(client.set_key_limit, limit=choose([None, 1, 2])),
+        partial(client.set_rate_limit, limit=choose([None, 2, 5]), burst=2, per_key=choose([False, True])),
+        partial(client.set_fairness, fair=choose([False, True, True])),
+    ]
+    for call in actor.rng.sample(calls, 2):
+        await insist(call, actor.queue)
+
+
+async def change_schedule(actor):
+    client, choose = actor.client, actor.rng.choice
+    schedule = Schedule(
+        f"{actor.queue}/{Kind.STEERED}.tick",
+        f"*/{TICK_SECONDS} * * * * *",
+        scripted.wire_name,
+        {"script": "work", "seconds": 1, "other_queue": ""},
+        catch_up=choose(["Skip", "Coalesce"]),
+        no_overlap=choose([False, True]),
+    )
+    await insist(client.put_schedule, schedule)
+    calls = [client.trigger_schedule, client.pause_schedule, client.resume_schedule, client.remove_schedule]
+    for call in actor.rng.choices(calls, [3, 2, 2, 1], k=2):
+        await asyncio.sleep(actor.rng.uniform(0, 6))
+        await insist(call, schedule.schedule_id)
+
+
+ACTIONS = {
+    action.__name__: action
+    for action in (
+        *(plain_jobs, job_without_reply, family, failing_family, batch, ordered_jobs, keyed_jobs, unique_job),
+        *(job_with_steps, job_with_signal, cancelled_job, unroutable_job),
+        *(repair, steer, change_queue, change_schedule),
+    )
+}
+
+
+async def tidy_up(actor):
+    """End all waits for an operator, such as those that a crashed client has left. Then all jobs must end."""
+    client, calls = actor.client, []
+    for fold in actor.ledger.folds:
+        calls += [partial(client.remove_schedule, key) for key in fold.checker.schedules.schedules]
+        calls += [partial(client.resume_queue, q) for q, until in fold.checker.paused.items() if not until]
+    for job in actor.ledger.jobs:
+        if (call := _help_for(client, job, actor.ledger.revived)) is not None:
+            calls.append(call)
+    await asyncio.gather(*map(insist, calls))
+
+
+def _help_for(client, job, revived):
+    record, job_id = job.record, job.record.job_id
+    if record.state.is_terminal:
+        return None if record.order_position is None else partial(client.skip, job_id)
+    if record.paused:
+        return partial(client.resume_job, job_id)
+    if record.signal is not None and record.signal.received_at is None:
+        return partial(client.signal, SIGNAL, queue=record.queue)
+    if record.batch is not None and record.batch.open:
+        return partial(client.close_batch, job_id)
+    if f"/{Kind.STEPPED}." in job_id and all(step.name != SIGNAL for step in job.steps.steps):
+        return partial(client.signal_job, job_id, SIGNAL, 1)
+    # A revived batch waits for its failed members until somebody requeues them.
+    awaits_requeue = job_id in revived and record.batch and record.state is JobState.AWAITING_PARENT
+    return partial(client.cancel, job_id) if awaits_requeue or f"/{Kind.CANCELLED}." in job_id else None

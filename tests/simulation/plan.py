@@ -1,0 +1,144 @@
+"""What a seed means: an installation, what its client does, and what goes wrong when."""
+
+from __future__ import annotations
+
+from random import Random
+
+import msgspec
+from tests.simulation.conditions import Fault
+from tests.simulation.load import ACTIONS
+
+HOUR = 3_600.0
+WEEK = 7 * 24 * HOUR
+
+_OF_ENGINES = {Fault.STORE_LOST, Fault.STORE_OLD, Fault.STORE_DAMAGED, Fault.QUIET}
+_OF_ONE_HOST = {Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, Fault.CLOCK_JUMP, Fault.CLOCK_SKEW, *_OF_ENGINES}
+_ROLES = {"engine": 5, "worker": 3, "observer": 1.5, "client": 0.5}
+_WEIGHTS = {Fault.CRASH: 4, Fault.ZOMBIE: 3, Fault.UNKNOWN_OUTCOME: 2, Fault.QUIET: 1.5, Fault.IDLE: 0.1}
+
+
+class Setup(msgspec.Struct, omit_defaults=True):
+    """The installation. Small limits bring a few dozen jobs to the paths that millions take in production.
+
+    Attributes:
+        has_markers, max_read: see `Network`.
+        shares_disk: whether all engines keep their stores in one folder.
+        retention, remember, lease: in seconds.
+        checkpoint: the seconds after which the entries of dirty jobs are written.
+        store_slice: the entries that the store writes at once.
+    """
+
+    partitions: int = 1
+    queues: int = 1
+    engines: int = 1
+    workers: int = 1
+    observers: int = 1
+    has_markers: bool = False
+    max_read: int = 1_000
+    shares_disk: bool = False
+    retention: float = 24 * HOUR
+    remember: float = 90 * 24 * HOUR
+    lease: float = 60.0
+    checkpoint: float = 60.0
+    store_slice: int = 25
+    max_commands: int = 1_000
+    max_bytes: int = 4 * 1024 * 1024
+
+    @property
+    def hosts(self):
+        """Each runs one process."""
+        counts = {"engine": self.engines, "worker": self.workers, "observer": self.observers, "client": 1}
+        return [f"{role}-{number}" for role, count in counts.items() for number in range(count)]
+
+
+class Action(msgspec.Struct, tag="action", array_like=True):
+    """The client does one of `ACTIONS`. `number` names its jobs, and seeds its choices."""
+
+    at: float
+    name: str
+    number: int
+
+
+class Injection(msgspec.Struct, tag="fault", array_like=True):
+    """A fault begins on a host, or on all. A crash, freeze or suspension waits for `steps` of that host."""
+
+    at: float
+    fault: Fault
+    host: str | None
+    seconds: float
+    steps: int
+
+
+class Plan(msgspec.Struct):
+    """A run. Its seed decides all that the steps leave open: latencies, interleavings and ids."""
+
+    seed: int
+    setup: Setup
+    steps: list[Action | Injection]
+
+    @property
+    def injections(self):
+        return [step for step in self.steps if isinstance(step, Injection)]
+
+
+def plan_of(seed, size=1):
+    """Each plan uses only some actions and faults, so that those meet each other often.
+
+    `size` multiplies its time and its steps. One plan in a hundred is five times as large anyway.
+    """
+    rng = Random(seed)  # noqa: S311 - not for cryptography
+    size *= 5 if rng.random() < 0.01 else 1
+    setup, seconds = _setup(rng), rng.uniform(2, 12) * size
+    names = rng.sample(list(ACTIONS), rng.randint(2, len(ACTIONS)))
+    times = [round(rng.uniform(0, seconds), 2) for _ in range(rng.randint(2, 6) * size)]
+    steps = [  # several at the same time fill the pipeline
+        Action(rng.choice(times), name, number)
+        for number, name in enumerate(rng.choices(names, k=rng.randint(2, 8) * size))
+    ]
+    faults = rng.choices(list(Fault), [_WEIGHTS.get(fault, 1) for fault in Fault], k=rng.randint(1, 5))
+    for fault in [*faults, *rng.choices(faults, k=rng.randint(0, 4) * size)]:
+        at = max(rng.choice(times) - rng.choice([0.0, 0.01, rng.random()]), 0.0)
+        steps += _injections(rng, setup, fault, round(at, 2))
+    return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
+
+
+def _setup(rng):
+    partitions = rng.choice([1, 2, 2, 3])
+    return Setup(
+        partitions=partitions,
+        queues=rng.choice([partitions, 2]),
+        engines=rng.choice([1, 2, 2, 3]),
+        workers=rng.choice([1, 1, 2]),
+        observers=rng.choice([1, 1, 2]),
+        has_markers=rng.random() < 0.5,
+        max_read=rng.choice([3, 1_000, 1_000]),
+        shares_disk=rng.random() < 0.3,
+        retention=rng.choice([1.0, 8.0, 24 * HOUR]),
+        remember=rng.choice([HOUR, 90 * 24 * HOUR]),
+        lease=rng.choice([8.0, 12.0, 24.0]),
+        checkpoint=rng.choice([0.5, 5.0, 60.0]),
+        store_slice=rng.choice([1, 25]),
+        max_commands=rng.choice([2, 1_000, 1_000]),
+        max_bytes=rng.choice([1_000, 8_000, Setup().max_bytes]),
+    )
+
+
+def _injections(rng, setup, fault, at):
+    [role] = ["engine"] if fault in _OF_ENGINES else rng.choices(list(_ROLES), list(_ROLES.values()))
+    host = rng.choice([host for host in setup.hosts if host.startswith(role)])
+    if fault not in _OF_ONE_HOST and rng.random() < (
+        0.4 if fault in (Fault.LOG_AWAY, Fault.LOG_SILENT) else 0.8
+    ):
+        host = None
+    seconds = rng.choice([0.2, 2.0, 5.0, 13.0, 30.0])
+    match fault:
+        case Fault.CLOCK_JUMP | Fault.CLOCK_SKEW:
+            seconds *= rng.choice([-1, 1])
+        case Fault.QUIET:
+            seconds = rng.choice([2 * HOUR, WEEK + HOUR])
+        case Fault.IDLE:
+            seconds = 400.0
+    # Each further crash hits the next process of the host, often during its takeover.
+    count = rng.choice([1, 1, 3]) if fault is Fault.CRASH else 1
+    at = 0.0 if fault is Fault.CLOCK_SKEW else at
+    return [Injection(at, fault, host, seconds, int(rng.random() ** 2 * 150)) for _ in range(count)]

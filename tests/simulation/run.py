@@ -1,0 +1,252 @@
+"""One run: follow the plan, let the faults cease, wait until all has ended, and check what is left."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import traceback
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+
+from tests.simulation import faults, jobs
+from tests.simulation.conditions import Fault
+from tests.simulation.installation import TOPICS, Installation
+from tests.simulation.ledger import Invariant
+from tests.simulation.load import ACTIONS, tidy_up
+from tests.simulation.machine import garbage_at_the_end, replaced, simulated_machine
+from tests.simulation.network import Connection
+from tests.simulation.plan import Action
+from tests.simulation.sabotages import SABOTAGES
+from tests.simulation.states import Projection, differences_from_log
+
+from tidelog.clock import wall_clock
+from tidelog.engine import processor
+from tidelog.engine.store import StoreFailed
+from tidelog.observer.dead_letters import request_redrive
+from tidelog_events.instants import SECOND, from_seconds
+
+_SETTLE_SECONDS = 300.0
+"""After the last fault, everything must have ended within this time."""
+_MAX_STEPS = 500_000
+"""An average run takes some thousand."""
+
+logging.getLogger("tidelog").addHandler(logging.NullHandler())  # dead processes complain when they are closed
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """What a run has shown.
+
+    Attributes:
+        violation: the first broken invariant, and how it was broken; None if all hold.
+        digest: of all records on the log.
+        seconds, suspended: the simulated time, and how much of it all processes were suspended.
+        occurred: the events, changes of state, commands and faults that occurred.
+    """
+
+    violation: tuple[Invariant, str] | None
+    digest: str
+    seconds: float
+    suspended: float
+    cpu_seconds: float
+    takeovers: int
+    occurred: dict[str, list[str]]
+
+
+def simulate(plan, sabotage=None, *, trace=None):
+    """Run a plan, perhaps with one of `SABOTAGES`. `trace` gets a line for each record and log message."""
+    began = time.process_time()
+    with garbage_at_the_end(), nullcontext() if sabotage is None else SABOTAGES[sabotage].applied():
+        fields = _Run(plan, trace).run()
+    return Result(**fields, cpu_seconds=time.process_time() - began)
+
+
+class _Run(logging.Handler):
+    def __init__(self, plan, trace):
+        super().__init__()
+        self._plan = plan
+        self._trace = trace
+        self._installation = installation = Installation(plan)
+        self._scheduler, self._ledger = installation.scheduler, installation.ledger
+        self._projections = [Projection() for _ in self._ledger.folds]
+        self._real_take_over = processor.take_over
+        self._takeovers = 0
+        installation.network.on_commit = self._on_commit
+
+    def run(self):
+        installation, scheduler, ledger = self._installation, self._scheduler, self._ledger
+        checkpoint = from_seconds(self._plan.setup.checkpoint)
+        constants = {
+            "tidelog.core.checkpoint:_INTERVAL": checkpoint,
+            "tidelog.core.checkpoint:_MAX_INTERVAL": 2 * checkpoint,
+            "tidelog.engine.store:_SLICE": self._plan.setup.store_slice,
+        }
+        with (
+            simulated_machine(scheduler, installation.disks, installation.rng, constants),
+            replaced(processor, take_over=self._take_over),
+            self._reading_log_messages(),
+        ):
+            main = installation.loop.create_task(self._follow_plan())
+            try:
+                scheduler.run(lambda: ledger.violations or main.done() or scheduler.steps > _MAX_STEPS)
+                if main.done():
+                    main.result()
+            except Exception:  # noqa: BLE001  so that the run is shrunk and printed
+                ledger.report(Invariant.EXCEPTIONS, traceback.format_exc())
+            if scheduler.steps > _MAX_STEPS:
+                ledger.report(Invariant.LIVENESS, f"a process spins: {'; '.join(self._unsettled())}")
+            occurred = {**ledger.occurred, "faults": installation.conditions.occurred}
+            return {  # now, before the dead processes are closed
+                "violation": next(iter(ledger.violations), None),
+                "digest": ledger.digest.hexdigest(),
+                "seconds": scheduler.now,
+                "suspended": installation.suspended_seconds,
+                "takeovers": self._takeovers,
+                "occurred": {group: sorted(names) for group, names in occurred.items()},
+            }
+
+    async def _follow_plan(self):
+        installation, at = self._installation, 0.0
+        for host in installation.hosts:
+            installation.start(host)
+        for step in self._plan.steps:
+            await installation.sleep(step.at - at)
+            at = step.at
+            self._note(step)
+            if isinstance(step, Action):
+                installation.request(ACTIONS[step.name], step.number)
+            else:
+                await faults.inject(installation, step)
+        await installation.sleep(5)  # the last faults meet the last jobs
+        faults.cease(installation)
+        self._note("the faults cease")
+        if await self._settle():
+            await self._check_the_end()
+
+    async def _settle(self):
+        """Wait until nothing is left to do, twice in a row: a purge may follow the last end."""
+        installation, deadline = self._installation, self._scheduler.now + _SETTLE_SECONDS
+        was_settled = False
+        for number in count(-1, -1):
+            if not installation.busy:
+                installation.request(tidy_up, number)
+            if self._ledger.open_letters:
+                log = Connection(installation.network, None)
+                await request_redrive(log, TOPICS, jobs.OBSERVER, actor="operator", at=wall_clock())
+            await asyncio.sleep(0.5 if was_settled else 2)
+            self._ledger.run_audit()
+            unsettled = list(self._unsettled())
+            if was_settled and not unsettled:
+                break
+            was_settled = not unsettled
+            if self._scheduler.now > deadline:
+                self._ledger.report(Invariant.LIVENESS, "; ".join(unsettled))
+                return False
+        return True
+
+    def _unsettled(self):
+        installation, ledger = self._installation, self._ledger
+        if not ledger.audit.is_settled:
+            yield ledger.audit.unsettled
+        if any(process.frozen_until > self._scheduler.now for process in installation.processes.values()):
+            yield "a process is frozen"
+        if installation.busy:
+            yield f"the client's actions {sorted(installation.busy)} have not ended"
+        if ledger.open_letters:
+            yield f"the dead letters {sorted(ledger.open_letters)} were not redriven"
+        if unanswered := sorted((+ledger.unanswered).keys() - ledger.may_be_lost):
+            yield f"the commands {unanswered} have no reply"
+        states = self._current_states()
+        for partition, fold in enumerate(ledger.folds):
+            if (state := states.get(partition)) is None:
+                yield f"no engine serves partition {partition}"
+            elif left := [*state.pending, *state.remote_dependents, *state.schedules]:
+                yield f"partition {partition} still has {left}"
+            try:  # a purge may be late by a thousandth of the retention time
+                fold.checker.check_after_timers(
+                    wall_clock() - SECOND - installation.retention.quarantined // 1_000
+                )
+            except AssertionError as error:
+                yield f"partition {partition}: {error}"
+
+    def _current_states(self):
+        """The states in the engines that are up to date, by partition."""
+        return {
+            state.partition: state
+            for engine in self._installation.engines.values()
+            for state in engine.states
+            if state.sequence == self._ledger.folds[state.partition].checker.sequence
+        }
+
+    async def _check_the_end(self):
+        """Check all jobs and the engines' states. Then take over with each store that is left on a disk."""
+        installation = self._installation
+        for state in self._current_states().values():
+            self._check_state(state)
+        self._ledger.audit.finish()
+        self._ledger.run_audit()
+        for host in installation.hosts:
+            installation.kill(host, jobs.NEVER)
+        log, partitions = Connection(installation.network, None), installation.setup.partitions
+        for folder in dict.fromkeys(path.parent for path in map(Path, installation.disks.folders)):
+            for partition in range(partitions):
+                with suppress(StoreFailed):  # it is damaged, and an engine would start again without it
+                    term = await self._take_over(
+                        log, TOPICS, partition, partitions, installation.retention, folder
+                    )
+                    await term.close()
+
+    async def _take_over(self, *args, **kwargs):
+        term = await self._real_take_over(*args, **kwargs)
+        if self._installation.network.store.is_newest(term.writer.fence):  # or it can never commit
+            self._takeovers += 1
+            self._note(f"has taken over partition {term.state.partition} at {term.positions}")
+            self._check_state(term.state)
+        return term
+
+    def _check_state(self, state):
+        ledger = self._ledger
+        fold, projection = ledger.folds[state.partition], self._projections[state.partition]
+        try:
+            fold.checker.check_between_decisions()
+        except AssertionError as error:
+            ledger.report_assertion(Invariant.CONTRACT, f"partition {state.partition}", error)
+        with replaced(self._installation.disks, is_inspected=True):
+            ledger.report(Invariant.TAKEOVER, *differences_from_log(state, fold))
+            if not ledger.violations:
+                projection.apply(fold.unprojected)
+                fold.unprojected = []
+                ledger.report(Invariant.PROJECTION, *projection.differences_from(state, fold.checker.jobs))
+
+    def _on_commit(self, records):
+        if self._trace is not None:
+            for topic, partition, key, value, _ in records:
+                self._note(f"{topic}[{partition}] {(key or b'').decode()} {value and value.decode()}")
+        self._ledger.take(records)
+        if self._installation.conditions.seconds_left(Fault.COMPACTION, None):
+            faults.clean_log(self._installation)
+
+    def _note(self, what):
+        if self._trace is not None:
+            process = self._scheduler.process
+            self._trace(f"{self._scheduler.now:11.5f} {process.host.name:10} {what}")
+
+    @contextmanager
+    def _reading_log_messages(self):
+        """The product's messages come to `emit`. Without a trace, only its errors are created."""
+        logger = logging.getLogger("tidelog")
+        level = logger.level
+        logger.setLevel(logging.ERROR if self._trace is None else logging.INFO)
+        try:
+            with replaced(logger, handlers=[self], propagate=False):
+                yield
+        finally:
+            logger.setLevel(level)
+
+    def emit(self, record):
+        self._note(f"{record.levelname} {record.getMessage()}")
+        if record.exc_info and record.name != "tidelog.worker":  # that logs the exceptions of handlers
+            self._ledger.report(Invariant.EXCEPTIONS, "".join(traceback.format_exception(*record.exc_info)))

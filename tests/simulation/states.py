@@ -1,0 +1,135 @@
+"""Compares the state in an engine with the ledger's fold of the log, and with the projector's fold."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from msgspec.structs import astuple
+from tests.core.log_checker import fields_of
+
+from tidelog.core.changelog import POSITION_KEY, is_job_key
+from tidelog.core.entities import PURGED_JOBS, Job, id_digest
+from tidelog.core.journal import Journal
+from tidelog_events.record import RECORD_FIELDS
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.wire import encode
+from tidelog_projections.tables.fold import Changes, JobChange
+
+
+def _find(state, job_id):
+    """A job in memory or in the store, or when it was purged. Unlike `load`, this changes nothing."""
+    jobs = state.jobs
+    if job_id in jobs or job_id in jobs.changed:
+        return jobs.get(job_id)
+    return jobs.purged.purged_at.get(id_digest(job_id)) or jobs.archive.find(job_id)
+
+
+def _differences(subject, found, expected):
+    for name in sorted(found.keys() | expected.keys()):
+        if found.get(name) != expected.get(name):
+            yield f"{subject}: {name} is {found.get(name)!r}, not {expected.get(name)!r}"
+
+
+def _fields(record):
+    return dict(zip(RECORD_FIELDS, fields_of(record), strict=True))
+
+
+def _in_engine(job):
+    journal = job.journal or Journal()
+    return _fields(job) | {
+        "ordinal": job.ordinal,
+        "lease": (job.lease, job.lease_command_id),
+        "purge_requested": job.purge_requested,
+        "members": job.joined,
+        "steps": [(name, step.kind, step.value) for name, step in journal.steps.items()],
+        "waits": (journal.cursor, journal.waits, journal.timeouts),
+    }
+
+
+def _in_log(job):
+    return _fields(job.record) | {
+        "ordinal": job.ordinal,
+        "lease": (job.lease, job.claim) if job.record.state is JobState.LEASED else (None, None),
+        "purge_requested": job.purge_requested,
+        "members": len(job.members),
+        "steps": [(step.name, step.kind, step.value) for step in job.steps.steps],
+        "waits": (job.steps.cursor, job.steps.waits, job.steps.timeouts),
+    }
+
+
+def differences_from_log(state, fold):
+    """Find what a state lacks, and what it has too much. It must have no decisions that are not committed."""
+    logged, where = fold.checker.jobs, f"partition {state.partition}"
+    if state.sequence != fold.checker.sequence:
+        yield f"{where} continues at event {state.sequence}, not at {fold.checker.sequence}"
+    for job_id in sorted({*logged, *fold.purged, *state.jobs}):
+        job, purged_at = _find(state, job_id), fold.purged.get(job_id)
+        if job_id not in logged:
+            if isinstance(job, Job):
+                yield f"{job_id} is back after its purge"
+            elif purged_at and purged_at + state.retention.remember > state.now and job != purged_at:
+                yield f"the id {job_id} is free, although its job was purged a short time ago"
+        elif not isinstance(job, Job) or not (job.state.is_terminal or job_id in state.jobs):
+            yield f"{job_id} is missing"
+        else:
+            yield from _differences(job_id, _in_engine(job), _in_log(logged[job_id]))
+    records = [job.record for job in logged.values()]
+    failed = Counter((job.queue, job.state) for job in records if job.state in REQUEUEABLE_STATES)
+    yield from _differences(f"{where}, failed jobs", +state.failed, failed)
+    # Pending enqueues and remote dependents have no events.
+    tables = [table for table in state.tables if table is not state.jobs and table.prefix != PURGED_JOBS]
+    found = {f"{table.prefix}{key}": encode(entity) for table in tables for key, entity in table.items()}
+    entries = {
+        key: value
+        for key, value in fold.entries.items()
+        if not (is_job_key(key) or key == POSITION_KEY or key.startswith(PURGED_JOBS))
+    }
+    yield from _differences(where, found, entries)
+
+
+class Projection:
+    """The rows that the projector computes for one partition, without Postgres."""
+
+    def __init__(self):
+        self._jobs, self._queues, self._schedules = {}, {}, {}
+        self._counts = Counter()
+
+    def apply(self, events):
+        """Fold a batch, starting with the rows that the last one has left."""
+        named = {event.job_id for event in events if hasattr(event, "job_id")}
+        rows = {job_id: row for job_id, row in self._jobs.items() if job_id in named}
+        jobs = {job_id: JobChange(row.record, failure=row.failure) for job_id, row in rows.items()}
+        changes = Changes(jobs, self._queues, schedules=self._schedules)
+        for event in events:
+            changes.add(event)
+        changes.count()
+        self._counts.update(changes.counts)
+        self._queues = changes.queues
+        self._jobs = {job_id: row for job_id, row in (self._jobs | jobs).items() if row.record is not None}
+        schedules = self._schedules | {key: row.record for key, row in changes.schedules.changes.items()}
+        self._schedules = {key: record for key, record in schedules.items() if record is not None}
+
+    def differences_from(self, state, job_ids):
+        """Find rows that differ from a state, which has these jobs."""
+        jobs = {job_id: _find(state, job_id) for job_id in job_ids}
+        for job_id in sorted(jobs.keys() | self._jobs.keys()):
+            row = _fields(self._jobs[job_id].record) if job_id in self._jobs else {}
+            yield from _differences(job_id, row, _fields(jobs[job_id]) if job_id in jobs else {})
+        counts = Counter((job.wire_name, job.queue, job.state) for job in jobs.values())
+        yield from _differences("job_counts", {key: n for key, n in self._counts.items() if n}, counts)
+        rows = {key: astuple(record) for key, record in self._schedules.items()}
+        yield from _differences("schedules", rows, {key: astuple(s) for key, s in state.schedules.items()})
+        rows = {
+            queue: values
+            for queue, row in self._queues.items()
+            if any(values := _settings(row, row.concurrency_limit, row.rate_limit, row.key_rate_limit))
+        }
+        settings = {
+            queue: _settings(one, one.limit, one.rate and one.rate.limit, one.key_rate and one.key_rate.limit)
+            for queue, one in state.settings.items()
+        }
+        yield from _differences("queues", rows, settings)
+
+
+def _settings(queue, *limits):
+    return queue.paused, queue.paused_at, queue.paused_until, queue.key_limit, queue.fair, *limits

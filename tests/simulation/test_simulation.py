@@ -1,0 +1,93 @@
+"""Fixed seeds pass, each sabotage is found, and a run can be repeated."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from multiprocessing import get_context
+from pathlib import Path
+
+import msgspec
+import pytest
+from tests.simulation.coverage import Coverage
+from tests.simulation.ledger import Invariant
+from tests.simulation.plan import Plan, plan_of
+from tests.simulation.run import simulate
+from tests.simulation.sabotages import SABOTAGES
+from tests.simulation.search import command_for, find_sabotage, shrink
+
+from tidelog_events.commands import COMMANDS_BY_TYPE
+
+SEEDS = range(50)
+SEEDS_OF_SABOTAGES = range(3_000)
+"""A search skips those that lack what its sabotage needs, and mostly ends after a few runs."""
+ROOT = Path(__file__).parents[2]
+PLANS = sorted(Path(__file__).with_name("plans").glob("*.json"))
+"""Shrunk runs that once found a defect, each named after it."""
+
+
+@contextmanager
+def other_process(hash_seed):
+    """A simulation replaces the clocks of its process, which pytest and the fixtures need."""
+    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONHASHSEED", hash_seed)
+            process.submit(int).result()  # starts it
+        yield process
+
+
+@pytest.fixture(scope="module")
+def process():
+    with other_process("1") as process:
+        yield process
+
+
+def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_process(process):
+    results = dict(zip(SEEDS, process.map(simulate, map(plan_of, SEEDS)), strict=True))
+    coverage = Coverage()
+    for seed, result in results.items():
+        assert result.violation is None, f'Shrink it with: make simulate ARGS="--from {seed} --seeds 1"'
+        coverage.add(result)
+    assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
+    assert len(coverage.missing) <= 6, (
+        "so few seeds may lack only some rare events, changes of state and faults"
+    )
+
+    again = SEEDS[::-8]  # and after other runs than before
+    with other_process("2") as other:
+        digests = [result.digest for result in other.map(simulate, map(plan_of, again))]
+    assert digests == [results[seed].digest for seed in again]
+    assert len(set(digests)) == len(again)
+
+
+@pytest.mark.parametrize("name", SABOTAGES)
+def test_a_sabotage_is_found(process, name):
+    assert process.submit(find_sabotage, name, SEEDS_OF_SABOTAGES).result() is not None
+
+
+def test_each_invariant_has_a_sabotage_that_it_must_find_itself():
+    finders = [sabotage.found_by for sabotage in SABOTAGES.values()]
+    assert [invariant for invariant in Invariant if {invariant} not in finders] == []
+
+
+@pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
+def test_a_defect_stays_fixed(process, path):
+    plan = msgspec.json.decode(path.read_bytes(), type=Plan)
+    assert process.submit(simulate, plan).result().violation is None, command_for(plan)
+
+
+def test_a_failing_run_is_shrunk_and_its_command_repeats_it(process):
+    name = "projector_drops_an_event"
+    seed, _ = process.submit(find_sabotage, name, SEEDS).result()
+    plan = process.submit(shrink, plan_of(seed), name).result()
+    assert len(plan.steps) <= 2
+    invariant, message = process.submit(simulate, plan, name).result().violation
+
+    _, *arguments = shlex.split(command_for(plan, name))
+    repeated = subprocess.run(
+        [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert (repeated.returncode, repeated.stdout) == (1, f"It breaks the invariant {invariant}: {message}\n")
