@@ -57,6 +57,8 @@ def _default(field: FieldInfo) -> str:
     if isinstance(default, bool):
         return "`on`" if default else "`off`"
     if isinstance(default, float):  # only durations are
+        if default < 3_600:
+            return f"`{default:g}s`"
         hours = default / 3_600
         return f"`{hours / 24:g}d`" if hours > 24 else f"`{hours:g}h`"
     return f"`{default}`"

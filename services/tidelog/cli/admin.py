@@ -181,7 +181,7 @@ async def doctor(
         typer.Option(
             metavar="A,B",
             help="Run only these checks: log, postgres, topics, growth, owners, lag, projection, queues, "
-            "observers, outbox, clock, rejects, or worker for the workers of this host.",
+            "failures, schedules, observers, outbox, clock, rejects, or worker for the workers of this host.",
         ),
     ] = None,
     as_json: JsonOption = False,
