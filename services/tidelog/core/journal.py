@@ -72,11 +72,13 @@ class Journal(Message, omit_defaults=True):
 
     def exceeded_bound(self, name: str, value: JsonBytes) -> str | None:
         """Why a new step does not fit. Each awaited signal has a place, so its timeout always fits."""
-        reserved = [other for other in self.timeouts if other != name]
-        size = self.size + _size_of(name, value) + sum(_size_of(other, NULL) for other in reserved)
+        count, size = len(self.steps), self.size + _size_of(name, value)
+        for other in self.timeouts:
+            if other != name:
+                count, size = count + 1, size + _size_of(other, NULL)
         if len(value) > MAX_STEP_BYTES:
             return f"the value has {len(value)} bytes of compact JSON; at most {MAX_STEP_BYTES} are allowed"
-        if len(self.steps) + len(reserved) >= MAX_STEPS:
+        if count >= MAX_STEPS:
             return f"the job has {MAX_STEPS} steps already, which is the limit"
         if size > MAX_ALL_STEPS_BYTES:
             return f"the steps of the job would have {size} bytes; at most {MAX_ALL_STEPS_BYTES} are allowed"

@@ -15,7 +15,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -134,8 +134,10 @@ class Steps:
         """Guards the fields below, so that no step starts after the ending is set."""
         self._used: set[str] = set()
         """The names that run or have completed in this attempt."""
-        self._running: dict[Future[None], asyncio.Task[Any] | None] = {}
-        """For each running step a future that is done when it has ended, and its task."""
+        self._running: dict[str, asyncio.Task[Any] | None] = {}
+        """The task of each running step."""
+        self._idle: Future[None] | None = None
+        """Done when no step runs. It exists only while something waits for that."""
         self._ending: BaseException | None = None
         self._is_over = False
 
@@ -182,31 +184,35 @@ class Steps:
         self, name: str, function: Callable[..., Any], task: asyncio.Task[Any] | None
     ) -> Iterator[ValueType]:
         """Surrounds a step. Everything that can be checked is checked before its function costs anything."""
-        ended: Future[None] = Future()
-        ended.set_running_or_notify_cancel()
         with self._lock:
             self._use(name, "ctx.step")
-            self._running[ended] = task
-        token = _enclosing_step.set((self, name))
+            self._running[name] = task
+        token, has_completed = _enclosing_step.set((self, name)), False
         try:
             if name not in self._stored and len(self._stored) >= MAX_STEPS:
                 self._refuse_size(name, f"the job has {MAX_STEPS} steps already, which is the limit")
-            with self._refusing_unfit(name):
+            try:
                 returns = _return_type(function)
+            except UnfitValue as error:
+                self._refuse_unfit(name, error)
             yield returns
-        except BaseException:
-            self._used.discard(name)
-            raise
+            has_completed = True
         finally:
             _enclosing_step.reset(token)
             with self._lock:
-                del self._running[ended]
-            ended.set_result(None)
+                del self._running[name]
+                if not has_completed:
+                    self._used.discard(name)
+                if self._idle is not None and not self._running:
+                    self._idle.set_result(None)
+                    self._idle = None
 
     async def _record(self, name: str, returns: ValueType, value: object) -> None:
-        with self._refusing_unfit(name):
+        try:
             text = returns.encode(value)
             returns.decode(text)  # a value that no attempt can read must not be recorded
+        except UnfitValue as error:
+            self._refuse_unfit(name, error)
         if len(text) > (bound := self._bound(MAX_STEP_BYTES)):
             self._refuse_size(name, f"it has {len(text)} bytes of JSON; at most {bound} are allowed")
         reply = await self._host.record(name, self._encrypted(f"step:{name}", text))
@@ -243,8 +249,10 @@ class Steps:
     def wait_for(self, name: str, hint: Any, timeout: float | timedelta) -> Any:
         """The payload of a signal. Raises `SignalTimeout`, or `Waiting` if neither is recorded."""
         end = DueTime.of("ctx.wait_for", _seconds(timeout, "timeout of ctx.wait_for"), None)
-        with self._refusing_unfit(name):
+        try:
             expected = value_type(hint)
+        except UnfitValue as error:
+            self._refuse_unfit(name, error)
         self._wait(WaitKind.SIGNAL, name, "ctx.wait_for", end)
         return self._value_of(name, StepKind.SIGNAL, expected)
 
@@ -263,8 +271,8 @@ class Steps:
 
     async def _leave(self, waiting: Waiting) -> NoReturn:
         """Raise a wait once the running steps have ended. Before that, a `TaskGroup` would cancel them."""
-        if waiting is self._ending and (running := self._running_futures()):
-            await asyncio.wait(running)
+        if waiting is self._ending and (idle := self._until_idle()) is not None:
+            await asyncio.wait([asyncio.wrap_future(idle)])
         raise waiting
 
     # The cursor
@@ -331,12 +339,8 @@ class Steps:
             self._refuse(f"The name {name!r} is used twice in one attempt. In a loop, add a number to it.")
         self._used.add(name)
 
-    @contextmanager
-    def _refusing_unfit(self, name: str) -> Iterator[None]:
-        try:
-            yield
-        except UnfitValue as error:
-            self._refuse(f"The value of {name!r} cannot be stored: it {error}.")
+    def _refuse_unfit(self, name: str, error: UnfitValue) -> NoReturn:
+        self._refuse(f"The value of {name!r} cannot be stored: it {error}.")
 
     def _refuse_size(self, name: str, reason: str | None) -> NoReturn:
         self._refuse(f"The step {name!r} cannot be stored: {reason}. {FEWER_STEPS}")
@@ -356,9 +360,9 @@ class Steps:
         """The handler has ended: wait for its running steps, and raise the ending if there is one."""
         with self._lock:
             self._is_over = True
-        while running := self._running_futures():
+        while (idle := self._until_idle()) is not None:
             try:
-                await asyncio.wait(running)
+                await asyncio.wait([asyncio.wrap_future(idle)])
             except asyncio.CancelledError:  # only the steps are left to stop
                 for task in filter(None, list(self._running.values())):
                     task.cancel()
@@ -369,13 +373,18 @@ class Steps:
         """As `finish`, in the handler's thread."""
         with self._lock:
             self._is_over = True
-        wait(list(self._running))
+        if (idle := self._until_idle()) is not None:
+            idle.result()
         if self._ending is not None:
             raise self._ending
 
-    def _running_futures(self) -> list[asyncio.Future[None]]:
+    def _until_idle(self) -> Future[None] | None:
+        """A future that is done when the running steps have ended; None if there are none."""
         with self._lock:
-            return [asyncio.wrap_future(ended) for ended in self._running]
+            if self._running and self._idle is None:
+                self._idle = Future()
+                self._idle.set_running_or_notify_cancel()  # so that no waiter can cancel it
+            return self._idle
 
 
 def _return_type(function: Callable[..., Any]) -> ValueType:
