@@ -179,7 +179,8 @@ def worker_processes(worker: Process, count: int) -> list[int]:
 
 
 def test_worker_processes_are_restarted_and_end_after_their_parent_was_killed(running: Installation) -> None:
-    with running.start("worker", "shop:app", "--processes", "2", "--queues", "exits") as worker:
+    lease = ("--lease-seconds", "1")  # the claim of the killed process may get the job
+    with running.start("worker", "shop:app", "--processes", "2", "--queues", "exits", *lease) as worker:
         first, second = worker_processes(worker, 2)
         os.kill(first, signal.SIGKILL)
         worker.expect("was killed by signal 9")
