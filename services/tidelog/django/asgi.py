@@ -17,7 +17,7 @@ from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
 
 from tidelog.django.project import project_app
-from tidelog.monitor.access import Access, Scope
+from tidelog.monitor.access import Access, Grants, Scope
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -94,7 +94,8 @@ def _read_access(session_key: str) -> Access | None:
         if not (user.is_authenticated and user.is_active):
             return None
         scopes = [scope for scope in Scope if user.has_perm(f"tidelog.{scope}")]
-        return Access.of(user.get_username(), " ".join(scopes))
+        advice = "An administrator can grant it, as the Django permission `tidelog.{scope}`."
+        return Access(user.get_username(), Grants.parse(" ".join(scopes)), advice=advice)
     finally:
         connections.close_all()  # no request of Django ends in this thread
 

@@ -146,6 +146,7 @@ class Access:
         session: the id in the session cookie. Empty if something else told who they are.
         is_signed_in: whether the name is known.
         sees_messages: whether they see more of an error than its class, without the scope `sensitive`.
+        advice: how to get a scope that they lack. `{scope}` stands for its name.
     """
 
     name: str
@@ -154,15 +155,21 @@ class Access:
     session: str = ""
     is_signed_in: bool = True
     sees_messages: bool = True
+    advice: str = "An operator of `tidelog monitor` can grant it."
 
     @classmethod
     def of(cls, name: str, scopes: str, channel: Channel = "web") -> Self:
         """A user of an application that mounts the monitor: `Access.of("ann", "view requeue:mail")`."""
-        return cls(name, Grants.parse(scopes), channel)
+        return cls(name, Grants.parse(scopes), channel, advice="An operator of this site can grant it.")
 
     def allows(self, scope: Scope | str, queue: str | None = None) -> bool:
         """Whether they may do this in a queue. None: in all queues."""
         return self.grants.allows(Scope(scope), queue)
+
+    def refusal(self, scope: Scope, where: str) -> str:
+        """Tell them that they lack a scope for some queues or job types, and how to get it."""
+        advice = self.advice.format(scope=scope)
+        return f"{self.name} does not have the scope `{scope}` for {where}. {advice}"
 
     @property
     def owner(self) -> str:

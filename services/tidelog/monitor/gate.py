@@ -339,11 +339,8 @@ def refuse(
         raise Problem(401, f"Sign in with the scope `{scope}`.", headers={"WWW-Authenticate": "Bearer"})
     where = f"the queue {', '.join(queues)}" if queues else "all queues"
     has_some = not queues and has_queue_filter and scope in dict(access.grants.scopes)
-    raise Problem(
-        403,
-        f"{access.name} does not have the scope `{scope}` for {where}."
-        f"{' Name a queue: `?queue=…`.' if has_some else ''} An operator of `tidelog monitor` can grant it.",
-    )
+    hint = " Or name a queue: `?queue=…`." if has_some else ""
+    raise Problem(403, access.refusal(scope, where) + hint)
 
 
 def path_of(request: Request) -> str:

@@ -109,11 +109,7 @@ def _require_job_type(access: Access, command: Command, wire_name: str | None) -
     for queue in command.routing_keys():
         if not access.grants.allows_job_type(scope, queue, wire_name):
             types = "all job types" if wire_name is None else f"the job type {wire_name[:200]!r}"
-            raise Problem(
-                403,
-                f"{access.name} does not have the scope `{scope}` for {types} in the queue {queue}. An "
-                "operator of `tidelog monitor` can grant it.",
-            )
+            raise Problem(403, access.refusal(scope, f"{types} in the queue {queue}"))
 
 
 async def _check_target(connections: Connections, access: Access, command: Command) -> None:

@@ -128,7 +128,9 @@ class Running(TestCase):
             for user in ("", "left"):
                 assert (await get(page, user)).headers["location"] == f"/accounts/login/?next={page}"
             assert (await get(api, accept="*/*")).status_code == 401
-            assert (await get(page, "eve")).status_code == 403
+            refused = await get(page, "eve")
+            assert (refused.status_code, "<code>tidelog.view</code>" in refused.text) == (403, True)
+            assert "tidelog monitor" not in refused.text
             assert (await get(page, "bob", host="elsewhere")).status_code == 400
             assert (await get("/ops/jobs", "ann")).headers["location"] == "/ops/jobs/"
             assert "Not Found" in (await get("/ops/jobsite")).text  # Django's
