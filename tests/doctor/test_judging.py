@@ -92,6 +92,7 @@ def test_partitions_without_an_engine_are_named_unless_engines_rebalance() -> No
     group = GroupDescription("t-engine", True, (member("a", 0, 1), member("b")), {})
     finding = judge_owners(ENGINE, 4, group)
     assert finding.health is Health.ERROR
+    assert finding.title == "2 partitions without engine"
     assert "no engine serves partitions 2-3" in finding.message
     assert "a (10.0.0.1): partitions 0-1; b (10.0.0.1): standby" in finding.message
     assert judge_owners(ENGINE, 4, replace(group, is_stable=False)).health is Health.WARNING

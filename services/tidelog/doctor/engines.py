@@ -90,6 +90,7 @@ def judge_owners(role: GroupRole, partitions: int, group: GroupDescription | Non
             Health.ERROR,
             f"no {role.name} serves {listed(ownerless)}, so {role.impact} there. Running: {shown}",
             f"Run this check again in a few seconds. If nothing changes, restart the {role.name}s.",
+            title=f"{plural(len(ownerless), 'partition')} without {role.name}",
         )
     return Finding(OWNERS, Health.OK, f"{role.name} {shown}")
 
@@ -204,6 +205,7 @@ async def check_engine_lag(context: CheckContext, check: str) -> Finding:
         Health.ERROR,
         f"engine: {amount}, and no progress in {listed({tp.partition for tp in stuck})}",
         "Check that an engine serves these partitions (`tidelog doctor --only owners`), and read its log.",
+        title=f"{plural(len({tp.partition for tp in stuck}), 'partition')} with stuck commands",
     )
 
 

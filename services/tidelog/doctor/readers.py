@@ -113,7 +113,7 @@ def judge_group(group: GroupDescription, lag: GroupLag, now: Instant) -> Finding
         advice = "Check the log of its consumers. If they are only slow, start more of them."
     else:
         return Finding(LAG, Health.OK, message)
-    return Finding(LAG, Health.WARNING, message, advice)
+    return Finding(LAG, Health.WARNING, message, advice, title=f"The group {group.name} is behind")
 
 
 # --- Postgres
@@ -168,16 +168,17 @@ def judge_projection(
         now: the time on this host.
     """
     advice = f"{MISMATCH_ADVICE}, while the old tables serve readers."
+    title = "Postgres does not match the log"
     findings: list[Finding] = []
     if mismatched:
         message = f"{listed(mismatched)}: the rows in Postgres come from another log than this one"
-        findings.append(Finding(PROJECTION, Health.ERROR, message, advice))
+        findings.append(Finding(PROJECTION, Health.ERROR, message, advice, title=title))
     if outside:
         message = (
             f"{listed(outside)}: this log does not hold the next event for Postgres. Either retention "
             "deleted it, or Postgres belongs to another log"
         )
-        findings.append(Finding(PROJECTION, Health.ERROR, message, advice))
+        findings.append(Finding(PROJECTION, Health.ERROR, message, advice, title=title))
     if lags:
         findings.append(_judge_age(lags, now))
     return findings or [Finding(PROJECTION, Health.OK, "Postgres is up to date")]
@@ -196,6 +197,7 @@ def _judge_age(lags: Collection[PartitionLag], now: Instant) -> Finding:
         Health.WARNING if age <= _LATE_SECONDS else Health.ERROR,
         message,
         "Check that `tidelog projector` runs, and read its log. If it is only slow, start more projectors.",
+        title=f"Postgres is {plural(events, 'event')} behind",
     )
 
 
@@ -223,6 +225,7 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
                 f"{observer} is stopped in {listed(status.lost)}: retention has deleted its next event",
                 "Stop its process, then choose where it resumes: "
                 f"{suggest('observers seek', observer, 'now')}; or `beginning`, or a time.",
+                title=f"The observer {observer} is stopped",
             )
         )
     findings += [
@@ -266,6 +269,7 @@ def _judge_observer_lag(status: ObserverStatus, now: Instant) -> Finding:
             f"{message}, and no process runs it",
             "Start one: `tidelog observe MODULE:APP`. If it is not needed any more: "
             f"{suggest('observers forget', status.observer_id)}.",
+            title=f"The observer {status.observer_id} does not run",
         )
     if seconds <= _LATE_SECONDS:
         return Finding(OBSERVERS, Health.OK, message)
