@@ -49,10 +49,11 @@ def pages(site: Site) -> list[str]:
 
 def test_texts_of_jobs_and_users_are_never_markup(site: Site, pages: list[str]) -> None:
     names = ("wire_name", "tag", "q", "search", "actor", "target", "next", "code")
-    query = dict.fromkeys(names, MARKUP)
     with site.browser() as browser:
         for address in pages:
-            for parameters in ({}, query, {**query, "queue": "markup", "at": "1"}, dict.fromkeys(names, SQL)):
+            own = ("since", "limit", "rate") if address.endswith("/what-if") else names  # it ignores others
+            query = dict.fromkeys(own, MARKUP)
+            for parameters in ({}, query, {**query, "queue": "markup", "at": "1"}, dict.fromkeys(own, SQL)):
                 page = browser.get(address, params=parameters)
                 assert page.status_code < 500, (address, page.text)
                 assert "<img" not in page.text, address
@@ -105,7 +106,8 @@ def test_a_user_of_one_queue_sees_no_other_on_any_page(site: Site, pages: list[s
         assert limited.get("/api/v1/jobs/markup/child").status_code == 200
         seen = set()
         for address in [*pages, "/jobs/markup/child", "/jobs/markup/child/why"]:
-            for query in ("", "queue=markup", "queue=markup&queue="):
+            queries = ("", "queue=markup", "queue=markup&queue=")
+            for query in queries[-1:] if address.endswith("/what-if") else queries:  # each starts a process
                 page = limited.get(f"{address}{'&' if '?' in address else '?'}{query}")
                 assert page.status_code < 500, address
                 assert "hidden" not in re.sub(r'type="hidden"|\bhidden\b(?!/|<)', "", page.text), address
