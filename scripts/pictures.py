@@ -1,6 +1,6 @@
 """Takes the pictures of the dashboard in `docs/images`, with the data of `tidelog demo --incident`.
 
-`make pictures` runs it. It needs Chromium.
+`make pictures` runs it. It needs Chromium, and the font Inter for the same look (`fonts-inter` in Debian).
 """
 
 from __future__ import annotations
@@ -33,11 +33,13 @@ PICTURES: Final = {
     "workflow": "/workflows > /workflows/",
     "workers": "/workers",
     "system": "/system",
+    "check": "/check",
     "audit": "/audit",
 }
 """The page of each picture. After `>`: the first link on the page with this start."""
 WIDTH: Final = 1280
 MAX_HEIGHT: Final = 900
+TALLER: Final = {"job": 1_100, "queue": 1_400}
 HEIGHT: Final = """
 max => {
   const parts = document.querySelectorAll("nav.pages a, main > :not(h2, table), main > table tbody tr");
@@ -66,21 +68,25 @@ def main() -> None:
             link = next(filter(None, (re.search(r"Dashboard: (\S+)", line) for line in lines)))[1]
             Thread(target=list, args=[lines], daemon=True).start()  # a full pipe would stop the process
             browser = playwright.chromium.launch(executable_path=chromium)
-            page = browser.new_page(
-                base_url=link.partition("/sign-in")[0], viewport={"width": WIDTH, "height": MAX_HEIGHT}
-            )
+            page = browser.new_page(base_url=link.partition("/sign-in")[0])
             devtools = page.context.new_cdp_session(page)
             page.goto(link)
             page.get_by_text("Job type send-mail").wait_for(timeout=60_000)  # the last problem that is found
             for name, path in PICTURES.items():
                 path, _, start = path.partition(" > ")
+                max_height = TALLER.get(name, MAX_HEIGHT)
+                page.set_viewport_size({"width": WIDTH, "height": max_height})
                 page.goto(path)
                 if start:
                     page.goto(page.locator(f"main a[href^='{start}']").first.get_attribute("href") or "")
-                if name != "requeue":  # the only page without live updates
+                if page.locator("main[hx-swap]").count():  # it has live updates
                     page.locator("#freshness").wait_for()
+                if name == "queue":
+                    page.locator("#what-if [name=limit]").fill("3")
+                    page.get_by_role("button", name="Simulate").click()
+                    page.locator("#what-if-answer table").wait_for()
                 page.wait_for_function("() => !document.querySelector('#why:empty, .time-spent:empty')")
-                height = page.evaluate(HEIGHT, MAX_HEIGHT)
+                height = page.evaluate(HEIGHT, max_height)
                 clip = {"x": 0, "y": 0, "width": WIDTH, "height": height, "scale": 1}
                 # Lossless with this quality, and a quarter of the size of a PNG.
                 picture = devtools.send(

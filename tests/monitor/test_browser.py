@@ -14,7 +14,7 @@ from typing import Final
 
 import asyncpg
 import pytest
-from axe_playwright_python.sync_playwright import Axe
+from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, BrowserContext, Page, Route, expect, sync_playwright
 from tests.cli.running import Installation, wait_until
 from tests.providers.packages import can_install, install
@@ -30,12 +30,18 @@ PAGES: Final = {
     "/workflows": "/workflows/",
     "/workers": "/workers/",
     "/system": None,
+    "/check": None,
     "/audit": None,
     "/search?q=mail": None,
 }
 """The main pages. From some, a link with this start leads to a page of another kind."""
 ALIKE: Final = {"exclude": [["tbody tr:nth-child(n+4)"], ["svg a:nth-child(n+4)"]]}
 """Further rows and bars, which have the same markup as the first ones."""
+VIOLATIONS: Final = """
+async context => (await axe.run(context, {resultTypes: ["violations"]})).violations.flatMap(
+  rule => rule.nodes.map(node => `${rule.id}: ${node.html} ${node.failureSummary}`)
+)
+"""
 PHONE: Final = {"width": 360, "height": 740}
 
 
@@ -126,7 +132,8 @@ def expect_updates(page: Page) -> None:
 
 @pytest.mark.timeout(400)  # on a busy machine; a quiet one needs half a minute
 def test_every_page_is_accessible_fits_on_screens_and_reports_no_error(page: Page) -> None:
-    axe, pages = Axe(), dict(PAGES)
+    pages = dict(PAGES)
+    page.add_init_script(AXE_SCRIPT)
     while pages:
         path, start = pages.popitem()
         page.set_viewport_size({"width": 1280, "height": 800})
@@ -136,20 +143,12 @@ def test_every_page_is_accessible_fits_on_screens_and_reports_no_error(page: Pag
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
         if start is not None:
             pages[page.locator(f"main a[href^='{start}']").first.get_attribute("href") or ""] = None
-        found = axe.run(page, ALIKE)
-        assert found.violations_count == 0, f"{path}: {found.generate_report()}"
+        assert page.locator("#pages [aria-current]").count() == (not path.startswith("/search")), path
+        assert page.evaluate(VIOLATIONS, ALIKE) == [], path
         page.set_viewport_size(PHONE)  # type: ignore[arg-type]
         page.emulate_media(color_scheme="dark")
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
-        found = axe.run(page, ALIKE)
-        assert found.violations_count == 0, f"{path}, dark, on a phone: {found.generate_report()}"
-
-
-def test_the_deploy_check_fits_on_a_phone(page: Page) -> None:
-    page.set_viewport_size(PHONE)  # type: ignore[arg-type]
-    page.goto("/check")
-    expect(page.get_by_text("jobs from the log")).to_be_visible()
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        assert page.evaluate(VIOLATIONS, ALIKE) == [], f"{path}, dark, on a phone"
 
 
 def test_the_bars_of_a_simulation_are_readable_on_a_phone(page: Page) -> None:
@@ -209,11 +208,11 @@ def test_live_updates_begin_even_if_a_script_comes_late(page: Page) -> None:
 def test_live_updates_leave_what_the_user_is_doing(page: Page) -> None:
     page.goto("/queues/billing")
     page.get_by_text("Numbers").click()
-    page.get_by_label("Jobs started").fill("77")
+    page.get_by_role("spinbutton", name="Rate", exact=True).fill("77")
     expect_updates(page)
     expect(page.locator("#numbers")).to_have_attribute("open", "")
-    expect(page.get_by_label("Jobs started")).to_have_value("77")
-    expect(page.get_by_label("Jobs started")).to_be_focused()
+    expect(page.get_by_role("spinbutton", name="Rate", exact=True)).to_have_value("77")
+    expect(page.get_by_role("spinbutton", name="Rate", exact=True)).to_be_focused()
     hour_ago = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - 3_600))
     page.goto(f"/jobs?tab=ended&queue=images&until={hour_ago}")  # there are no new rows
     page.locator("tbody tr").first.hover()
@@ -289,6 +288,9 @@ def test_a_job_says_why_it_waits_and_can_be_cancelled_by_keyboard(page: Page) ->
     page.goto("/jobs?tab=due&queue=billing")
     page.locator("tbody a").last.press("Enter")
     expect(page.locator("#why")).to_contain_text("concurrency limit")
+    expect(page.get_by_role("link", name="Change the limits")).to_have_attribute(
+        "href", "/queues/billing#limits"
+    )
     page.get_by_role("button", name="Cancel").press("Enter")
     expect(page.get_by_role("dialog")).to_contain_text("Cancel this job?")
     page.get_by_role("dialog").get_by_role("button", name="Cancel").press("Enter")
@@ -335,8 +337,17 @@ def test_what_is_due_and_what_will_run_tonight_is_one_list(page: Page) -> None:
     page.get_by_role("button", name="Show").click()
     nightly = page.get_by_role("row").filter(has_text="images/clean-up")
     expect(nightly).to_have_count(1)
+    expect(nightly).to_contain_text(re.compile(r"\d:15.{0,3} UTC"))
     page.get_by_role("link", name="7 days").click()
     expect(nightly).to_have_count(7)
+
+
+def test_a_late_job_links_to_the_jobs_that_held_it_up(page: Page) -> None:
+    page.goto("/jobs/billing/invoice-acme")
+    held = page.get_by_role("listitem").filter(has_text="held by billing/")
+    expect(held.get_by_role("link").first).to_have_attribute(
+        "href", re.compile("^/jobs/billing/"), timeout=30_000
+    )
 
 
 def test_a_broken_workflow_is_repaired(page: Page) -> None:

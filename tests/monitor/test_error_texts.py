@@ -98,7 +98,7 @@ async def first_lines(client, address, count, **headers):
     return "\n".join(found)
 
 
-async def everything(settings, scopes, keys, events):
+async def everything(settings, scopes, keys, events, without=frozenset()):
     """What each page, route, stream and tool shows."""
     app = monitor_app(settings, authorize=lambda _: Access.of("ann", scopes))
     paths = {route.path for route in ROUTES if "GET" in route.methods}
@@ -117,7 +117,7 @@ async def everything(settings, scopes, keys, events):
             "/search?q=q/d",
         }
         shown = {"problems": (await client.get("/api/v1/problems")).text}  # pages show them from now on
-        shown |= {address: (await client.get(address)).text for address in sorted(addresses)}
+        shown |= {address: (await client.get(address)).text for address in sorted(addresses - without)}
         dialog = f"/bulk/purge?failure_group={group['failure_group']}&at={wall_clock()}"
         shown["dialog"] = (await client.get(dialog)).text
         shown["events"] = await first_lines(client, "/api/v1/events", events, **{"Last-Event-ID": "0-0"})
@@ -144,12 +144,15 @@ async def test_users_see_the_whole_error_its_redacted_first_line_or_its_class(po
     assert "File</pre>" in whole["/jobs/q/dead"]
     assert "<summary>Log</summary><pre>INFO shop: &lt;secondline&gt;</pre>" in whole["/jobs/q/dead"]
 
-    viewed = await everything(settings, "view cancel sensitive:other", *stored)
+    simulations = {address for address in whole if address.endswith("/what-if")}  # each starts a process
+    assert having(whole, "firstline").isdisjoint(simulations)
+
+    viewed = await everything(settings, "view cancel sensitive:other", *stored, simulations)
     assert having(viewed, "shop.Refused: firstline token=***") >= places
     assert having(viewed, "hunter") | having(viewed, "secondline") == set()
 
-    closed = await everything(Settings(**options, monitor_sensitive=False), "all", *stored)
-    assert having(closed, "shop.Refused") >= places - {"/api/v1/jobs/q/runs"}
+    closed = await everything(Settings(**options, monitor_sensitive=False), "all", *stored, simulations)
+    assert having(closed, "shop.Refused") >= places - {"/api/v1/jobs/q/runs", "/jobs/q/runs"}  # its progress
     assert having(closed, "firstline") | having(closed, "hunter") | having(closed, "secondline") == set()
 
 

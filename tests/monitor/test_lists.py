@@ -1,4 +1,4 @@
-"""What lists show of arguments, and the search for them."""
+"""What pages show of arguments, and the search for them."""
 
 import re
 from html import unescape
@@ -11,6 +11,7 @@ from tidelog.encryption.envelope import Key, Place
 from tidelog.monitor.access import Access
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.arguments import payload_test, shorten
+from tidelog.monitor.json_markup import json_markup
 from tidelog.settings import Settings
 from tidelog_events.jsontext import loads
 from tidelog_projections.projection import Projection
@@ -31,6 +32,26 @@ from tidelog_projections.projection import Projection
 )
 def test_arguments_are_one_short_line(payload, text):
     assert shorten(payload) == (text, False)
+
+
+def test_a_payload_is_indented_and_keeps_its_values_as_they_were_written():
+    shown = json_markup(b'{"<a>":["\\":<b>",1.10,12345678901234567890123e999],"c":{}}')
+    assert re.findall(r'<span class="(\w+)">', shown) == ["string", "literal", "literal"]
+    assert unescape(re.sub("<[^>]*>", "", shown)).split("\n") == [
+        "{",
+        '  "<a>": [',
+        '    "\\":<b>",',
+        "    1.10,",
+        "    12345678901234567890123e999",
+        "  ],",
+        '  "c": {}',
+        "}",
+    ]
+    for inner in (b'"\\ud800"', b"[" * 500 + b"]" * 500, b"1," * 30_000 + b"1"):
+        assert (
+            json_markup(b'["<",' + inner + b"]")
+            == "[&#34;&lt;&#34;," + inner.decode().replace('"', "&#34;") + "]"
+        )
 
 
 def test_a_search_finds_parts_of_the_text_and_whole_values_of_fields():
@@ -67,6 +88,8 @@ async def test_arguments_are_shown_and_searched_only_with_sensitive(postgres_dsn
         page = (await browser.get("/jobs")).text
         assert "to=&#34;&lt;ann129&gt;&#34;, odd=true" in page
         assert " Encrypted<" in page
+        tabs = re.findall(r'>([\w ]+) <span class="count">(\d+)<', page)
+        assert (len(tabs), tabs[:3]) == (8, [("All", "132"), ("Running", "7"), ("Due", "125")])
         assert ("job-other/job" in page, "ann0" in page, 'name="arguments"' in page) == (True, False, False)
         for query in ("", "&queue=other", "&queue=other&queue=mail", "&wire_name=work"):
             assert (await browser.get(f"/jobs?arguments=ann0{query}")).status_code == 403

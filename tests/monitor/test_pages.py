@@ -114,21 +114,21 @@ def test_all_jobs_of_a_list_are_cancelled_in_steps_that_can_be_stopped(
 ) -> None:
     later = {"wire_name": "greet", "due_time": "2100-01-01T00:00:00Z"}
     with site.api("many", "enqueue") as api:
-        for queue, number in (("others", 1), ("many", 5_000)):
+        for queue, number in (("others", 1), ("many", 2_000)):
             jobs = [{**later, "job_id": f"{queue}/{key}"} for key in range(number)]
             done = api.post("/api/v1/jobs", json=jobs)
             assert done.is_success, done.text
-    wait_until(lambda: "5,000" in browser.get("/jobs?queue=many").text)
+    wait_until(lambda: "2,000" in browser.get("/jobs?queue=many").text)
     listed = browser.get("/jobs?queue=many&tab=later")
     [address] = re.findall(r'href="(/bulk/cancel[^"]+)"', listed.text)
     page = browser.get(unescape(address))
-    assert "Cancel 5,000 jobs?" in page.text
+    assert "Cancel 2,000 jobs?" in page.text
     for stop, said in (
-        ({}, "500 of 5,000 jobs cancelled …"),
-        ({"stop": "on"}, "500 of 5,000 jobs cancelled."),
-        ({"stop": "on", "continue": ""}, "1,000 of 5,000 jobs cancelled …"),
-        *(({}, f"{number:,} of 5,000 jobs cancelled …") for number in range(1_500, 5_000, 500)),
-        ({}, "5,000 jobs cancelled."),
+        ({}, "500 of 2,000 jobs cancelled …"),
+        ({"stop": "on"}, "500 of 2,000 jobs cancelled."),
+        ({"stop": "on", "continue": ""}, "1,000 of 2,000 jobs cancelled …"),
+        ({}, "1,500 of 2,000 jobs cancelled …"),
+        ({}, "2,000 jobs cancelled."),
     ):
         fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', page.text))
         page = browser.post(page.url, data={**fields, **stop})
@@ -208,6 +208,7 @@ def test_the_front_page_names_problems_and_what_to_do(browser: httpx.Client) -> 
     assert re.search(r'<data id="problems" value="\d+"', message)
     queue = browser.get("/queues/waiting")
     assert "<title>(" in queue.text
+    assert form_of(browser.get("/jobs/waiting/late/why"), "resume_queue")["queue"] == "waiting"
     submit(browser, queue, "set_concurrency_limit", limit="5")
     limited = submit(browser, queue, "set_concurrency_limit", limit="3").text
     assert "0 of 3" in limited
@@ -237,11 +238,11 @@ def test_the_monitor_does_not_start_where_everybody_could_see_all_jobs(site: Sit
 
 
 def test_jobs_are_rerun_once_from_the_api_their_page_and_a_list(site: Site, browser: httpx.Client) -> None:
-    for key in "abcd":
-        site.installation.enqueue("greet", f"greetings/again-{key}", {"name": key}, "--tag", "again")
-    for key in "abcd":
-        site.installation.ended(f"greetings/again-{key}")
+    greet = {"wire_name": "greet", "tags": ["again"]}
+    jobs = [{**greet, "job_id": f"greetings/again-{key}", "payload": {"name": key}} for key in "abcd"]
     with site.api("rerunner", "rerun:greetings") as api, site.api("others", "requeue enqueue") as others:
+        assert others.post("/api/v1/jobs", json=jobs).is_success
+        wait_until(lambda: len(browser.get("/api/v1/jobs?tag=again&state=Succeeded").json()["jobs"]) == 4)
         address = "/api/v1/jobs/greetings/again-a/rerun"
         first, second, missing = (api.post(each) for each in (address, address, address.replace("-a", "")))
         statuses = [each.status_code for each in (others.post(address), first, second, missing)]

@@ -19,13 +19,17 @@ async def test_the_front_page_names_dead_letters_and_offers_remedies(postgres_ds
     story = Story()
     story.state.now = wall_clock() - 600 * SECOND
     story.do("set_concurrency_limit", queue="mail", limit=9, actor="bob")
+    story.do("pause_queue", queue="mail", actor="eve")
+    story.do("resume_queue", queue="mail", actor="eve")
     for number in range(7):
-        story.enqueue(f"mail/{number}")
+        story.enqueue(f"mail/{number}", priority=1, concurrency_key="acme")
     story.claim("mail", max_jobs=5)
-    story.report("mail/3", "Failure", error="Later", next_due="2100-01-01T00:00:00Z")
+    story.report("mail/3", "Failure", error="Later", failure_detail="File", next_due="2100-01-01T00:00:00Z")
     for number, error in enumerate(("Often", "Often", "Newest")):
         story.pass_time(1)
         story.report(f"mail/{number}", "Failure", error=error, failure_detail="File", next_due=None)
+    lease = {"job_id": "mail/4", "attempt": 1, "progress": {"done": 2, "total": 1_000, "message": "rows"}}
+    story.do("heartbeat", worker_id="worker-1", leases=[lease])
     async with await Projection.connect(postgres_dsn, migrate=True) as projection:
         await projection.apply(batch_of(story.events))
     settings = Settings.model_validate({"postgres": postgres_dsn, "monitor_access": f"{tmp_path}/m.toml"})
@@ -50,9 +54,16 @@ async def test_the_front_page_names_dead_letters_and_offers_remedies(postgres_ds
             ]
         assert 'Retrying <span class="count">1<' in (await browser.get("/failures")).text
         for address in ("/", "/queues/mail"):
-            flagged = (await browser.get(address)).text.partition('class="flagged"')[2].partition("</ol>")[0]
-            assert "Limit changed to 9 by bob" in flagged
+            chart = (await browser.get(address)).text.partition('class="plot"')[2].partition("</ol>")[0]
+            assert "<span>8</span><span>4</span><span>0</span>" in chart
+            assert chart.count("<circle") == 1
+            assert ("Limit changed to 9 by bob" in chart, "Paused by eve" in chart) == (True, True)
         assert '<details id="traceback" open>' in (await browser.get("/jobs/mail/0")).text
+        assert "open>" not in (await browser.get("/jobs/mail/3")).text  # it is tried again
+        running = (await browser.get("/jobs/mail/4")).text
+        details = dict(re.findall(r"<dt>(.*?)</dt><dd>(.*?)</dd>", running))
+        assert (details["Priority"], details["Concurrency key"]) == ("1", "<bdi>acme</bdi>")
+        assert details["Progress"] == "2 of 1,000 <bdi>rows</bdi>"
 
         about = {"queue": "mail", "job_id": "mail/0", "observer": "audit", "title": "Few words"}
         problems = [

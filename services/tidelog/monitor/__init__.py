@@ -6,7 +6,8 @@
 | `access`, `signing`, `sessions` | who may do what; cookies and links; which sessions have ended |
 | `gate`, `limits`, `proxies` | what each request passes first |
 | `page`, `pages/`, `templates/`, `static/` | how pages work; the pages |
-| `arguments`, `drawing` | the arguments of jobs in lists, and the search for them; the geometry of charts |
+| `arguments`, `json_markup` | the arguments of jobs in lists, and the search for them; whole payloads |
+| `drawing`, `graph` | the geometry of charts and of workflows |
 | `live`, `streams` | live updates; how many streams there may be, and when they end |
 | `operations`, `actions` | sending commands for users; the forms that do it |
 | `api/`, `visible` | the HTTP API; what it leaves out for whom |

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _MAX_CHARS: Final = 160
 _MAX_SEARCH_CHARS: Final = 200
 _MAX_TERMS: Final = 5
-_ESCAPE: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4})+|\\["\\/bfnrt]')
+_ESCAPE: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])+')
 _TOKEN: Final = re.compile(r'"((?:[^"\\]|\\.)*+)"?(\s*:\s*)?|\s*(,)\s*|\s+')
 """A string or a name, which may be cut off; a comma; or blanks."""
 _TERM: Final = re.compile(r'(?:"[^"]*"|[^\s"])+')

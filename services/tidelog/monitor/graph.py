@@ -11,7 +11,7 @@ from tidelog_events.workflow_record import StepGroup
 
 WIDTH: Final = 172
 HEIGHT: Final = 44
-_GAP: Final = 44
+_GAP: Final = 32
 _ROW: Final = HEIGHT + 14
 _SWEEPS: Final = 8
 

@@ -60,18 +60,6 @@ _INSTANT: Final = re.compile(r"\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z")
 _BIDI_CONTROL: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")
 _TEXT: Final = re.compile(r"(?<=>)[^<]+")
 """Between two tags. Values are escaped, so they have no angle brackets."""
-_NAVIGATION: Final = {
-    "/": "Now",
-    "/jobs": "Jobs",
-    "/failures": "Failures",
-    "/upcoming": "Upcoming",
-    "/queues": "Queues",
-    "/schedules": "Schedules",
-    "/workflows": "Workflows",
-    "/workers": "Workers",
-    "/system": "System",
-    "/audit": "Audit",
-}
 
 
 def _with_code(text: str) -> Markup:
@@ -183,15 +171,10 @@ class Page:
         self._seconds_behind = 0
 
     @property
-    def navigation(self) -> list[tuple[str, str]]:
-        """Path and name of the main pages that exist."""
-        existing = {route.path for route in ROUTES}
-        return [(path, name) for path, name in _NAVIGATION.items() if path in existing]
-
-    def is_below(self, path: str) -> bool:
-        """Whether this page belongs to a main page."""
-        here = path_of(self.request)
-        return here == path or (path != "/" and here.startswith(f"{path}/"))
+    def section(self) -> str:
+        """The path of the main page to which this page belongs."""
+        first = path_of(self.request).removeprefix("/").partition("/")[0]
+        return "/jobs" if first == "bulk" else f"/{first}"
 
     @property
     def user(self) -> str | None:
@@ -252,7 +235,8 @@ class Page:
     def empty_state(self, caller: Callable[[], Markup]) -> Markup:
         """For `{% call %}` around the text for an empty list, which may be wrong if Postgres is behind."""
         self._has_empty_state = True
-        return _BEHIND.format(seconds(self._seconds_behind)) if self._seconds_behind else caller()
+        text = _BEHIND.format(seconds(self._seconds_behind)) if self._seconds_behind else caller()
+        return Markup('<div class="card empty">{}</div>').format(text)
 
     async def render_with_lag(self, template: str, variables: Variables) -> str:
         """Render a template. If it has an `empty_state`, ask the log how far Postgres is behind."""

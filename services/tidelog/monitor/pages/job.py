@@ -15,10 +15,11 @@ from tidelog.encryption.envelope import Envelope
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.access import Scope
 from tidelog.monitor.drawing import attempts, marks
+from tidelog.monitor.json_markup import json_markup
 from tidelog.monitor.operations import prepare_rerun, submit
 from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.visible import ask_why_as, may_view
+from tidelog.monitor.visible import ask_timeline_as, ask_why_as, may_view
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections.read import queries
 from tidelog_projections.read.archive import newest_archived
@@ -44,11 +45,14 @@ def trace_of(context: str | None) -> str | None:
     return None if found is None else found[1]
 
 
+def _job_id(page: Page) -> JobId:
+    return check_job_id("{queue}/{key}".format_map(page.request.path_params))
+
+
 @page("/jobs/{queue}/{key}", "job.html")
 async def job(page: Page) -> Variables:
     """A job with its history."""
-    path = page.request.path_params
-    job_id = check_job_id(f"{path['queue']}/{path['key']}")
+    job_id = _job_id(page)
     projection = await page.connections.projection()
     record = await projection.job(job_id)
     archived = None if record else await projection.read(newest_archived, job_id)
@@ -80,6 +84,7 @@ async def job(page: Page) -> Variables:
         "job": await decrypted(record),
         "stored": record,
         "envelope_of": Envelope.parse,
+        "json_markup": json_markup,
         "steps": projection.history(job_id),
         "cancel_requests": projection.cancel_requests(job_id),
         "attempts": partial(attempts, now=now),
@@ -109,7 +114,7 @@ async def _related(
 @action("/jobs/{queue}/{key}/rerun", scope=Scope.RERUN)
 async def rerun(page: Page) -> Response:
     """Enqueue a copy of the job, and show that."""
-    job_id = "/".join(page.request.path_params.values())
+    job_id = _job_id(page)
     try:
         copy = await prepare_rerun(page.connections, page.visit.access, job_id)
         reply = await submit(page.connections, copy)
@@ -125,6 +130,10 @@ async def rerun(page: Page) -> Response:
 @page("/jobs/{queue}/{key}/why", "why.html", interval=None)
 async def why(page: Page) -> Variables:
     """Why a job is not running. It reads the log, so the page loads it afterwards."""
-    path = page.request.path_params
-    job_id = check_job_id(f"{path['queue']}/{path['key']}")
-    return {"reasons": (await ask_why_as(page.visit.access, page.connections, job_id))["reasons"]}
+    return {"reasons": (await ask_why_as(page.visit.access, page.connections, _job_id(page)))["reasons"]}
+
+
+@page("/jobs/{queue}/{key}/why-late", "timeline.html", interval=None)
+async def timeline(page: Page) -> Variables:
+    """Where the time of a job went. The page loads this afterwards too."""
+    return {"timeline": await ask_timeline_as(page.visit.access, page.connections, _job_id(page))}

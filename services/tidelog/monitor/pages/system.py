@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from tidelog.clock import wall_clock
-from tidelog.doctor.findings import Health, worst
+from tidelog.doctor.findings import Health
 from tidelog.formatting import plural
 from tidelog.log.port import LogError
 from tidelog.monitor.access import Scope
@@ -34,7 +34,6 @@ async def system(page: Page) -> Variables:
     return {
         "now": now,
         "findings": sorted(findings, key=lambda finding: -order.index(finding.health)),
-        "health": worst(findings),
         "partitions": partitions,
         "positions": positions,
         "observers": [(observer, observer.lag_seconds(now)) for observer in observers],
