@@ -27,7 +27,7 @@ from tidelog.monitor.access import Access
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.tools import mcp_server
 from tidelog.runtime.connections import open_client
-from tidelog.runtime.signals import StopRequest
+from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.worker_role import open_worker
 from tidelog.settings import Settings
 from tidelog.worker.settings import WorkerSettings

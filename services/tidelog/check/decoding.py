@@ -27,7 +27,7 @@ _CONVERTERS: Final = ("function-before", "function-wrap")
 _PHRASES: Final = {"missing": "is missing", "extra_forbidden": "is not expected"}
 
 
-class Problem(NamedTuple):
+class Misfit(NamedTuple):
     """Why a job cannot run. It is not certain if it may be due to the made-up values of a shape."""
 
     cause: str
@@ -55,7 +55,7 @@ class Decoder:
             node.get("type") in _CONVERTERS or node.get("custom_init") for node in nodes
         )
 
-    def check_payload(self, payload: bytes, *, is_encrypted: bool) -> Problem | None:
+    def check_payload(self, payload: bytes, *, is_encrypted: bool) -> Misfit | None:
         """What is wrong with a decrypted payload, if anything."""
         try:
             arguments = self._definition.signature.decode_arguments(payload)
@@ -74,7 +74,7 @@ class Decoder:
         calls = [call for call in self._calls if call.matches(step.name)]
         return calls if all(call.returns for call in calls) else []
 
-    def check_step(self, step: StepValue, calls: list[StepCall]) -> Problem | None:
+    def check_step(self, step: StepValue, calls: list[StepCall]) -> Misfit | None:
         """What is wrong with a decrypted step. The calls may be in different branches, so one must fit."""
         problems = [self._check_call(step, call) for call in calls]
         if None in problems:
@@ -82,11 +82,11 @@ class Decoder:
         problem = min(filter(None, problems), key=lambda each: each.is_certain)
         return problem._replace(cause=f"in the step `{calls[0].name}`, {problem.cause}")
 
-    def _check_call(self, step: StepValue, call: StepCall) -> Problem | None:
+    def _check_call(self, step: StepValue, call: StepCall) -> Misfit | None:
         if step.kind is StepKind.TIMEOUT and call.kind is StepKind.SIGNAL:
             return None
         if step.kind is not call.kind:
-            return Problem(f"a {step.kind.lower()} is recorded, not a {call.kind.lower()}", "dead-lettered")
+            return Misfit(f"a {step.kind.lower()} is recorded, not a {call.kind.lower()}", "dead-lettered")
         try:
             if call.returns is not None:
                 call.returns.decode(step.value)
@@ -96,12 +96,12 @@ class Decoder:
             return self._raised(error)
         return None
 
-    def _raised(self, error: Exception) -> Problem:
-        return Problem(f"a validator raises {type(error).__name__}", "failed", not self._is_shape)
+    def _raised(self, error: Exception) -> Misfit:
+        return Misfit(f"a validator raises {type(error).__name__}", "failed", not self._is_shape)
 
     def _explain(
         self, error: Exception, text: bytes, is_argument: Callable[[str], bool] | None = None
-    ) -> Problem:
+    ) -> Misfit:
         details = error.__context__
         assert isinstance(details, ValidationError)  # noqa: S101  both decoders raise while they handle one
         errors = details.errors(include_url=False, include_context=False, include_input=False)
@@ -120,8 +120,8 @@ class Decoder:
         kind = wrong["type"] if wrong["type"] in _ERROR_TYPES else "value_error"
         subject = f"`{path}`" if path else "the value"
         if not certain:
-            return Problem(subject, is_certain=False)
-        return Problem(f"{subject} {_PHRASES.get(kind, f'does not fit its type ({kind})')}")
+            return Misfit(subject, is_certain=False)
+        return Misfit(f"{subject} {_PHRASES.get(kind, f'does not fit its type ({kind})')}")
 
     def _is_certain(self, error: ErrorDetails, example: Any, is_payload: bool) -> bool:
         """A validator that runs first may repair real values. None runs before the names of arguments."""
@@ -130,18 +130,18 @@ class Decoder:
             return False
         return error["type"] in _ERROR_TYPES and holds_for_shape(error, example)
 
-    def _check_task(self, signature: Signature, arguments: dict[str, Any]) -> Problem | None:
+    def _check_task(self, signature: Signature, arguments: dict[str, Any]) -> Misfit | None:
         """Django calls a task without converting anything, so only the names and the number must fit."""
         args, kwargs = arguments.get("args") or [], arguments.get("kwargs") or {}
         is_certain = not (self._is_shape and (HIDDEN_KEY in kwargs or len(args) == MAX_ITEMS))
         try:
             given = signature.bind_partial(*args, **kwargs).arguments
         except TypeError:
-            return Problem("the task does not take one of the arguments", "failed", is_certain)
+            return Misfit("the task does not take one of the arguments", "failed", is_certain)
         for name, parameter in signature.parameters.items():
             is_variadic = parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
             if name not in given and parameter.default is Parameter.empty and not is_variadic:
-                return Problem(f"`{name}` is missing", "failed", is_certain)
+                return Misfit(f"`{name}` is missing", "failed", is_certain)
         return None
 
 

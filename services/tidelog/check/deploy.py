@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tidelog.check.decoding import Problem
-from tidelog.check.report import NO_ENCRYPTION, Application, Report
+from tidelog.check.decoding import Misfit
+from tidelog.check.report import NO_ENCRYPTION, Application, CheckTally
 from tidelog.check.result import DeployCheck
 from tidelog.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.check.shapes import JobShape, Shapes, example_of
@@ -34,7 +34,7 @@ DAYS: Final = 35
 
 
 @dataclass(frozen=True, slots=True)
-class Installation:
+class CheckTarget:
     """Where the jobs are, and how much of them to read.
 
     Attributes:
@@ -56,7 +56,7 @@ class Installation:
 
 
 async def check_deploy(
-    app: Application, against: Installation | Shapes, *, ignored: Collection[str] = ()
+    app: Application, against: CheckTarget | Shapes, *, ignored: Collection[str] = ()
 ) -> DeployCheck:
     """Decode the jobs that the workers of an application will get. No handler runs, but validators do.
 
@@ -69,8 +69,8 @@ async def check_deploy(
         LogError, ProjectionError, KeyStoreUnavailable: a service does not respond.
     """
     if isinstance(against, Shapes):
-        return _check_shapes(Report(app, ignored, is_shape=True), against)
-    report = Report(app, ignored, saves_shapes=against.save is not None)
+        return _check_shapes(CheckTally(app, ignored, is_shape=True), against)
+    report = CheckTally(app, ignored, saves_shapes=against.save is not None)
     report.check_declared_schedules()
     reader, is_complete = _Reader(app, against, report), False
     limit = asyncio.timeout(against.seconds)
@@ -91,7 +91,7 @@ async def check_deploy(
     return result
 
 
-def _check_shapes(report: Report, shapes: Shapes) -> DeployCheck:
+def _check_shapes(report: CheckTally, shapes: Shapes) -> DeployCheck:
     report.notes += [
         f"Jobs after {shapes.saved_at}, when the file was saved.",
         "Values: members of enums, formats such as UUIDs and dates, bounds, validators, and encryption keys.",
@@ -109,7 +109,7 @@ def _check_shapes(report: Report, shapes: Shapes) -> DeployCheck:
 class _Reader:
     """Reads and decrypts the jobs of an application: those in its queues, and those of its types anywhere."""
 
-    def __init__(self, app: Application, installation: Installation, report: Report) -> None:
+    def __init__(self, app: Application, installation: CheckTarget, report: CheckTally) -> None:
         self._app = app
         self._installation = installation
         self._report = report
@@ -174,7 +174,7 @@ class _Reader:
             report.skip("Jobs whose data key was erased, which no release can run", job.wire_name, job)
         except Undecryptable:
             if job.schedule_id not in self._app.schedules:
-                lacking = Problem("the keys of the application cannot decrypt them")
+                lacking = Misfit("the keys of the application cannot decrypt them")
                 report.add(job, lacking if self._installation.cipher else NO_ENCRYPTION)
                 report.skip("The values of jobs that cannot be decrypted", job.wire_name, job)
         else:

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from tidelog.check.decoding import Decoder, Problem
+from tidelog.check.decoding import Decoder, Misfit
 from tidelog.check.result import DeployCheck, DeployFinding
 from tidelog.check.shapes import JobShape, StepShape, shape_of
 from tidelog.encryption import Encryption
@@ -18,7 +18,7 @@ from tidelog.worker.registry import JobRegistry, UnroutableJob
 from tidelog_events.jsontext import loads
 from tidelog_events.steps import StepValue
 
-NO_ENCRYPTION: Final = Problem("they are encrypted, and the application has no encryption")
+NO_ENCRYPTION: Final = Misfit("they are encrypted, and the application has no encryption")
 _MAX_SHAPES: Final = 500
 """For each job type."""
 
@@ -31,7 +31,7 @@ class Application(Protocol):
     encryption: Encryption | None
 
 
-class Report:
+class CheckTally:
     """The state of one check. The `JobShape` of each call says where a job comes from.
 
     Attributes:
@@ -52,7 +52,7 @@ class Report:
         self._is_shape = is_shape
         self._saves_shapes = saves_shapes
         self._decoders: dict[tuple[str, bool], Decoder] = {}
-        self._findings: dict[tuple[str, Problem], DeployFinding] = {}
+        self._findings: dict[tuple[str, Misfit], DeployFinding] = {}
         self._counts: Counter[str] = Counter()
         self._skipped: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self.shapes: defaultdict[str, dict[bytes, JobShape]] = defaultdict(dict)
@@ -79,7 +79,7 @@ class Report:
                 job, NO_ENCRYPTION if is_unreadable else self._problem(job, payload, steps, self._is_shape)
             )
 
-    def add(self, job: JobShape, problem: Problem | None) -> None:
+    def add(self, job: JobShape, problem: Misfit | None) -> None:
         """Count a job towards the finding of its problem, if it has one."""
         if problem is None or (job.source == "log" and job.wire_name in self._ignored):
             return
@@ -140,11 +140,11 @@ class Report:
 
     def _problem(
         self, job: JobShape, payload: bytes, steps: Sequence[StepValue], is_shape: bool
-    ) -> Problem | None:
+    ) -> Misfit | None:
         """The first problem that a worker would meet. A certain one comes before the others."""
         decoder = self._decoder(job.wire_name, is_shape)
         if decoder is None:
-            return Problem("the application has no handler for this job type")
+            return Misfit("the application has no handler for this job type")
         problems = [decoder.check_payload(payload, is_encrypted=job.is_encrypted)]
         for step in steps:
             if calls := decoder.calls_of(step):

@@ -42,9 +42,8 @@ async def check(
 
     Runs no handler, and prints no payload. Exits with 1 if there is a finding.
     """
-    from tidelog.check.deploy import DAYS, Installation, check_deploy
-    from tidelog.client.encrypting import open_key_store
-    from tidelog.encryption.cipher import Cipher
+    from tidelog.check.deploy import DAYS, CheckTarget, check_deploy
+    from tidelog.client.encrypting import open_cipher
 
     if against is not None and (save is not None or queue or days != DAYS):
         raise UsageError("--against excludes --save, --queue and --days. Use them when you save the file.")
@@ -56,12 +55,11 @@ async def check(
         async with (
             open_projection(settings) as projection,
             open_log(settings) as log,
-            open_key_store(app.encryption, settings.postgres) as store,
+            open_cipher(app.encryption, settings.postgres) as cipher,
         ):
             await catch_up(settings, projection, None)
-            cipher = None if app.encryption is None else Cipher(app.encryption, store)
             write = None if save is None else partial(_write_shapes, save)
-            installation = Installation(
+            installation = CheckTarget(
                 log, settings.topics, projection, cipher, queue or (), days, save=write
             )
             result = await check_deploy(app, installation, ignored=ignore or ())

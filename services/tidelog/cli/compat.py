@@ -6,7 +6,7 @@ import logging
 
 from tidelog.cli.logs import LogLevel, set_up_logging
 from tidelog.cli.options import LogLevelOption
-from tidelog.runtime.signals import stop_on_signals
+from tidelog.runtime.stopping import stop_on_signals
 
 logger = logging.getLogger("tidelog.cli")
 

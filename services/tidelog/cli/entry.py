@@ -91,7 +91,7 @@ def _run(coroutine: Coroutine[None, None, None]) -> None:
     import asyncio
     import signal
 
-    from tidelog.runtime.signals import reset_signals_in_children
+    from tidelog.runtime.stopping import reset_signals_in_children
 
     async def main() -> None:
         # asyncio cancels the main task on SIGINT. SIGTERM must do so too, to stop the embedded Postgres.

@@ -22,7 +22,7 @@ from tidelog.cli.options import (
     parse_time,
 )
 from tidelog.cli.session import read_settings
-from tidelog.runtime.signals import stop_on_signals
+from tidelog.runtime.stopping import stop_on_signals
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from tidelog.cli.exits import UsageError
 from tidelog.cli.options import duration_option
 from tidelog.cli.progress import ProgressBar
 from tidelog.cli.session import read_settings, without_password
-from tidelog.runtime.signals import stop_on_signals
+from tidelog.runtime.stopping import stop_on_signals
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log

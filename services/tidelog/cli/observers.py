@@ -29,7 +29,7 @@ from tidelog.cli.session import read_settings
 from tidelog.formatting import plural
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import run_when_available
-from tidelog.runtime.signals import stop_on_signals
+from tidelog.runtime.stopping import stop_on_signals
 
 if TYPE_CHECKING:
     from tidelog.observer.definition import Start

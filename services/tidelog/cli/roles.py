@@ -37,7 +37,7 @@ from tidelog.cli.options import (
 )
 from tidelog.cli.session import read_settings, without_password
 from tidelog.runtime.roles import beside, on_own_loop, run_roles, run_when_available
-from tidelog.runtime.signals import stop_on_signals
+from tidelog.runtime.stopping import stop_on_signals
 from tidelog.runtime.supervisor import keep_running
 from tidelog_events.errors import TidelogError
 

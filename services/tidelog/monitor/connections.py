@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Final, Generic, TypeVar
 
-from tidelog.check.deploy import Installation, check_deploy
+from tidelog.check.deploy import CheckTarget, check_deploy
 from tidelog.check.report import Application
 from tidelog.check.result import DeployCheck
 from tidelog.client.client import Client
@@ -246,9 +246,7 @@ class Connections:
 
     async def _check(self, application: Application) -> DeployCheck:
         log, projection = await self.log(), await self.projection()
-        installation = Installation(
-            log, self.settings.topics, projection, self.cipher, seconds=_CHECK_SECONDS
-        )
+        installation = CheckTarget(log, self.settings.topics, projection, self.cipher, seconds=_CHECK_SECONDS)
         return await check_deploy(application, installation)
 
     async def close(self) -> None:

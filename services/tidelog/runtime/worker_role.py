@@ -16,7 +16,7 @@ from tidelog.client.exchange import Exchange
 from tidelog.log.address import open_log as open_address
 from tidelog.runtime.connections import open_client, open_log
 from tidelog.runtime.roles import Role, beside, on_own_loop, require_topics
-from tidelog.runtime.signals import StopRequest
+from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.supervisor import report_ready
 from tidelog.scheduling.declared import ScheduleSync
 from tidelog.worker.driver import WorkerHangs

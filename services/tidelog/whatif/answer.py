@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog.formatting import at, plural, seconds
 from tidelog.whatif.recording import Progress, Recording, initial_settings, record
-from tidelog.whatif.simulation import Run, Simulation, as_recorded
+from tidelog.whatif.simulation import QueueSimulation, Run, as_recorded
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant
@@ -145,11 +145,11 @@ def compare(recording: Recording, question: Question, progress: Progress) -> Wha
     """Simulate a recording with its own settings, and with those of the question."""
     total, slots = len(recording.jobs), question.slots or recording.slots
     recorded = as_recorded(recording)
-    unchanged = simulated = Simulation(
+    unchanged = simulated = QueueSimulation(
         recording, recording.slots, (), lambda done: progress("Simulating as it was", done, total)
     ).run()
     if question.changes or slots != recording.slots:
-        simulated = Simulation(
+        simulated = QueueSimulation(
             recording, slots, question.changes, lambda done: progress("Simulating the change", done, total)
         ).run()
     before, again = _scenario(recorded, recording.slots), _scenario(unchanged, recording.slots)

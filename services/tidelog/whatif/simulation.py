@@ -74,7 +74,7 @@ def as_recorded(recording: Recording) -> Run:
     return run
 
 
-class Simulation:
+class QueueSimulation:
     """One run of a recording.
 
     Args:
