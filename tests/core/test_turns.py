@@ -8,6 +8,7 @@ import sys
 from tests.core import playing
 from tests.core.stored import StoredPartition, events_of
 
+from tidelog.core.changelog import take_changes
 from tidelog.core.decide import decide, fire_timers
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command
@@ -63,3 +64,12 @@ def test_cancelled_jobs_do_not_pile_up_behind_one_that_waits():
     (lane,) = partition.state.queue("q").turns._lanes.values()  # noqa: SLF001
     assert len(lane.due) < 100
     assert [event.job_id for event in do(playing.claim("q", "w", max_jobs=9))] == ["q/first", "q/299"]
+
+
+def test_a_job_behind_a_long_backlog_is_written_at_once(monkeypatch):
+    monkeypatch.setattr("tidelog.core.checkpoint._MAX_EVENTS", 6)
+    state = StoredPartition().state
+    decide(state, parse_command({"type": "set_fairness", "queue": "q", "fair": True}), Instant(0), ())
+    for number in range(4):
+        decide(state, parse_command(playing.enqueue(f"q/{number}")), Instant(0), ())
+    assert {change.key for change in take_changes(state)} == {"q", "q/3"}

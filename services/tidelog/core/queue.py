@@ -192,8 +192,10 @@ class Queue:
     def has_ahead(self, job: Job, count: int) -> bool:
         """Whether about `count` jobs of its priority, or more, come before a new job.
 
-        It is an estimate: the last entry of the heap stands for the due times of all.
+        It is an estimate: the last entry of the heap stands for the due times of all. With turns, all count.
         """
+        if self.turns is not None:
+            return self.turns.size >= count
         ready = self._ready.get(job.priority)
         return ready is not None and len(ready) >= count and ready[-1][0] <= job.due_time
 

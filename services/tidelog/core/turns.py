@@ -70,9 +70,22 @@ class _Lane:
 class Turns:
     """The lanes of a queue. `has_next` must come before `take`, `next_token` and `has_full_key`."""
 
-    __slots__ = ("_buckets", "_busy", "_changed", "_full", "_heap", "_jobs", "_lanes", "_settings", "_tokens")
+    __slots__ = (
+        "_buckets",
+        "_busy",
+        "_changed",
+        "_full",
+        "_heap",
+        "_jobs",
+        "_lanes",
+        "_settings",
+        "_tokens",
+        "size",
+    )
 
     def __init__(self, settings: QueueSettings, jobs: Mapping[JobId, Job], buckets: KeyBuckets) -> None:
+        self.size = 0
+        """The number of Scheduled and Leased jobs."""
         self._settings = settings
         self._jobs = jobs
         self._buckets = buckets
@@ -104,7 +117,9 @@ class Turns:
             lane = self._lanes[key] = _Lane()
         leased = (state is LEASED) - (before is LEASED)
         lane.leased += leased
-        lane.jobs += leased + (state is SCHEDULED) - (before is SCHEDULED)
+        if added := leased + (state is SCHEDULED) - (before is SCHEDULED):
+            lane.jobs += added
+            self.size += added
         if state is LEASED and before is SCHEDULED and self._settings.fair:
             lane.served = job.sequence
         if not lane.jobs:
