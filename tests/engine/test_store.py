@@ -362,13 +362,65 @@ async def test_a_store_is_used_only_while_the_log_has_its_tombstones(
     monkeypatch.setattr(Store, "write", recorded)
     monkeypatch.setattr("tidelog.engine.store._REFRESH_SECONDS", 0.0)
     async with house.running():
-        await eventually(lambda: len(checkpoints) > 5)
-    assert None not in checkpoints[-3:]
+        await eventually(lambda: len({each.saved_at for each in checkpoints if each is not None}) > 5)
     now = time.time()
     monkeypatch.setattr("tidelog.engine.store.time.time", lambda: now + 3_500)
     async with house.running():
         pass
     assert begins == [None, None]
+
+
+async def test_the_store_of_a_fenced_engine_does_not_claim_the_entries_of_its_successor(
+    house: House, tmp_path: Path
+) -> None:
+    house.store = tmp_path
+    async with house.running():
+        await house.ask(enqueue("q/first", command_id="0"))
+    fenced = await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
+    house.store = None
+    async with house.running():
+        await house.ask(cancel("q/first", command_id="1"))
+    for _ in range(2):
+        await fenced.store.save(house.log, TopicPartition(house.topics.state, 0), fenced.state)
+    await fenced.close()
+    term = await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
+    await term.close()
+    assert term.state.sequence == len(await house.transitions())
+
+
+async def test_a_save_after_a_suspension_does_not_make_a_store_younger(
+    house: House, tmp_path: Path, begins: list[int | None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    house.store = tmp_path
+    async with house.running():
+        await house.ask(enqueue("q/a", command_id="1"))
+    now = time.time()
+    term = await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
+    monkeypatch.setattr("time.time", lambda: now + 3_500)
+    await term.store.save(house.log, TopicPartition(house.topics.state, 0), term.state)
+    await term.close()
+    monkeypatch.setattr("tidelog.engine.store._delete_unused", lambda _: None)  # the files have the real time
+    async with house.running():
+        pass
+    assert begins[-1] is None
+
+
+async def test_a_takeover_that_was_suspended_while_it_read_starts_again(
+    house: House, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Meanwhile the log may have deleted the tombstone of an entry that it has read."""
+    async with house.running():
+        await house.ask(enqueue("q/a", command_id="1"))
+    now = time.time()
+
+    async def suspended(*arguments: Any, begin: int | None) -> AsyncGenerator[Any, None]:
+        async for part in scan(*arguments, begin=begin):
+            yield part
+        monkeypatch.setattr("time.time", lambda: now + 3_500)
+
+    monkeypatch.setattr("tidelog.state_reader.scan", suspended)
+    with pytest.raises(StoreFailed, match="suspended"):
+        await (await take_over(house.log, house.topics, Partition(0), 1, Retention())).close()
 
 
 def make_old(store: Path) -> None:

@@ -36,7 +36,8 @@ class CommitBatch:
         inputs: how many input records the transaction processes.
         parked: how many of them are claims that now wait.
         has_changes: whether state must be written even if the batch has no records. True when an input
-            position has moved past offsets that hold no records, or when dirty jobs are checkpointed.
+            position has moved past offsets that hold no records, when dirty jobs are checkpointed, or when
+            the store needs a commit.
         changes: the entries that it writes to the state topic, once `records` was called.
         tally: counts what it does, for the metrics; None without `--metrics`.
     """

@@ -193,6 +193,7 @@ class Processor:
         try:
             while not self._stop.is_set():
                 self._step_began = time.monotonic()
+                pipeline.batch.has_changes |= term.store.needs_commit
                 await self._process_next(term, pipeline, intake, reader)
                 if term.store.is_due(term.state):
                     await self._save_changes(term)

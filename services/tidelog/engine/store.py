@@ -78,11 +78,11 @@ _SLICE: Final = 25
 because this thread then has the interpreter lock."""
 _FOLDERS: Final = 8
 """An engine that hangs may still use the folder of a partition. The next one then uses another."""
-_MAX_AGE: Final = 1_800.0
+MAX_AGE: Final = 1_800.0
 """An older store is not used. Postgres keeps tombstones for an hour. Without them, purged jobs would be
 back."""
 _REFRESH_SECONDS: Final = 300.0
-"""The store of an idle partition is saved this often, so that it never reaches `_MAX_AGE`."""
+"""The store of an idle partition is saved this often, so that it never reaches `MAX_AGE`."""
 
 _STATES: Final = sorted(TERMINAL_STATES)
 _STATE_NUMBERS: Final = {state: bytes([number]) for number, state in enumerate(_STATES)}
@@ -117,7 +117,7 @@ class StoreCheckpoint(msgspec.Struct):
         format: the version of the store's layout.
         source: the log's address, the topic and the partition.
         offset: entries after it may be missing.
-        saved_at: the time of the last save, in seconds since 1970.
+        saved_at: when `offset` was the end of the log, in seconds since 1970. The save may be much later.
     """
 
     format: int
@@ -145,9 +145,10 @@ class Store:
         self._in_flight: dict[str, bytes | None] = {}
         self._unsaved: dict[str, bytes | None] = {}
         self._saving: dict[str, bytes | None] = {}
-        self._next_checkpoint_at = (0, 0)
-        """The offset of the next checkpoint, and how many transactions must be committed before it."""
-        self._saved_at = time.monotonic()
+        self._proposal: StoreCheckpoint | None = None
+        """The next checkpoint. It waits for a commit."""
+        self._begun_before_proposal = 0
+        self._saved_at = self._proposed_at = time.monotonic()
         self._is_saving = False
         self._has_failed = False
         try:
@@ -227,6 +228,12 @@ class Store:
         self._in_flight = {}
         self._committed += 1
 
+    @property
+    def needs_commit(self) -> bool:
+        """Whether an idle partition should commit a transaction, so that the next checkpoint is written."""
+        is_idle = self._begun == self._begun_before_proposal
+        return is_idle and time.monotonic() - self._proposed_at >= _REFRESH_SECONDS / 2
+
     def is_due(self, state: PartitionState) -> bool:
         """Whether committed changes should be saved now, once the last `save` has ended."""
         waiting = len(self._unsaved)
@@ -270,20 +277,15 @@ class Store:
     async def _next_checkpoint(self, log: Log, source: TopicPartition) -> StoreCheckpoint | None:
         """The checkpoint to write with this save; None if it must wait. Raises `LogError`.
 
-        The transaction in flight may have records before the end offset. So a checkpoint at that offset is
-        written by a later save, after all transactions that had begun by now.
+        The end offset may be behind records that the store lacks: those of the transaction in flight, or of a
+        newer owner. So a later save writes it, after the commit of a transaction that began after it was
+        read. That commit has passed the fence, so there was no newer owner.
         """
-        offset, begun = self._next_checkpoint_at
-        if self._committed < begun:
+        if self._committed <= self._begun_before_proposal and self._proposal is not None:
             return None
-        end = await log.end_offset(source, Isolation.UNCOMMITTED)
-        self._next_checkpoint_at = end, self._begun
-        return _checkpoint_at(log, source, offset)
-
-    def complete(self, log: Log, source: TopicPartition, end: int) -> None:
-        """Note that the store has all entries before an offset. Raises `StoreFailed`."""
-        self.write({}, _checkpoint_at(log, source, end))
-        self._next_checkpoint_at = end, 0
+        confirmed, self._proposal = self._proposal, await checkpoint_at_end(log, source)
+        self._begun_before_proposal, self._proposed_at = self._begun, time.monotonic()
+        return confirmed
 
     def write(self, changes: Changes, checkpoint: StoreCheckpoint | None = None) -> None:
         """Write entries of the changelog, then the checkpoint. Raises `StoreFailed` or `UnreadableState`."""
@@ -491,8 +493,11 @@ def _write_purged(batch: WriteBatch, db: Rdict, key: bytes, value: bytes | None)
             batch.put(b"j" + digest, row)
 
 
-def _checkpoint_at(log: Log, source: TopicPartition, offset: int) -> StoreCheckpoint:
-    return StoreCheckpoint(_FORMAT, f"{log.address} {source.topic} {source.partition}", offset, time.time())
+async def checkpoint_at_end(log: Log, source: TopicPartition) -> StoreCheckpoint:
+    """The checkpoint of a store that has the entries of all transactions so far. Raises `LogError`."""
+    now = time.time()  # before the request: the process may be suspended during it
+    end = await log.end_offset(source, Isolation.UNCOMMITTED)
+    return StoreCheckpoint(_FORMAT, f"{log.address} {source.topic} {source.partition}", end, now)
 
 
 def _stores_beside(folder: Path) -> Iterator[Path]:
@@ -505,17 +510,16 @@ def _delete_unused(folder: Path) -> None:
     for file in _stores_beside(folder):
         with suppress(Exception):  # it is in use, or another engine deletes it, too
             saved_at = max(found.stat().st_mtime for found in file.parent.iterdir())
-            if time.time() - saved_at > _MAX_AGE:
+            if time.time() - saved_at > MAX_AGE:
                 Rdict.destroy(str(file.parent), _options())
 
 
-def is_usable(checkpoint: StoreCheckpoint, log: Log, source: TopicPartition, end: int) -> bool:
-    """Whether a store is young enough and may be a copy of this partition, which ends at `end`."""
-    wanted = _checkpoint_at(log, source, checkpoint.offset)
+def is_usable(checkpoint: StoreCheckpoint, wanted: StoreCheckpoint) -> bool:
+    """Whether a store is young enough, and may be an earlier copy of the partition than the wanted one."""
     return (
         (checkpoint.format, checkpoint.source) == (wanted.format, wanted.source)
-        and checkpoint.offset <= end
-        and abs(wanted.saved_at - checkpoint.saved_at) < _MAX_AGE
+        and checkpoint.offset <= wanted.offset
+        and abs(wanted.saved_at - checkpoint.saved_at) < MAX_AGE
     )
 
 

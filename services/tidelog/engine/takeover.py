@@ -9,6 +9,7 @@ import asyncio
 import ctypes
 import gc
 import logging
+import time
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ from uuid import uuid4
 from tidelog.core.changelog import POSITION_KEY, InputPositions, Restored, continues, restore
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
-from tidelog.engine.store import Store, is_usable
+from tidelog.engine.store import MAX_AGE, Store, StoreCheckpoint, StoreFailed, checkpoint_at_end, is_usable
 from tidelog.log.port import Log, TopicPartition, Writer
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
@@ -112,7 +113,7 @@ async def take_over(
 
     try:
         reader = StateReader(log, topics, partition)
-        end = await reader.end()
+        end = await checkpoint_at_end(log, reader.state)
         store = await _in_thread(open_store)
         await _update(store, log, reader, end)
         events, lost = await reader.deferred_events(store.position())
@@ -152,10 +153,10 @@ async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
         raise
 
 
-async def _update(store: Store, log: Log, reader: StateReader, end: int) -> None:
+async def _update(store: Store, log: Log, reader: StateReader, end: StoreCheckpoint) -> None:
     """Read what the store lacks from the log: the newest entries, or all if it belongs to another log."""
     source, begin = reader.state, None
-    if store.checkpoint is not None and is_usable(store.checkpoint, log, source, end):
+    if store.checkpoint is not None and is_usable(store.checkpoint, end):
         newest = await newest_records(log, [source], timeout=_SEARCH_SECONDS, key=POSITION_KEY.encode())
         position, saved = newest.get(source), store.position()
         if position is not None and saved is not None and continues(position.value or b"", saved):
@@ -163,9 +164,10 @@ async def _update(store: Store, log: Log, reader: StateReader, end: int) -> None
     if begin is None:
         await _in_thread(store.clear)
     newest_values: dict[str, bytes | None] = {}
-    size = 0
-    async with aclosing(reader.entries(end, begin=begin)) as parts:
+    size, read_at = 0, end.saved_at
+    async with aclosing(reader.entries(end.offset, begin=begin)) as parts:
         async for entries in parts:
+            read_at = _check_not_suspended(read_at)
             for key, value in entries:
                 newest_values.pop(key, None)  # keeps the order of the log
                 newest_values[key] = value
@@ -173,8 +175,16 @@ async def _update(store: Store, log: Log, reader: StateReader, end: int) -> None
             if size >= _SCANNED_BYTES:
                 await _in_thread(store.write, newest_values)
                 newest_values, size = {}, 0
-    await _in_thread(store.write, newest_values)
-    await _in_thread(store.complete, log, source, end)
+    _check_not_suspended(read_at)
+    await _in_thread(store.write, newest_values, end)
+
+
+def _check_not_suspended(read_at: float) -> float:
+    """Return the time. Raises `StoreFailed` if the log may have deleted tombstones since the last read."""
+    now = time.time()
+    if now - read_at > MAX_AGE:
+        raise StoreFailed(f"The engine was suspended for {now - read_at:.0f} s while it read the state.")
+    return now
 
 
 def _restore(
