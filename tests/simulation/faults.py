@@ -7,7 +7,6 @@ from functools import partial
 
 from tests.simulation.conditions import Fault
 from tests.simulation.installation import TOPICS
-from tests.simulation.network import SESSION_SECONDS
 from tests.simulation.plan import WEEK
 from tests.simulation.scheduler import Fuse
 
@@ -48,8 +47,8 @@ async def inject(installation, injection):
             after_steps(partial(_suspend, installation, seconds))
         case _:
             conditions.begin(fault, host, seconds)
-            if fault in (Fault.LOG_AWAY, Fault.LOG_SILENT) and seconds > SESSION_SECONDS:
-                installation.end_sessions(host)
+            if fault in (Fault.LOG_AWAY, Fault.LOG_SILENT):
+                installation.end_sessions(host, seconds)
 
 
 def cease(installation):
@@ -82,8 +81,7 @@ def _crash(installation, host, seconds, fault_of_store=None):
 def _freeze(installation, host, seconds):
     installation.conditions.occurred.add(Fault.ZOMBIE)
     installation.processes[host].freeze(installation.scheduler.now + seconds)
-    if seconds > SESSION_SECONDS:
-        installation.end_sessions(host)
+    installation.end_sessions(host, seconds)
 
 
 def _rebalance(installation):

@@ -7,6 +7,7 @@ import traceback
 from contextlib import nullcontext
 from functools import partial
 from itertools import count
+from math import inf
 from pathlib import Path
 from random import Random
 
@@ -17,7 +18,7 @@ from tests.simulation.disk import Disks
 from tests.simulation.ledger import Invariant, Ledger
 from tests.simulation.load import Actor
 from tests.simulation.machine import EPOCH
-from tests.simulation.network import SESSION_SECONDS, Connection, Network
+from tests.simulation.network import Connection, Network
 from tests.simulation.scheduler import Host, Process, Scheduler
 
 from tidelog.client.client import Client
@@ -124,11 +125,11 @@ class Installation:
         while self.scheduler.now < self._suspended_until:  # noqa: ASYNC110  it knows when to wake
             await asyncio.sleep(self._suspended_until - self.scheduler.now)
 
-    def end_sessions(self, host):
-        """The host, or each if it is None, sends no heartbeats from now on. So it loses its partitions."""
+    def end_sessions(self, host, seconds=inf):
+        """The host, or each if it is None, sends no heartbeats for a time. So it may lose its partitions."""
         for member in self.network.members:
-            if host in (None, member.connection.host):
-                self.loop.call_later(SESSION_SECONDS, member.expel)
+            if host in (None, member.connection.host) and seconds > self.setup.session:
+                self.loop.call_later(self.setup.session, member.expel)
 
     def request(self, action, number):
         """Let the client carry out an action, as soon as it runs."""

@@ -22,6 +22,7 @@ from tests.simulation.scheduler import Loop, outcome_of, settle
 
 from tidelog.core.replay import START
 from tidelog.engine import store, takeover
+from tidelog.handler import failure
 from tidelog.threads import LoopThread
 from tidelog.worker import pump
 from tidelog_events.instants import SECOND
@@ -85,6 +86,8 @@ def simulated_machine(scheduler, disks, rng, constants):
         replaced(threading.Thread, start=_refuse_thread),
         replaced(LoopThread, start=start_thread),
         replaced(pump, StallWatch=_NoStallWatch, report_liveness=_nothing),
+        # Tracebacks have paths and line numbers, so a plan would not repeat in another checkout.
+        replaced(failure, _chain_lines=lambda *_: []),
         replaced(takeover, release_free_memory=lambda: None),
         replaced(store, **disks.replacements()),
     ]

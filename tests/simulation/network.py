@@ -26,8 +26,6 @@ from tidelog.log.port import (
     Writer,
 )
 
-SESSION_SECONDS = 10.0
-"""A member that does not respond for so long loses its partitions."""
 _REQUEST_SECONDS = 15.0
 _AT_ONCE_SECONDS = 0.002
 """A faster response gets no timer, which saves the scheduler a step."""
@@ -80,6 +78,7 @@ class Network:
         rng, is_slow = self.conditions.rng, self.conditions.seconds_left(Fault.LOG_SLOW, None)
         if not (is_slow or records[0].topic.endswith(".commands") or rng.random() < 0.1):
             self.store.write_markers(transaction)
+        transaction.unmarked = dict(rng.sample(list(transaction.unmarked.items()), len(transaction.unmarked)))
         for _ in transaction.unmarked:
             self.loop.call_later(
                 rng.random() * (1 if is_slow else 0.1), self.store.write_markers, transaction, 1

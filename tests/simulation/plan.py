@@ -13,6 +13,7 @@ WEEK = 7 * 24 * HOUR
 
 _OF_ENGINES = {Fault.STORE_LOST, Fault.STORE_OLD, Fault.STORE_DAMAGED, Fault.QUIET}
 _OF_ONE_HOST = {Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, Fault.CLOCK_JUMP, Fault.CLOCK_SKEW, *_OF_ENGINES}
+_AT_AN_AWAIT = {Fault.CRASH, Fault.ZOMBIE, Fault.QUIET}
 _ROLES = {"engine": 5, "worker": 3, "observer": 1.5, "client": 0.5}
 _WEIGHTS = {Fault.CRASH: 4, Fault.ZOMBIE: 3, Fault.UNKNOWN_OUTCOME: 2, Fault.QUIET: 1.5, Fault.IDLE: 0.1}
 
@@ -24,6 +25,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
         has_markers, max_read: see `Network`.
         shares_disk: whether all engines keep their stores in one folder.
         retention, remember, lease: in seconds.
+        session: a member of a consumer group that is silent for so many seconds loses its partitions.
         checkpoint: the seconds after which the entries of dirty jobs are written.
         store_slice: the entries that the store writes at once.
     """
@@ -39,6 +41,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
     retention: float = 24 * HOUR
     remember: float = 90 * 24 * HOUR
     lease: float = 60.0
+    session: float = 10.0
     checkpoint: float = 60.0
     store_slice: int = 25
     max_commands: int = 1_000
@@ -116,6 +119,7 @@ def _setup(rng):
         retention=rng.choice([1.0, 8.0, 24 * HOUR]),
         remember=rng.choice([HOUR, 90 * 24 * HOUR]),
         lease=rng.choice([8.0, 12.0, 24.0]),
+        session=rng.choice([0.5, 0.5, 3.0, 10.0]),
         checkpoint=rng.choice([0.5, 5.0, 60.0]),
         store_slice=rng.choice([1, 25]),
         max_commands=rng.choice([2, 1_000, 1_000]),
@@ -130,7 +134,7 @@ def _injections(rng, setup, fault, at):
         0.4 if fault in (Fault.LOG_AWAY, Fault.LOG_SILENT) else 0.8
     ):
         host = None
-    seconds = rng.choice([0.2, 2.0, 5.0, 13.0, 30.0])
+    seconds = rng.choice([0.2, 1.0, 2.0, 5.0, 13.0, 30.0])
     match fault:
         case Fault.CLOCK_JUMP | Fault.CLOCK_SKEW:
             seconds *= rng.choice([-1, 1])
@@ -138,7 +142,14 @@ def _injections(rng, setup, fault, at):
             seconds = rng.choice([2 * HOUR, WEEK + HOUR])
         case Fault.IDLE:
             seconds = 400.0
-    # Each further crash hits the next process of the host, often during its takeover.
-    count = rng.choice([1, 1, 3]) if fault is Fault.CRASH else 1
     at = 0.0 if fault is Fault.CLOCK_SKEW else at
-    return [Injection(at, fault, host, seconds, int(rng.random() ** 2 * 150)) for _ in range(count)]
+    if fault in _AT_AN_AWAIT and rng.random() < 0.4:  # in the middle of a shutdown, or of the next takeover
+        first = rng.choice(
+            [Fault.RESTART, Fault.CRASH, Fault.STORE_LOST if role == "engine" else Fault.CRASH]
+        )
+        steps = rng.randint(1, 15 if first is Fault.RESTART else 80)
+        return [
+            Injection(at, first, host, 1.0, rng.randint(1, 40)),
+            Injection(at, fault, host, seconds, steps),
+        ]
+    return [Injection(at, fault, host, seconds, int(rng.random() ** 2 * 150))]

@@ -120,7 +120,9 @@ class _Run(logging.Handler):
                 installation.request(ACTIONS[step.name], step.number)
             else:
                 await faults.inject(installation, step)
-        await installation.sleep(5)  # the last faults meet the last jobs
+        for second in range(15):  # the last faults meet the last jobs
+            if second < 4 or any(host.fuses for host in installation.hosts.values()):
+                await installation.sleep(1)
         faults.cease(installation)
         self._note("the faults cease")
         if await self._settle():

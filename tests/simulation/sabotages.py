@@ -16,7 +16,6 @@ from tidelog.core.retention import RetainedJobs
 from tidelog.engine import intake, takeover
 from tidelog.observer.job_lookup import PartitionJobs
 from tidelog.observer.partition import DeliveryPosition, PartitionConsumer
-from tidelog_events.states import JobState
 from tidelog_projections.tables.fold import Changes
 
 
@@ -136,10 +135,10 @@ def observer_misses_an_event_of_a_job(real, jobs, event, offset):
         real(jobs, event, offset)
 
 
-@_sabotage(changelog, "index_job", {Invariant.LIVENESS}, _TAKEOVER)
-def takeover_forgets_lease_timers(real, state, job):
-    real(state, job)
-    if job.state is JobState.LEASED:
+@_sabotage(changelog, "_rebuild_indexes", {Invariant.LIVENESS}, _TAKEOVER)
+def takeover_forgets_lease_timers(real, state):
+    real(state)
+    for job in state.jobs.values():
         state.lease_timers.set(job.timer_key, None)
 
 
