@@ -24,8 +24,8 @@ from rich.console import Console
 from rich.table import Table
 
 from tidelog.cli.admin import initialise
+from tidelog.client.payload_search import payload_test
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.arguments import payload_test
 from tidelog.settings import Settings
 from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant

@@ -20,9 +20,10 @@ from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_fol
 from tidelog_projections.postgres.migration import ensure_schema
 from tidelog_projections.postgres.polling import SharedPoll
 from tidelog_projections.postgres.wakeups import Waker
-from tidelog_projections.read import jobs, queries, queues
+from tidelog_projections.read import payloads, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
 from tidelog_projections.read.jobs import JobFilter, JobPage
+from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import ControlRequest, HistoryStep
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables import failures, idempotency, schedules, statistics, workers, workflows
@@ -216,9 +217,11 @@ class Projection:
         """Run one of the queries of this package, such as `jobs.page`."""
         return await self._postgres.run(lambda connection: query(connection, *args, **kwargs))
 
-    async def page(self, filters: JobFilter, *, limit: int, after: str | None) -> JobPage:
-        """A page of the jobs that match the filters."""
-        return await self.read(jobs.page, filters, limit=limit, after=after)
+    async def page(
+        self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
+    ) -> JobPage:
+        """A page of the jobs that match the filters, and whose payloads pass the test."""
+        return await self.read(payloads.page, filters, test, limit=limit, after=after)
 
     async def members(self, batch: JobRecord, *, after: Sequence = NO_SEQUENCE) -> list[JobRecord]:
         """The next members of a batch in the order of their enqueues, at most 500.

@@ -191,7 +191,7 @@ def test_a_quarantined_job_is_requeued(running: Installation) -> None:
 
 def test_paging(running: Installation) -> None:
     for number in range(3):
-        running.enqueue("paged", f"pages/{number}", None, *DELAYED)
+        running.enqueue("paged", f"pages/{number}", {"n": number}, *DELAYED)
     arguments = ("jobs", "--wire-name", "paged", "--state", "Scheduled", "--limit", "2")
     first = running.json(*arguments)
     second = running.json(*arguments, "--after", first["after"])
@@ -205,6 +205,13 @@ def test_paging(running: Installation) -> None:
     other = running.run("jobs", "--after", first["after"])
     assert other.exit_code == 2
     assert "other filters" in other.stderr
+
+    search = (*arguments, "--arguments", "n=1")
+    assert [job["job_id"] for job in running.json(*search)["jobs"]] == ["pages/1"]
+    assert running.run(*search).stdout.count("pages/") == 1
+    assert "cannot search archived jobs" in running.run(*search, "--archived").stderr
+    assert "at most 5 words" in running.run("jobs", "--arguments", "a b c d e f").stderr
+    assert "limit is 0" in running.run(*search, "--limit", "0").stderr
 
 
 def test_jobs_are_found_by_tag(running: Installation) -> None:

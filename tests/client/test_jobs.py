@@ -50,6 +50,7 @@ async def test_lists_have_the_jobs_that_match_all_filters() -> None:
         last = await client.jobs(queue="mail").page(limit=1, after=first.after)
         assert [job.job_id for page in (first, last) for job in page.jobs] == [retried, failed]
         assert last.after is None
+        assert [job.job_id for job in (await client.jobs().page(arguments="number=7")).jobs] == [failed]
 
 
 async def test_a_requeue_in_steps_finds_each_job_once() -> None:

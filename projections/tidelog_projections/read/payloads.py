@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
-from tidelog_projections.postgres.paging import DEFAULT_PAGE, read_cursor, write_cursor
+from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
+from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import (
     SUMMARY_COLUMNS,
     SUMMARY_TAGS,
     JobFilter,
     JobOrder,
+    JobPage,
     JobSummary,
     plan_scan,
     read_summary,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
-
     import asyncpg
 
     from tidelog_events.instants import Instant
@@ -30,6 +31,9 @@ MAX_JOBS: Final = 10_000
 MAX_BYTES: Final = 4_000_000
 """A search stops after so many jobs, or so many bytes of payloads."""
 _BATCH: Final = 200
+
+PayloadTest: TypeAlias = Callable[[bytes], bool | None]
+"""Returns None for a payload that it cannot read."""
 
 
 @dataclass(slots=True)
@@ -50,18 +54,30 @@ class PayloadSearch:
     unreadable: int = 0
 
 
+async def page(
+    connection: Connection, filters: JobFilter, test: PayloadTest | None, *, limit: int, after: str | None
+) -> JobPage:
+    """As `search`, or without a test as `jobs.page`."""
+    if test is None:
+        return await jobs.page(connection, filters, limit=limit, after=after)
+    found = await search(connection, filters, test, limit=limit, after=after)
+    return JobPage(found.jobs, found.after)
+
+
 async def search(
     connection: Connection,
     filters: JobFilter,
-    test: Callable[[bytes], bool | None],
+    test: PayloadTest,
     *,
+    limit: int = DEFAULT_PAGE,
     after: str | None = None,
 ) -> PayloadSearch:
-    """A page of the jobs of a list whose payloads pass a test. That returns None for an unreadable one.
+    """A page of the jobs of a list whose payloads pass a test.
 
     Raises:
-        InvalidQuery: the cursor is invalid or of another filter or order.
+        InvalidQuery: as `jobs.page`.
     """
+    check_limit(limit)
     timeless = replace(filters, since=None, until=None)  # "due now" has another time on each page
     start = None if after is None else read_cursor(after, timeless, (int, str))
     found, job_ids = PayloadSearch(), list[str]()
@@ -76,7 +92,7 @@ async def search(
             found.unreadable += passes is None
             if passes:
                 job_ids.append(row["job_id"])
-        if scanned == MAX_JOBS or size >= MAX_BYTES or len(job_ids) == DEFAULT_PAGE:
+        if scanned == MAX_JOBS or size >= MAX_BYTES or len(job_ids) == limit:
             found.reached, found.after = row["at"], write_cursor((row["at"], row["job_id"]), timeless)
             await rows.aclose()
     summaries = await connection.fetch(
@@ -98,9 +114,9 @@ async def _scan(
     key = f"${len(plan.arguments) + 1}, ${len(plan.arguments) + 2}"
     following = replace(plan, indexed=[*plan.indexed, f"(j.at, j.job_id) {comparison} ({key})"])
     while True:
-        jobs = (following if start else plan).query("j.job_id, j.at, j.payload,", direction, _BATCH)
+        query = (following if start else plan).query("j.job_id, j.at, j.payload,", direction, _BATCH)
         rows = await connection.fetch(
-            f"SELECT job_id, at, CASE WHEN matches THEN payload END AS payload FROM ({jobs}) AS by_state"
+            f"SELECT job_id, at, CASE WHEN matches THEN payload END AS payload FROM ({query}) AS by_state"
             f" ORDER BY at {direction}, job_id {direction} LIMIT {_BATCH}",
             *plan.arguments,
             *start or (),

@@ -12,7 +12,8 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import STATE_ORDINALS, TERMINAL_STATES, DependencyMode, JobState
 from tidelog_projections.postgres.paging import MAX_PAGE
 from tidelog_projections.postgres.statements import names, storable
-from tidelog_projections.read.jobs import JobFilter, JobPage, page
+from tidelog_projections.read.jobs import JobFilter, JobPage
+from tidelog_projections.read.payloads import PayloadTest, page
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.rows import (
     JOB_COLUMN_NAMES,
@@ -126,11 +127,11 @@ async def job(connection: Connection, job_id: JobId) -> JobRecord | None:
 
 
 async def page_with_records(
-    connection: Connection, filters: JobFilter, *, limit: int, after: str | None
+    connection: Connection, filters: JobFilter, test: PayloadTest | None, *, limit: int, after: str | None
 ) -> tuple[JobPage, dict[JobId, JobRecord]]:
-    """As `jobs.page`, with the whole record of each job, from the same snapshot."""
+    """As `payloads.page`, with the whole record of each job, from the same snapshot."""
     async with connection.transaction(isolation="repeatable_read", readonly=True):
-        found = await page(connection, filters, limit=limit, after=after)
+        found = await page(connection, filters, test, limit=limit, after=after)
         rows = await connection.fetch(_JOBS, [summary.job_id for summary in found.jobs])
     return found, {record.job_id: record for record in map(read_record, rows)}
 

@@ -191,6 +191,10 @@ async def jobs(
     failure: FailureOption = None,
     since: SinceOption = None,
     until: UntilOption = None,
+    arguments: Annotated[
+        str | None,
+        typer.Option(metavar="TEXT", help="Search the arguments for a text or NAME=VALUE, unless encrypted."),
+    ] = None,
     archived: Annotated[
         bool,
         typer.Option(
@@ -208,17 +212,19 @@ async def jobs(
     Archived jobs are sorted by the time when they were purged.
     """
     from tidelog.client.job_query import read_filters
+    from tidelog.client.payload_search import payload_test
     from tidelog.views import archived_job_view
     from tidelog_events.wire import to_wire
     from tidelog_projections.read import archive
-    from tidelog_projections.read.jobs import page as job_page
     from tidelog_projections.read.queries import page_with_records
 
     settings = read_settings()
     given = given_filters(
         state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until
     )
-    filters = read_filters(**given)
+    if arguments and archived:
+        raise UsageError("--arguments cannot search archived jobs.")
+    filters, test = read_filters(**given), payload_test(arguments) if arguments else None
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, filters.queue)
         if archived:
@@ -230,11 +236,11 @@ async def jobs(
             ]
             next_page = purged.after
         elif as_json:
-            page, records = await projection.read(page_with_records, filters, limit=limit, after=after)
+            page, records = await projection.read(page_with_records, filters, test, limit=limit, after=after)
             views, rows = [to_wire(job) | to_wire(records[job.job_id]) for job in page.jobs], []
             next_page = page.after
         else:
-            page = await projection.read(job_page, filters, limit=limit, after=after)
+            page = await projection.page(filters, test, limit=limit, after=after)
             views = []
             rows = [_row(job, job.last_error or job.terminal_cause) for job in page.jobs]
             next_page = page.after

@@ -15,6 +15,7 @@ from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_reply
 from tidelog.client.ids import new_id
 from tidelog.client.newjob import TagLike, encoded_tags
+from tidelog.client.payload_search import payload_test
 from tidelog.client.reading import Reads
 from tidelog.client.rerun import check_generation, rerun_all
 from tidelog.client.snapshot import BulkSnapshot
@@ -31,6 +32,7 @@ from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
 from tidelog_events.wire import Tag, plain, read_tag
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
+from tidelog_projections.read.payloads import PayloadTest
 
 _MAX_TAG_TEXT: Final = 2 * MAX_TAG_CHARS + 1
 _CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")
@@ -176,6 +178,7 @@ class JobList:
     async def page(
         self,
         *,
+        arguments: str | None = None,
         limit: int = DEFAULT_PAGE,
         after: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
@@ -186,15 +189,19 @@ class JobList:
         is the last one.
 
         Args:
+            arguments: only jobs whose arguments have this text, or the field `name=value`. A page searches
+                at most 10,000 jobs, and finds no encrypted ones.
             limit: 1 to 500.
             after: the `after` of the last page.
             timeout: as for `Client.get`.
 
         Raises:
+            InvalidCommand: `arguments` has more than 5 words or 200 characters.
             InvalidQuery: the limit is out of bounds, or `after` belongs to other filters.
             ProjectionBehind: as for `Client.get`.
         """
-        return await self._read(self._filters, limit=limit, after=after, timeout=in_seconds(timeout))
+        test = payload_test(arguments) if arguments else None
+        return await self._read(self._filters, test, limit=limit, after=after, timeout=in_seconds(timeout))
 
     async def cancel(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Cancel all jobs of the list that have not ended. Workers are asked to stop those that run.
@@ -242,11 +249,19 @@ class JobList:
         """
         return await self._apply(RERUN, generation=check_generation(generation), **options)
 
-    async def _read(self, filters: JobFilter, *, limit: int, after: str | None, timeout: float) -> JobPage:
+    async def _read(
+        self,
+        filters: JobFilter,
+        test: PayloadTest | None = None,
+        *,
+        limit: int,
+        after: str | None,
+        timeout: float,
+    ) -> JobPage:
         """Only the first page waits for the effects of the client's commands."""
         if after is None:
             await self._reads.catch_up(self._partition, timeout)
-        page = await (await self._reads.model()).page(filters, limit=limit, after=after)
+        page = await (await self._reads.model()).page(filters, test, limit=limit, after=after)
         return JobPage(list(map(plain, page.jobs)), page.after)
 
     async def _positions(self, timeout: float) -> dict[identity.Partition, identity.Sequence]:

@@ -16,6 +16,7 @@ from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.read.jobs import JobFilter, JobPage
+from tidelog_projections.read.payloads import PayloadTest
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
@@ -44,8 +45,10 @@ class ReadModel(Protocol):
         """Wait until a job has ended. None after the timeout."""
         ...
 
-    async def page(self, filters: JobFilter, *, limit: int, after: str | None) -> JobPage:
-        """A page of the jobs that match the filters."""
+    async def page(
+        self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
+    ) -> JobPage:
+        """A page of the jobs that match the filters, and whose payloads pass the test."""
         ...
 
     async def members(self, batch: JobRecord, *, after: Sequence) -> list[JobRecord]:

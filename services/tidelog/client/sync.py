@@ -942,6 +942,7 @@ class SyncJobList(Protocol):
     def page(
         self,
         *,
+        arguments: str | None = None,
         limit: int = DEFAULT_PAGE,
         after: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
@@ -952,11 +953,14 @@ class SyncJobList(Protocol):
         is the last one.
 
         Args:
+            arguments: only jobs whose arguments have this text, or the field `name=value`. A page searches
+                at most 10,000 jobs, and finds no encrypted ones.
             limit: 1 to 500.
             after: the `after` of the last page.
             timeout: as for `Client.get`.
 
         Raises:
+            InvalidCommand: `arguments` has more than 5 words or 200 characters.
             InvalidQuery: the limit is out of bounds, or `after` belongs to other filters.
             ProjectionBehind: as for `Client.get`."""
 

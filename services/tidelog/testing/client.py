@@ -33,6 +33,7 @@ from tidelog_events.wire import derive
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
+from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import HistoryStep
 from tidelog_projections.tables.failures import FailureChanges
 from tidelog_projections.tables.position import ProjectionPosition
@@ -136,10 +137,16 @@ class VirtualReadModel:
     async def workflow_jobs(self, workflow_id: str, states: Collection[JobState]) -> list[WorkflowJob]:
         return self._engine.ledger.workflow_jobs(workflow_id, states)
 
-    async def page(self, filters: JobFilter, *, limit: int, after: str | None) -> JobPage:
+    async def page(
+        self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
+    ) -> JobPage:
         check_limit(limit)
         ledger, is_latest = self._engine.ledger, filters.order is JobOrder.LATEST
-        summaries = (_summary(record, ledger.history(record.job_id)) for record in ledger.jobs())
+        summaries = (
+            _summary(record, ledger.history(record.job_id))
+            for record in ledger.jobs()
+            if test is None or test(record.payload)
+        )
         found = sorted(
             (job for job in summaries if _matches(job, filters)),
             key=lambda job: (job.at, job.job_id),

@@ -16,6 +16,7 @@ from starlette.responses import Response
 from tidelog.client.checking import check_queue
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.job_query import ACTIONS, RERUN, BulkAction, BulkResult, matching_tags, read_filters
+from tidelog.client.payload_search import payload_test
 from tidelog.client.rerun import MAX_GENERATION
 from tidelog.clock import wall_clock
 from tidelog.core.demand import demand, estimate_tokens
@@ -42,7 +43,7 @@ from tidelog_events.states import JobState
 from tidelog_events.wire import Tag, to_wire
 from tidelog_events.workflow_record import WorkflowRecord
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
-from tidelog_projections.read import audit, jobs, queues, upcoming
+from tidelog_projections.read import audit, jobs, payloads, queues, upcoming
 from tidelog_projections.read.audit import AuditFilter, AuditPage
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.read.queues import QueueLoad
@@ -163,6 +164,13 @@ async def list_jobs(
             f"has at most {_MAX_WITH_VALUES} jobs."
         ),
     ] = None,
+    arguments: Annotated[
+        str | None,
+        Query(
+            description="Text in the payload, or `name=value`. Needs the scope `sensitive`. A page searches "
+            f"at most {payloads.MAX_JOBS:,} jobs, and finds no encrypted ones."
+        ),
+    ] = None,
     limit: Limit = DEFAULT_PAGE,
     after: After = None,
 ) -> Response:
@@ -171,11 +179,14 @@ async def list_jobs(
     A page may have fewer jobs than `limit`, or none, although there are more: only if `after` is null, it is
     the last one.
     """
-    if fields:
+    if fields or arguments:
         require(request, Scope.SENSITIVE, has_queue_filter=True)
+    if fields:
         limit = min(limit, _MAX_WITH_VALUES)
     projection = await connections_of(request).projection()
-    page = await projection.read(jobs.page, filters, limit=limit, after=after)
+    page = await projection.page(
+        filters, payload_test(arguments) if arguments else None, limit=limit, after=after
+    )
     if not fields:
         return _page_response(request, page)
     missing = dict.fromkeys(fields)  # for jobs that were deleted since the first query

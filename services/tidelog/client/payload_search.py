@@ -1,0 +1,49 @@
+"""What a search for arguments matches. It tests the text of a payload, so numbers of any length are found."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final
+
+from tidelog.client.errors import InvalidCommand
+from tidelog.encryption.envelope import Envelope
+from tidelog_projections.read.payloads import PayloadTest
+
+_MAX_SEARCH_CHARS: Final = 200
+_MAX_TERMS: Final = 5
+_ESCAPE: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])+')
+_TERM: Final = re.compile(r'(?:"[^"]*"|[^\s"])+')
+
+
+def unescape(text: str) -> str:
+    """JSON text with characters in place of its escapes."""
+    return _ESCAPE.sub(lambda found: json.loads(f'"{found[0]}"'), text)
+
+
+def payload_test(search: str) -> PayloadTest:
+    """Tests whether a payload has all terms of a search, in upper or lower case.
+
+    A term is any part of the payload, or `name=value` for a field with just that value, at any depth. Quotes
+    keep words together. Raises `InvalidCommand` if the search is too long.
+    """
+    terms = [term.removesuffix(",").replace('"', "") for term in _TERM.findall(search.casefold())]
+    if len(search) > _MAX_SEARCH_CHARS or len(terms) > _MAX_TERMS:
+        raise InvalidCommand(
+            "arguments", f"a search has at most {_MAX_TERMS} words and {_MAX_SEARCH_CHARS} characters"
+        )
+    patterns = [(term, _field(term)) for term in terms]
+
+    def test(payload: bytes) -> bool | None:
+        if Envelope.parse(payload) is not None:
+            return None
+        text = unescape(payload.decode()).casefold()
+        return all(term in text or (field and field.search(text)) for term, field in patterns)
+
+    return test
+
+
+def _field(term: str) -> re.Pattern[str] | None:
+    """Finds the field of a term `name=value`. The value may be a string or not."""
+    name, equals, value = map(re.escape, term.partition("="))
+    return re.compile(rf'"{name}"\s*:\s*(?:"{value}"|{value}\s*[,}}])') if equals else None
