@@ -11,8 +11,9 @@ from typing import Final
 
 from tidelog.core.changelog import POSITION_KEY, restore
 from tidelog.core.retention import Retention
-from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health
+from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.formatting import listed, plural
+from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import GroupDescription, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.shell import suggest

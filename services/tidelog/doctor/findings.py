@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from tidelog.clock import Clock, wall_clock
 from tidelog.log.kafka.options import KafkaReplication
@@ -16,9 +16,6 @@ from tidelog_projections.read.inspection import Inspection
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.outbox import OutboxStatus
-
-LOG_TIMEOUT: Final = 10.0
-"""Seconds for one read from the log."""
 
 
 class Health(StrEnum):

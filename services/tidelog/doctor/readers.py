@@ -8,9 +8,9 @@ from typing import Final
 
 from tidelog.clock import gather
 from tidelog.doctor.engines import check_engine_lag, group_roles
-from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health, Remedy
+from tidelog.doctor.findings import CheckContext, Finding, Health, Remedy
 from tidelog.formatting import listed, plural
-from tidelog.inspection.lag import PartitionLag, committed_lag, partition_lag, sequence_and_time
+from tidelog.inspection.lag import LOG_TIMEOUT, PartitionLag, committed_lag, partition_lag, sequence_and_time
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import GroupDescription, Record, TopicPartition
 from tidelog.log.tail import newest_records

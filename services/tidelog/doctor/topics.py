@@ -6,8 +6,9 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from tidelog.doctor.findings import LOG_TIMEOUT, CheckContext, Finding, Health
+from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.formatting import listed, plural
+from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.kafka.options import WrongKafkaOptions
 from tidelog.log.port import Record, TopicDescription, TopicPartition, TopicSpec
 from tidelog.log.tail import newest_records

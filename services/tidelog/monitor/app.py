@@ -21,7 +21,7 @@ from starlette.routing import Route
 from tidelog.check.report import Application
 from tidelog.encryption import Encryption
 from tidelog.metrics.serving import CONTENT_TYPE, latest
-from tidelog.monitor import actions, deploy_check, pages  # noqa: F401  they add their routes
+from tidelog.monitor import actions, deploy_check, pages, what_if  # noqa: F401  they add their routes
 from tidelog.monitor.access import Access, AccessFile, MonitorError, Scope
 from tidelog.monitor.api import V1
 from tidelog.monitor.api.common import DEFINITIONS, DESCRIPTION

@@ -17,7 +17,7 @@ from msgspec.structs import replace as replace_fields
 from tidelog.doctor.findings import Finding
 from tidelog.monitor.access import Access, Scope
 from tidelog.redaction import DEFAULT_REDACTOR
-from tidelog.why.reasons import cancelled_because
+from tidelog.why.ending import cancelled_because
 from tidelog_events.specs import Progress
 from tidelog_events.states import JobState
 

@@ -37,7 +37,7 @@ from tidelog.monitor.problems import Problem
 from tidelog.monitor.signing import NOTICE_SECONDS
 from tidelog.monitor.static import static_path
 from tidelog.monitor.streams import EventStream
-from tidelog.why.reasons import cancelled_because
+from tidelog.why.ending import cancelled_because
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import TERMINAL_STATES

@@ -1,13 +1,18 @@
-"""What if a queue had other limits or slots? The parameters and errors that the API and the page share."""
+"""What if a queue had other limits or slots? The operation of the API, and its part of the queue's page."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
-from pydantic import BaseModel, Field
+from fastapi import Query, Request
+from fastapi.exceptions import RequestValidationError
+from pydantic import BaseModel, Field, ValidationError
+from starlette.responses import Response
 
 from tidelog.client.checking import check_queue
 from tidelog.clock import wall_clock
+from tidelog.monitor.api.common import V1, Queue, Viewer, connections_of, json_response, returns
+from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
 from tidelog.whatif import process
 from tidelog.whatif.answer import UnknownQueue, WhatIf, find_queue
@@ -39,7 +44,7 @@ def _time(name: str, text: str | None, now: Instant) -> Instant:
         raise BadQuestion(f"`{name}` is {error}. A duration such as 1h is possible too.") from None
 
 
-async def ask_what_if(connections: Connections, queue: str, given: Parameters) -> WhatIf:
+async def _ask(connections: Connections, queue: str, given: Parameters) -> WhatIf:
     """The answer, from a child process. Raises `Problem`."""
     name, now = check_queue(queue), wall_clock()
     try:
@@ -56,3 +61,26 @@ async def ask_what_if(connections: Connections, queue: str, given: Parameters) -
         raise Problem(429, str(error), headers={"Retry-After": "5"}) from None
     except process.NoAnswer as error:
         raise Problem(503, str(error)) from None
+
+
+@V1.get("/queues/{queue}/what-if", operation_id="what_if", responses=returns(WhatIf))
+async def what_if(
+    queue: Queue, request: Request, _access: Viewer, given: Annotated[Parameters, Query()]
+) -> Response:
+    """How long the jobs of a queue would have waited with other limits or slots, in seconds.
+
+    It simulates the recorded jobs, and changes nothing. Settings that you leave out stay as they were. One
+    simulation runs at a time, for up to a minute. Read its `notes`.
+    """
+    return json_response(await _ask(connections_of(request), queue, given))
+
+
+@page("/queues/{queue}/what-if", "what_if.html", interval=None)
+async def what_if_page(page: Page) -> Variables:
+    """The answer to the form in `what_if_form.html`. Its empty fields stay as they were."""
+    fields = {name: value for name, value in page.request.query_params.items() if value.strip()}
+    try:
+        given = Parameters.model_validate(fields)
+    except ValidationError as error:
+        raise RequestValidationError(error.errors()) from None
+    return {"found": await _ask(page.connections, page.request.path_params["queue"], given)}

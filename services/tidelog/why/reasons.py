@@ -12,7 +12,6 @@ from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
-from tidelog.why.ending import cancelled_because as cancelled_because
 from tidelog.why.ending import ended, purged, traceback_hint
 from tidelog.why.gates import closed_gates, order_reason
 from tidelog_events.identity import JobId, Partition

@@ -1,6 +1,6 @@
 """The HTTP API, `/api/v1`. Importing the modules adds their operations to `V1`."""
 
-from tidelog.monitor.api import commands, erasure, events, lists, reading, what_if
+from tidelog.monitor.api import commands, erasure, events, lists, reading
 from tidelog.monitor.api.common import V1
 
-__all__ = ["V1", "commands", "erasure", "events", "lists", "reading", "what_if"]
+__all__ = ["V1", "commands", "erasure", "events", "lists", "reading"]

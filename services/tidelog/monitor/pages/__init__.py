@@ -13,7 +13,6 @@ from tidelog.monitor.pages import (
     sign_in,
     system,
     upcoming,
-    what_if,
     workers,
     workflows,
 )
@@ -31,7 +30,6 @@ __all__ = [
     "sign_in",
     "system",
     "upcoming",
-    "what_if",
     "workers",
     "workflows",
 ]
