@@ -7,10 +7,11 @@ import pytest
 from tests.monitor.test_any_job import browse
 from tests.projection.story import Story, batch_of
 
+from tidelog.client.payload_search import payload_test
 from tidelog.encryption.envelope import Key, Place
 from tidelog.monitor.access import Access
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.arguments import payload_test, shorten
+from tidelog.monitor.arguments import shorten
 from tidelog.monitor.json_markup import json_markup
 from tidelog.settings import Settings
 from tidelog_events.jsontext import loads
@@ -92,7 +93,11 @@ async def test_arguments_are_shown_and_searched_only_with_sensitive(postgres_dsn
         assert (len(tabs), tabs[:3]) == (8, [("All", "132"), ("Running", "7"), ("Due", "125")])
         assert ("job-other/job" in page, "ann0" in page, 'name="arguments"' in page) == (True, False, False)
         for query in ("", "&queue=other", "&queue=other&queue=mail", "&wire_name=work"):
-            assert (await browser.get(f"/jobs?arguments=ann0{query}")).status_code == 403
+            for path in ("/jobs", "/api/v1/jobs"):
+                assert (await browser.get(f"{path}?arguments=ann0{query}")).status_code == 403
+        first = await browser.get("/api/v1/jobs?queue=mail&arguments=odd=true+ann1&limit=20")
+        second = (await browser.get(first.links["next"]["url"])).json()
+        assert (len(first.json()["jobs"]), len(second["jobs"]), second["after"]) == (20, 1, None)
 
         steps, texts = await search("queue=mail&arguments=odd=true")
         assert [len(step) for step in steps] == [50, 15]

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from starlette.datastructures import QueryParams
 
 from tidelog.client.job_query import ACTIONS
+from tidelog.client.payload_search import payload_test
 from tidelog.clock import wall_clock
 from tidelog.monitor.access import Scope
 from tidelog.monitor.api.lists import job_filter
-from tidelog.monitor.arguments import ShortArguments, payload_test, shorten
+from tidelog.monitor.arguments import ShortArguments, shorten
 from tidelog.monitor.error_texts import visible_error
 from tidelog.monitor.gate import require
 from tidelog.monitor.operations import scope_of
