@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import AsyncIterator, Generator, Iterator
 
@@ -53,6 +54,17 @@ def _needs(item: pytest.Item, service: str) -> bool:
         return False
     parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
     return service in item.fixturenames or service in parameters
+
+
+@pytest.fixture(autouse=True)
+def restore_logging() -> Iterator[None]:
+    """A command that runs in this process configures logging, which would change what later tests capture."""
+    root, client = logging.getLogger(), logging.getLogger("aiokafka")
+    handlers, levels = list(root.handlers), (root.level, client.level)
+    yield
+    root.handlers[:] = handlers
+    for logger, level in zip((root, client), levels, strict=True):
+        logger.setLevel(level)
 
 
 @pytest.fixture(scope="session")

@@ -5,23 +5,12 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections.abc import Iterator
 
 import pytest
 
 from tidelog.cli.console import print_json, print_message
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 from tidelog.formatting import escape, escape_lines
-
-
-@pytest.fixture(autouse=True)
-def restore_logging() -> Iterator[None]:
-    root, client = logging.getLogger(), logging.getLogger("aiokafka")
-    handlers, levels = list(root.handlers), (root.level, client.level)
-    yield
-    root.handlers[:] = handlers
-    for logger, level in zip((root, client), levels, strict=True):
-        logger.setLevel(level)
 
 
 @pytest.mark.parametrize(
