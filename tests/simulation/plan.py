@@ -91,12 +91,12 @@ def plan_of(seed, size=1):
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.01 else 1
-    setup, seconds = _setup(rng), rng.uniform(2, 12) * size
+    setup, seconds = _setup(rng), rng.uniform(1, 8) * size
     names = rng.sample(list(ACTIONS), rng.randint(2, len(ACTIONS)))
     times = [round(rng.uniform(0, seconds), 2) for _ in range(rng.randint(2, 6) * size)]
     steps = [  # several at the same time fill the pipeline
         Action(rng.choice(times), name, number)
-        for number, name in enumerate(rng.choices(names, k=rng.randint(2, 8) * size))
+        for number, name in enumerate(rng.choices(names, k=rng.randint(2, 6) * size))
     ]
     faults = rng.choices(list(Fault), [_WEIGHTS.get(fault, 1) for fault in Fault], k=rng.randint(1, 5))
     for fault in [*faults, *rng.choices(faults, k=rng.randint(0, 4) * size)]:
@@ -106,19 +106,19 @@ def plan_of(seed, size=1):
 
 
 def _setup(rng):
-    partitions = rng.choice([1, 2, 2, 3])
+    partitions = rng.choice([1, 1, 2, 2, 2, 3])
     return Setup(
         partitions=partitions,
-        queues=rng.choice([partitions, 2]),
+        queues=partitions if rng.random() < 0.8 else 2,
         engines=rng.choice([1, 2, 2, 3]),
-        workers=rng.choice([1, 1, 2]),
-        observers=rng.choice([1, 1, 2]),
+        workers=rng.choice([1, 1, 1, 2]),
+        observers=rng.choice([1, 1, 1, 2]),
         has_markers=rng.random() < 0.5,
         max_read=rng.choice([3, 1_000, 1_000]),
         shares_disk=rng.random() < 0.3,
         retention=rng.choice([1.0, 8.0, 24 * HOUR]),
         remember=rng.choice([HOUR, 90 * 24 * HOUR]),
-        lease=rng.choice([8.0, 12.0, 24.0]),
+        lease=rng.choice([8.0, 24.0, 24.0]),
         session=rng.choice([0.5, 0.5, 3.0, 10.0]),
         checkpoint=rng.choice([0.5, 5.0, 60.0]),
         store_slice=rng.choice([1, 25]),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from itertools import count, islice
 
 import msgspec
 from msgspec.structs import replace
@@ -10,15 +11,17 @@ from tests.simulation.plan import Setup, plan_of
 from tests.simulation.run import simulate
 from tests.simulation.sabotages import SABOTAGES
 
+_MAX_RUNS = 100
+"""Of a search for a sabotage. Most end after a few."""
 
-def find_sabotage(name, seeds):
+
+def find_sabotage(name):
     """The first seed at which a right invariant finds a sabotage, and the violation. None if none does."""
     sabotage = SABOTAGES[name]
-    for plan in map(plan_of, seeds):
-        if sabotage.may_show_in(plan):
-            violation = simulate(plan, name).violation
-            if violation is not None and violation[0] in sabotage.found_by:
-                return plan.seed, violation
+    for plan in islice(filter(sabotage.may_show_in, map(plan_of, count())), _MAX_RUNS):
+        violation = simulate(plan, name).violation
+        if violation is not None and violation[0] in sabotage.found_by:
+            return plan.seed, violation
     return None
 
 

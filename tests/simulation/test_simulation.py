@@ -22,8 +22,6 @@ from tests.simulation.search import command_for, find_sabotage, shrink
 from tidelog_events.commands import COMMANDS_BY_TYPE
 
 SEEDS = range(50)
-SEEDS_OF_SABOTAGES = range(3_000)
-"""A search skips those that lack what its sabotage needs, and mostly ends after a few runs."""
 ROOT = Path(__file__).parents[2]
 PLANS = sorted(Path(__file__).with_name("plans").glob("*.json"))
 """Shrunk runs that once found a defect, each named after it."""
@@ -65,7 +63,7 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
 
 @pytest.mark.parametrize("name", SABOTAGES)
 def test_a_sabotage_is_found(process, name):
-    assert process.submit(find_sabotage, name, SEEDS_OF_SABOTAGES).result() is not None
+    assert process.submit(find_sabotage, name).result() is not None
 
 
 def test_each_invariant_has_a_sabotage_that_it_must_find_itself():
@@ -81,7 +79,7 @@ def test_a_defect_stays_fixed(process, path):
 
 def test_a_failing_run_is_shrunk_and_its_command_repeats_it(process):
     name = "projector_drops_an_event"
-    seed, _ = process.submit(find_sabotage, name, SEEDS).result()
+    seed, _ = process.submit(find_sabotage, name).result()
     plan = process.submit(shrink, plan_of(seed), name).result()
     assert len(plan.steps) <= 2
     invariant, message = process.submit(simulate, plan, name).result().violation
