@@ -125,3 +125,24 @@ async def test_arguments_are_shown_and_searched_only_with_sensitive(postgres_dsn
             'Running <span class="count">7<'
             in (await browser.get("/jobs?tab=running&worker_id=worker-1")).text
         )
+
+
+async def test_every_list_of_jobs_has_their_arguments(postgres_dsn, tmp_path):
+    story = Story()
+    story.do(
+        "put_schedule", schedule_id="mail/news", cron="* * * * *", wire_name="work", payload={"to": "all"}
+    )
+    story.pass_time(60)
+    story.claim("mail")
+    story.enqueue("mail/due", payload={"to": "ann"})
+    async with await Projection.connect(postgres_dsn, migrate=True) as projection:
+        await projection.apply(batch_of(story.events))
+    settings = Settings.model_validate({"postgres": postgres_dsn, "monitor_access": f"{tmp_path}/m.toml"})
+    pages = {"/upcoming": "ann", "/workers/worker-1": "all", "/schedules/mail/news": "all"}
+    scopes = "view sensitive:mail"
+    async with browse(monitor_app(settings, authorize=lambda _: Access.of("ann", scopes))) as browser:
+        for address, to in pages.items():
+            assert f'class="arguments">to=&#34;{to}&#34;<' in (await browser.get(address)).text, address
+        scopes = "view"
+        for address in pages:
+            assert 'class="arguments"' not in (await browser.get(address)).raise_for_status().text

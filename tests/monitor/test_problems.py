@@ -78,4 +78,6 @@ async def test_the_front_page_names_dead_letters_and_offers_remedies(postgres_ds
         assert 'name="observer" value="audit"' in page.text
         scopes = "view"
         page = await browser.get("/")
-        assert (page.text.count('method="post"'), page.text.count("Type.")) == (0, len(Remedy))
+        assert (page.text.count('method="post"'), page.text.count("Type.")) == (0, len(Remedy) - 2)
+        assert 'href="/jobs?queue=mail&amp;state=Cancelled">See the cancelled jobs' in page.text
+        assert 'href="/schedules">See why' in page.text

@@ -29,7 +29,7 @@ class Health(StrEnum):
 
 
 class Remedy(StrEnum):
-    """What a user can do about a finding with one command. The dashboard has a form for each."""
+    """What a user can do about a finding with one command. The dashboard has a form or a link for each."""
 
     RAISE_LIMIT = "raise_limit"
     RAISE_RATE = "raise_rate"
@@ -39,6 +39,8 @@ class Remedy(StrEnum):
     SKIP = "skip"
     CLOSE_BATCH = "close_batch"
     REDRIVE = "redrive"
+    SEE_CANCELLED = "see_cancelled"
+    SEE_SCHEDULES = "see_schedules"
 
 
 @dataclass(frozen=True, slots=True)

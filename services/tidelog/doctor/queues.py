@@ -277,6 +277,7 @@ def judge_dropped(dropped: Mapping[QueueName, int]) -> list[Finding]:
             "or allow the jobs more time.",
             title=f"{plural(count, 'missed deadline')} in {queue}",
             queue=queue,
+            remedy=Remedy.SEE_CANCELLED,
         )
         for queue, count in Counter(dropped).most_common()
     ]
@@ -346,6 +347,7 @@ def judge_schedules(
                 "Either no engine ran at that time, or the last job has not ended and the schedule does not "
                 "allow two at once. See its jobs and skipped runs: `tidelog schedule ID`.",
                 title=f"{plural(len(skipping), 'schedule')} with skipped runs",
+                remedy=Remedy.SEE_SCHEDULES,
             )
         )
     return findings or [Finding(SCHEDULES, Health.OK, "all schedules run")]

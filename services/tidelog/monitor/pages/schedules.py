@@ -5,6 +5,7 @@ from __future__ import annotations
 from tidelog.client.checking import check_schedule_id
 from tidelog.monitor.api.reading import next_runs
 from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
 from tidelog_events.identity import QueueName
 from tidelog_projections.read import jobs
@@ -36,6 +37,6 @@ async def schedule(page: Page) -> Variables:
     return {
         "schedule": found,
         "next_runs": next_runs(found, 10),
-        "runs": projection.read(jobs.page, JobFilter(schedule_id=schedule_id)),
+        "runs": with_arguments(page, projection.read(jobs.page, JobFilter(schedule_id=schedule_id))),
         "skips": projection.schedule_skips(schedule_id),
     }

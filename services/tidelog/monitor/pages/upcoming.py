@@ -7,19 +7,21 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog.clock import wall_clock
 from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.pages.job_list import arguments_of
 from tidelog.monitor.pages.queues import busiest
-from tidelog_events.identity import QueueName
+from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import jobs, queues, upcoming
-from tidelog_projections.read.jobs import JobFilter, JobTab
+from tidelog_projections.read.jobs import JobFilter, JobSummary, JobTab
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Mapping
 
     from tidelog.inspection.active_workers import ActiveWorkers
+    from tidelog.monitor.arguments import ShortArguments
     from tidelog_projections.postgres.connection import Connection
-    from tidelog_projections.read.jobs import JobCount, JobSummary
+    from tidelog_projections.read.jobs import JobCount
     from tidelog_projections.read.queues import QueueLoad
     from tidelog_projections.read.upcoming import FutureRun, Later
 
@@ -47,7 +49,7 @@ async def list_upcoming(page: Page) -> Variables:
         "period": period,
         "periods": list(_HOURS),
         "choices": busiest(page, now),
-        "found": projection.read(_entries, now, until, queue),
+        "found": _with_arguments(page, projection.read(_entries, now, until, queue)),
         "problem": partial(_later_problem, workers=workers, now=now),
         "reason": partial(_reason, workers=workers),
     }
@@ -60,6 +62,7 @@ class _Entries(NamedTuple):
     later: Later
     due_count: JobCount
     loads: dict[QueueName, QueueLoad]
+    arguments: dict[JobId, ShortArguments]
 
 
 async def _entries(connection: Connection, now: Instant, until: Instant, queue: QueueName | None) -> _Entries:
@@ -68,7 +71,13 @@ async def _entries(connection: Connection, now: Instant, until: Instant, queue: 
     names = {job.queue for job in due} | {entry.queue for entry in later.entries}
     loads = {load.settings.queue: load for load in await queues.loads_of(connection, names, now)}
     counts = await jobs.tabs(connection, JobFilter(queue=queue), now)
-    return _Entries(due, later, counts[JobTab.DUE], loads)
+    return _Entries(due, later, counts[JobTab.DUE], loads, {})
+
+
+async def _with_arguments(page: Page, reading: Awaitable[_Entries]) -> _Entries:
+    found = await reading
+    later = [entry for entry in found.later.entries if isinstance(entry, JobSummary)]
+    return found._replace(arguments=await arguments_of(page, found.due + later))
 
 
 def _problem(

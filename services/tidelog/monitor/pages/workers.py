@@ -7,6 +7,7 @@ from typing import Final
 from tidelog.clock import wall_clock
 from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import SECOND, Instant
@@ -51,8 +52,9 @@ async def worker(page: Page) -> Variables:
     if found is None:
         raise Problem(404, f"There is no worker {worker_id}. Silent ones are forgotten after a week.")
     running = JobFilter(worker_id=worker_id, states=(JobState.LEASED,))
+    projection = await page.connections.projection()
     return {
         "worker": found,
         "is_silent": is_silent(found, wall_clock()),
-        "running": (await page.connections.projection()).read(jobs.page, running),
+        "running": with_arguments(page, projection.read(jobs.page, running)),
     }
