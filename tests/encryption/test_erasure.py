@@ -182,6 +182,7 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
                 for refusal in (
                     run("rerun", "default/outbox", "--app", "vault:app").stderr,
                     run("rerun", "default/outbox").stderr,
+                    api.post("/api/v1/jobs/default/outbox/rerun").text,
                 ):
                     assert "cannot be rerun: its data key 'user-1' was erased" in refusal
                 reruns = installation.json(

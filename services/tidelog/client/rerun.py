@@ -145,10 +145,3 @@ async def rerun_all(
         replies = await dispatcher.execute_all("rerun", list(oldest_first.values()), timeout)
         results |= {job_id: reply.result for job_id, reply in zip(oldest_first, replies, strict=True)}
     return list(results.values())
-
-
-def copy_of(job_id: str, job: JobRecord, *, actor: str | None, generation: int | None = None) -> Enqueue:
-    """As `checked_copy`, without asking the store of the data keys."""
-    if (obstacle := _obstacle(job)) is not None:
-        raise InvalidCommand("job_id", f"{job_id} cannot be rerun: {obstacle}")
-    return _copy(job, actor, generation)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from tidelog.client.checking import check_command, check_job_id
 from tidelog.client.errors import UNUSED_SIGNAL, WITHOUT_EFFECT, Duplicate, InvalidCommand, ScheduleNotFound
-from tidelog.client.rerun import copy_of
+from tidelog.client.rerun import checked_copy
 from tidelog.clock import wall_clock
 from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.gate import refuse
@@ -87,7 +87,9 @@ async def prepare_rerun(
     job = await (await connections.projection()).job(known)
     if job is None:
         raise Problem(404, f"There is no job {job_id}. It may have been deleted after its retention time.")
-    return copy_of(job_id, job, actor=access.actor, generation=generation)
+    return await checked_copy(
+        job, connections.key_store, connections.cipher, actor=access.actor, generation=generation
+    )
 
 
 def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> CommandT:
