@@ -38,6 +38,7 @@ from tidelog.monitor.signing import NOTICE_SECONDS
 from tidelog.monitor.static import static_path
 from tidelog.monitor.streams import EventStream
 from tidelog.why.ending import cancelled_because
+from tidelog_events.causes import CancelCause, CancelKind, is_lease_expiry
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import TERMINAL_STATES
@@ -146,6 +147,8 @@ _environment.filters |= {
 }
 _environment.globals["part"] = _part
 _environment.tests["ended"] = TERMINAL_STATES.__contains__
+_environment.tests["lease_expiry"] = is_lease_expiry
+_environment.tests["parent_failure"] = lambda text: CancelCause.parse(text).kind is CancelKind.PARENT_FAILURE
 
 
 class Page:
