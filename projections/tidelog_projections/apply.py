@@ -20,7 +20,7 @@ from tidelog_projections.read.archive import ARCHIVE, split_for_archive
 from tidelog_projections.tables.failures import PUT_FAILURES
 from tidelog_projections.tables.fold import Changes, QueueRow
 from tidelog_projections.tables.history import ALL_STEPS, STORED_STEPS, History
-from tidelog_projections.tables.jobs import LiveJobs, read_jobs, write_jobs
+from tidelog_projections.tables.job_rows import LiveJobs, read_jobs, write_jobs
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition, advance
 from tidelog_projections.tables.rows import (
     POSITION_COLUMNS,

@@ -28,8 +28,8 @@ from tidelog_projections.read.queries import ControlRequest, HistoryStep
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables import failures, idempotency, schedules, statistics, workers, workflows
 from tidelog_projections.tables.history import History
+from tidelog_projections.tables.job_rows import LiveJobs
 from tidelog_projections.tables.job_steps import job_steps
-from tidelog_projections.tables.jobs import LiveJobs
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
 from tidelog_projections.tables.workers import WorkerRow

@@ -9,7 +9,7 @@ from aiokafka import AIOKafkaProducer
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
-from tidelog.cli.session import catch_up
+from tidelog.cli.common import catch_up
 from tidelog.inspection.lag import seconds_behind
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord

@@ -100,7 +100,7 @@ def test_a_django_project_without_the_app_changes_nothing(folder: Path) -> None:
     script = """if True:
         import sys
         from tidelog.cli.loading import load_app
-        from tidelog.cli.session import read_settings
+        from tidelog.cli.common import read_settings
 
         print((load_app("store:app").settings if sys.argv[1:] else read_settings()).prefix)
     """

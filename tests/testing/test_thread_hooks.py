@@ -98,7 +98,7 @@ def test_handlers_do_not_import_django():
     script = """if True:
         import asyncio, sys
         from tidelog import App
-        from tidelog.cli.session import read_settings
+        from tidelog.cli.common import read_settings
         from tidelog.testing import Harness, SyncHarness
 
         app = App()

@@ -22,7 +22,7 @@ from tidelog_projections.postgres.paging import (
 )
 from tidelog_projections.postgres.statements import storable, storable_tags, unnest
 from tidelog_projections.read.jobs import JobFilter, equalities
-from tidelog_projections.tables.jobs import DELETIONS
+from tidelog_projections.tables.job_rows import DELETIONS
 from tidelog_projections.tables.rows import JOB_COLUMN_NAMES, read_job
 
 if TYPE_CHECKING:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import print_json, print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
 from tidelog.cli.progress import rebuild_with_bar
 from tidelog.cli.retention import set_retention
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog.shell import suggest
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 
 import typer
 
+from tidelog.cli.common import catch_up
 from tidelog.cli.console import (
     print_json,
     print_line,
@@ -35,7 +36,6 @@ from tidelog.cli.options import (
     given_filters,
 )
 from tidelog.cli.progress import ProgressBar
-from tidelog.cli.session import catch_up
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog.shell import suggest
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidelog.cli.common import catch_up
 from tidelog.cli.console import print_json, print_line
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import AppArgument, JsonOption
-from tidelog.cli.session import catch_up
 from tidelog.runtime.connections import open_log, open_projection
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import typer
 
+from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_line, print_message, print_result
 from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import AppArgument, JsonOption, TimeoutOption
-from tidelog.cli.session import read_settings
 from tidelog.formatting import plural
 from tidelog.runtime.connections import open_projection
 

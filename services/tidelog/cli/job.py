@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import (
     console,
     format_time,
@@ -21,7 +22,6 @@ from tidelog.cli.console import (
 from tidelog.cli.encryption import AppOption, decrypted, settings_and_encryption
 from tidelog.cli.exits import CommandFailed, ExitCode
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog.shell import suggest
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import (
     format_tags,
     format_time,
@@ -44,7 +45,6 @@ from tidelog.cli.options import (
     parse_time,
 )
 from tidelog.cli.queues import check_queue
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.instants import MAX_SECONDS

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_line, print_message
 from tidelog.cli.encryption import AppOption, settings_and_app
 from tidelog.cli.entry import command
@@ -21,7 +22,6 @@ from tidelog.cli.options import (
     current_user,
     parse_time,
 )
-from tidelog.cli.session import read_settings
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.shell import suggest
 

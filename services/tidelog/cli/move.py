@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidelog.cli.admin import check_topics, create_outbox
+from tidelog.cli.common import read_settings, without_password
 from tidelog.cli.console import print_line, print_message
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import duration_option
 from tidelog.cli.progress import ProgressBar
-from tidelog.cli.session import read_settings, without_password
 from tidelog.runtime.stopping import stop_on_signals
 
 if TYPE_CHECKING:

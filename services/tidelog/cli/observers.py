@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_message, print_result, print_table
 from tidelog.cli.entry import command
 from tidelog.cli.exits import CommandFailed, UsageError
@@ -25,7 +26,6 @@ from tidelog.cli.options import (
     duration_option,
     parse_time,
 )
-from tidelog.cli.session import read_settings
 from tidelog.formatting import plural
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import run_when_available

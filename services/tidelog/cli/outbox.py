@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
+from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_line, print_message, print_table
 from tidelog.cli.entry import command
 from tidelog.cli.options import JsonOption
-from tidelog.cli.session import read_settings
 
 app = typer.Typer(invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import print_json, print_message, print_result, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
@@ -17,7 +18,6 @@ from tidelog.cli.options import (
     TimeoutOption,
     duration_option,
 )
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog_events.errors import TidelogError
 from tidelog_events.spellings import parse_rate

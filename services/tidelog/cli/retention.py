@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_message, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption
-from tidelog.cli.session import read_settings
 from tidelog.formatting import first_few, seconds
 from tidelog.runtime.connections import open_log, open_projection
 

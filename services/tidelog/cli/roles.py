@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidelog.cli.common import read_settings, without_password
 from tidelog.cli.console import print_message
 from tidelog.cli.entry import end_process, print_error
 from tidelog.cli.exits import ExitCode, UsageError, missing_package
@@ -35,7 +36,6 @@ from tidelog.cli.options import (
     parse_size,
     parse_weights,
 )
-from tidelog.cli.session import read_settings, without_password
 from tidelog.runtime.roles import beside, on_own_loop, run_roles, run_when_available
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.runtime.supervisor import keep_running

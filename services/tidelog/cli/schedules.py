@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import (
     format_time,
     print_json,
@@ -17,7 +18,6 @@ from tidelog.cli.console import (
 )
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.options import ActorOption, JsonOption, ScheduleIdArgument, TimeoutOption, parse_queue
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_projection
 
 if TYPE_CHECKING:

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import format_time, print_json, print_result, print_table, truncate
 from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import CommandFailed
@@ -18,7 +19,6 @@ from tidelog.cli.options import (
     TimeoutOption,
     parse_json,
 )
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_projection
 
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import format_time, print_json, print_line, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption, parse_queue, parse_time
 from tidelog.cli.progress import ProgressBar
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.formatting import plural, seconds
 from tidelog.runtime.connections import open_log, open_projection
 

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import print_json, print_line
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import ActorOption, JsonOption, TimeoutOption
-from tidelog.cli.session import catch_up, read_settings
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 

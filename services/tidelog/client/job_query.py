@@ -10,6 +10,7 @@ from typing import Final, Literal, TypedDict, Unpack
 
 import msgspec
 
+from tidelog.client.bulk_snapshot import BulkSnapshot
 from tidelog.client.checking import check_queue, check_time
 from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, unexpected_reply
@@ -18,7 +19,6 @@ from tidelog.client.newjob import TagLike, encoded_tags
 from tidelog.client.payload_search import payload_test
 from tidelog.client.reading import Reads
 from tidelog.client.rerun import check_generation, rerun_all
-from tidelog.client.snapshot import BulkSnapshot
 from tidelog.encryption import KeyStore
 from tidelog.formatting import plural
 from tidelog_events import identity

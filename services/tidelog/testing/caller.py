@@ -13,7 +13,7 @@ from concurrent.futures import Executor, Future, wait
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from tidelog.testing.timers import VirtualAttempt, current_attempt
+from tidelog.testing.virtual_time import VirtualAttempt, current_attempt
 from tidelog.threads import LoopThread, Work
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from typing import Any
 
 from tidelog.client.exchange import Request
 from tidelog.testing.engine import VirtualEngine
-from tidelog.testing.timers import VirtualAttempt, current_attempt
+from tidelog.testing.virtual_time import VirtualAttempt, current_attempt
 from tidelog_events.identity import (
     ClientId,
     CommandId,

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from tidelog.handler.context import CancelSignal
 from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
-from tidelog.testing.timers import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
+from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
 from tidelog.threads import DaemonThreads, Work
 from tidelog.worker.driver_port import Ended, HandlerEvent, LeaseKey
 from tidelog.worker.runner import HandlerExecutor

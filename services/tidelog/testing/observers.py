@@ -14,7 +14,7 @@ from tidelog.observer.definition import ObserverDefinition
 from tidelog.testing.encryption import readable_now
 from tidelog.testing.engine import Ledger
 from tidelog.testing.handlers import VirtualExecutor
-from tidelog.testing.timers import VirtualAttempt, VirtualTimers
+from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, from_datetime
 from tidelog_events.record import JobRecord

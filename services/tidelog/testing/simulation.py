@@ -23,7 +23,7 @@ from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.failures import FailureCollector, HarnessError, Raised
 from tidelog.testing.handlers import VirtualExecutor
 from tidelog.testing.observers import ObserverFailure, VirtualObservers
-from tidelog.testing.timers import VirtualTimers, current_attempt, install, uninstall
+from tidelog.testing.virtual_time import VirtualTimers, current_attempt, install, uninstall
 from tidelog.testing.worker import VirtualWorker
 from tidelog.threads import is_running
 from tidelog.why.accounting import Span, account

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
 
+from tidelog.client.bulk_snapshot import BulkSnapshot
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.ids import new_id
 from tidelog.client.job_query import ACTIONS, RERUN, BulkAction, narrow
-from tidelog.client.snapshot import BulkSnapshot
 from tidelog.formatting import plural
 from tidelog.monitor.access import Scope
 from tidelog.monitor.gate import require
