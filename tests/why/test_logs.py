@@ -27,7 +27,7 @@ DAY = 86_400 * SECOND
 
 
 async def check(session, app, *queues):
-    installation = deploy.Installation(session.log, session.local.topics, session.projection, None, queues)
+    installation = deploy.CheckTarget(session.log, session.local.topics, session.projection, None, queues)
     return await deploy.check_deploy(app, installation)
 
 
