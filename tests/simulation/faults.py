@@ -99,10 +99,9 @@ def _rebalance(installation):
 
 def _suspend(installation, seconds):
     def clean():
-        if seconds > WEEK:
+        if installation.suspended_seconds > WEEK:
             installation.ledger.may_be_lost.update(+installation.ledger.unanswered)
         clean_log(installation)
 
     installation.conditions.occurred.add(Fault.QUIET)
-    installation.suspend(seconds)
-    installation.loop.call_later(seconds - 1, clean)
+    installation.loop.call_at(installation.suspend(seconds) - 1, clean)

@@ -112,12 +112,13 @@ class Installation:
         self.loop.call_later(seconds, self.start, host)
 
     def suspend(self, seconds):
-        """Freeze all processes, also those that start meanwhile."""
+        """Freeze all processes, also those that start meanwhile. Returns until when."""
         self.suspended_seconds += seconds
-        self._suspended_until = self.scheduler.now + seconds
+        self._suspended_until = max(self._suspended_until, self.scheduler.now) + seconds
         for process in self.processes.values():
             process.freeze(self._suspended_until)
         self.end_sessions(None)
+        return self._suspended_until
 
     async def sleep(self, seconds):
         """Sleep, and on until the end of a suspension."""

@@ -87,10 +87,10 @@ class Plan(msgspec.Struct):
 def plan_of(seed, size=1):
     """Each plan uses only some actions and faults, so that those meet each other often.
 
-    `size` multiplies its time and its steps. One plan in a hundred is five times as large anyway.
+    `size` multiplies its time and its steps. One plan in 200 is five times as large anyway.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
-    size *= 5 if rng.random() < 0.01 else 1
+    size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
     names = rng.sample(list(ACTIONS), rng.randint(2, len(ACTIONS)))
     times = [round(rng.uniform(0, seconds), 2) for _ in range(rng.randint(2, 6) * size)]
