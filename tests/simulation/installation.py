@@ -162,7 +162,7 @@ class Installation:
 
         settings = WorkerSettings(
             queues=tuple(self._queues),
-            concurrency=8,
+            concurrency=self.setup.concurrency,
             lease_seconds=self.setup.lease,
             wait_seconds=self.setup.lease,
             grace_seconds=1.0,

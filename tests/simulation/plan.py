@@ -35,6 +35,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
     engines: int = 1
     workers: int = 1
     observers: int = 1
+    concurrency: int = 8
     has_markers: bool = False
     max_read: int = 1_000
     shares_disk: bool = False
@@ -107,12 +108,14 @@ def plan_of(seed, size=1):
 
 def _setup(rng):
     partitions = rng.choice([1, 1, 2, 2, 2, 3])
+    queues = partitions if rng.random() < 0.8 else 2
     return Setup(
         partitions=partitions,
-        queues=partitions if rng.random() < 0.8 else 2,
+        queues=queues,
         engines=rng.choice([1, 2, 2, 3]),
         workers=rng.choice([1, 1, 1, 2]),
         observers=rng.choice([1, 1, 1, 2]),
+        concurrency=rng.choice([1, 2, 8]) if queues == 1 else 8,  # or the queues are polled in turns
         has_markers=rng.random() < 0.5,
         max_read=rng.choice([3, 1_000, 1_000]),
         shares_disk=rng.random() < 0.3,

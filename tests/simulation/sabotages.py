@@ -25,7 +25,7 @@ class Sabotage:
 
     Attributes:
         found_by: one of these invariants must find it.
-        needs: sets of what a plan may have: actions, faults, faults of a role, and the markers of Kafka. The
+        needs: sets of what a plan may have: actions, faults, faults of a role, and features of its setup. The
             tests skip plans that have nothing of a set.
     """
 
@@ -38,7 +38,13 @@ class Sabotage:
     def may_show_in(self, plan):
         names = {step.name if isinstance(step, Action) else step.fault for step in plan.steps}
         names |= {(step.fault, step.host.partition("-")[0]) for step in plan.injections if step.host}
-        names |= {"markers"} if plan.setup.has_markers else set()
+        setup = plan.setup
+        features = {
+            "markers": setup.has_markers,
+            "standby": setup.engines > 1,
+            "early purges": setup.retention < 2,
+        }
+        names |= {name for name, is_there in features.items() if is_there}
         return not any(map(names.isdisjoint, self.needs))
 
     def applied(self):
@@ -48,6 +54,7 @@ class Sabotage:
 
 SABOTAGES = {}
 _FAMILIES = {"family", "failing_family"}
+_ZOMBIE = {(Fault.ZOMBIE, "engine")}
 _TAKEOVER = {(Fault.CRASH, "engine")}
 
 
@@ -58,12 +65,12 @@ def _sabotage(target, name, found_by, *needs):
     return register
 
 
-@_sabotage(MemoryStore, "is_newest", {Invariant.AUDIT, Invariant.TAKEOVER}, {Fault.ZOMBIE, Fault.REBALANCES})
+@_sabotage(MemoryStore, "is_newest", {Invariant.AUDIT, Invariant.TAKEOVER}, _ZOMBIE, {"standby"})
 def no_fence(_real, _store, _fence):
     return True
 
 
-@_sabotage(takeover, "Term", {Invariant.AUDIT, Invariant.TAKEOVER}, {Fault.ZOMBIE, Fault.REBALANCES})
+@_sabotage(takeover, "Term", {Invariant.AUDIT, Invariant.TAKEOVER}, _ZOMBIE, {"standby"})
 def zombie_may_commit(real, writer, *fields):
     """An engine that was fenced gets a new epoch, and goes on with its state."""
     append, store = writer.append, writer.connection.store
@@ -84,7 +91,7 @@ async def stale_store_is_trusted(real, store, *args):
         await real(store, *args)
 
 
-@_sabotage(takeover, "is_usable", {Invariant.TAKEOVER}, {Fault.QUIET})
+@_sabotage(takeover, "is_usable", {Invariant.TAKEOVER}, {Fault.QUIET}, {"early purges"}, _TAKEOVER)
 def store_older_than_tombstones_is_used(_real, *_):
     return True
 

@@ -84,6 +84,9 @@ def differences_from_log(state, fold):
         for key, value in fold.entries.items()
         if not (is_job_key(key) or key == POSITION_KEY or key.startswith(PURGED_JOBS))
     }
+    for table in tables:  # a full token bucket is dropped without an event, and waits for the next commit
+        for key in table.changed.keys() - table.keys():
+            entries.pop(f"{table.prefix}{key}", None)
     yield from _differences(where, found, entries)
 
 
