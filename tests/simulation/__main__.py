@@ -25,6 +25,13 @@ _SECONDS = 60
 _SEEDS_AT_ONCE = 200
 
 
+def _plan(text):
+    try:
+        return msgspec.json.decode(text, type=Plan)
+    except msgspec.DecodeError as error:
+        raise argparse.ArgumentTypeError(f"this is no plan: {error}") from None
+
+
 def _arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seeds", type=int, help="how many to run")
@@ -36,9 +43,7 @@ def _arguments():
     parser.add_argument("--size", type=int, default=1, help="make each run so many times as long")
     parser.add_argument("--keep-going", action="store_true", help="name all failing seeds, and shrink none")
     parser.add_argument("--sabotage", choices=SABOTAGES, help="put a defect into the product")
-    parser.add_argument(
-        "--plan", type=partial(msgspec.json.decode, type=Plan), help="repeat one run: its JSON"
-    )
+    parser.add_argument("--plan", type=_plan, help="repeat one run: its JSON")
     parser.add_argument("--trace", action="store_true", help="print the records and log messages of each run")
     arguments = parser.parse_args()
     for name in ("seeds", "seconds", "processes", "size"):

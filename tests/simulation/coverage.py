@@ -32,7 +32,7 @@ class Coverage:
             self._runs[group].update(names)
         self._totals.update(
             runs=1,
-            failed=result.violation is not None,
+            failed=int(result.violation is not None),
             days=result.seconds / _DAY,
             suspended=result.suspended / _DAY,
             takeovers=result.takeovers,
