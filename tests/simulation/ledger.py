@@ -125,6 +125,7 @@ class Ledger:
             margin=inf,
         )
         self.folds = [PartitionFold(LogChecker(retention, n, partitions)) for n in range(partitions)]
+        self._is_audited = False
         self._records_after = {}
         self._letters, self._observed = set(), set()
         self._takers = {
@@ -162,7 +163,14 @@ class Ledger:
             self._takers[record.topic](record)
 
     def run_audit(self, events=()):
-        self.audit.take(events)
+        if not self._is_audited:
+            self.audit.take(events)
+            self.report(Invariant.AUDIT, *self.audit.problems)
+
+    def finish_audit(self):
+        """Audit the jobs that are not purged. Each is audited once, even if a late commit purges it."""
+        self._is_audited = True
+        self.audit.finish()
         self.report(Invariant.AUDIT, *self.audit.problems)
 
     def observed(self, ctx):

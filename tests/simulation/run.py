@@ -188,8 +188,7 @@ class _Run(logging.Handler):
         installation = self._installation
         for state in self._current_states().values():
             self._check_state(state)
-        self._ledger.audit.finish()
-        self._ledger.run_audit()
+        self._ledger.finish_audit()
         for host in installation.hosts:
             installation.kill(host, jobs.NEVER)
         log, partitions = Connection(installation.network, None), installation.setup.partitions
