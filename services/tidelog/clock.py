@@ -42,6 +42,7 @@ class PartitionClock:
 
     def continue_from(self, last: Instant) -> None:
         """Start at the time of the partition's last decision, if that is later than the host's time."""
+        self()  # otherwise the next reading would add the duration of the takeover to `last`
         self._halves = max(self._halves, 2 * last)
 
     def __call__(self) -> Instant:
