@@ -11,6 +11,7 @@ import time
 from functools import partial
 from itertools import count, islice, takewhile
 from multiprocessing import get_context
+from pathlib import Path
 
 import msgspec
 from tests.simulation.coverage import Coverage
@@ -27,8 +28,10 @@ _SEEDS_AT_ONCE = 200
 
 def _plan(text):
     try:
-        return msgspec.json.decode(text, type=Plan)
-    except msgspec.DecodeError as error:
+        return msgspec.json.decode(
+            text if text.lstrip().startswith("{") else Path(text).read_text(), type=Plan
+        )
+    except (msgspec.DecodeError, OSError) as error:
         raise argparse.ArgumentTypeError(f"this is no plan: {error}") from None
 
 
@@ -43,7 +46,7 @@ def _arguments():
     parser.add_argument("--size", type=int, default=1, help="make each run so many times as long")
     parser.add_argument("--keep-going", action="store_true", help="name all failing seeds, and shrink none")
     parser.add_argument("--sabotage", choices=SABOTAGES, help="put a defect into the product")
-    parser.add_argument("--plan", type=_plan, help="repeat one run: its JSON")
+    parser.add_argument("--plan", type=_plan, help="repeat one run: its JSON, or a file with that")
     parser.add_argument("--trace", action="store_true", help="print the records and log messages of each run")
     arguments = parser.parse_args()
     for name in ("seeds", "seconds", "processes", "size"):
@@ -84,8 +87,11 @@ def _search(arguments):
             print(f"Seed {seed} breaks {_described(result.violation)}", flush=True)
             if not arguments.keep_going:
                 break
-    print(f"\n{coverage}", flush=True)
-    if failed is not None and not arguments.keep_going:
+        if (seed - first + 1) % _SEEDS_AT_ONCE == 0:
+            print(f"{seed - first + 1:,} seeds have run.", file=sys.stderr)
+    if failed is None or arguments.keep_going:
+        print(f"\n{coverage}")
+    else:
         whole = plan_of(failed, arguments.size)
         plan = shrink(whole, arguments.sabotage)
         print(f"\nShrunk from {len(whole.steps)} steps to {len(plan.steps)}, it breaks", end=" ")

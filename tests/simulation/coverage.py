@@ -53,7 +53,7 @@ class Coverage:
         paragraphs.append(f"Did NOT occur: {', '.join(self.missing) or 'nothing'}.")
         cpu = totals["cpu"] / max(totals["runs"], 1)
         paragraphs.append(
-            f"{totals['runs']} seeds, {totals['failed']} failed, {totals['takeovers']} takeovers checked."
+            f"Seeds: {totals['runs']}. Failed: {totals['failed']}. Takeovers checked: {totals['takeovers']}."
             f" {totals['days']:.1f} simulated days, of which all processes were suspended for"
             f" {totals['suspended']:.1f}. {cpu:.3f} s of CPU for each seed."
         )
