@@ -210,7 +210,9 @@ def test_paging(running: Installation) -> None:
     assert [job["job_id"] for job in running.json(*search)["jobs"]] == ["pages/1"]
     assert running.run(*search).stdout.count("pages/") == 1
     assert "cannot search archived jobs" in running.run(*search, "--archived").stderr
-    assert "at most 5 words" in running.run("jobs", "--arguments", "a b c d e f").stderr
+    too_long = running.run("jobs", "--arguments", "a b c d e f")
+    assert (too_long.exit_code, "--arguments: a search has at most 5 words" in too_long.stderr) == (2, True)
+    assert "without spaces" in running.run(*arguments, "--arguments", "n = 1").stderr
     assert "limit is 0" in running.run(*search, "--limit", "0").stderr
 
 

@@ -14,9 +14,9 @@ from tests.cli.running import Installation
 from tests.conformance.cluster import append, fold, read_to_end, record
 from tests.releases.stored import Release
 
-from tidelog.log.port import LogUnavailable
+from tidelog.cli.exits import exit_code
+from tidelog.log.port import LogUnavailable, OldReleaseRuns
 from tidelog.log.postgres.log import PostgresLog
-from tidelog.log.postgres.upgrade import OldReleaseRuns
 from tidelog.log.topics import Topics
 
 TOPICS = Topics()
@@ -87,8 +87,9 @@ def test_blocks_are_written_only_once_the_old_release_is_gone(old, postgres_dsn,
 
     for statement in (OLD_READ, OLD_HEARTBEAT):
         old.execute(LONG_AGO, [0])
-        with pytest.raises(OldReleaseRuns, match="Upgrade all roles and applications"):
+        with pytest.raises(OldReleaseRuns, match="Upgrade all roles and applications") as raised:
             asyncio.run(finalize_beside(postgres_dsn, partial(old.execute, statement)))
+        assert exit_code(raised.value) == 1  # not 3, which says that trying again may help
 
     old.execute(LONG_AGO, [60_000])
     health, text = doctor()

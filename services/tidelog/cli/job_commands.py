@@ -211,6 +211,7 @@ async def jobs(
 
     Archived jobs are sorted by the time when they were purged.
     """
+    from tidelog.client.invalid import InvalidCommand
     from tidelog.client.job_query import read_filters
     from tidelog.client.payload_search import payload_test
     from tidelog.views import archived_job_view
@@ -224,7 +225,11 @@ async def jobs(
     )
     if arguments and archived:
         raise UsageError("--arguments cannot search archived jobs.")
-    filters, test = read_filters(**given), payload_test(arguments) if arguments else None
+    filters = read_filters(**given)
+    try:
+        test = payload_test(arguments) if arguments else None
+    except InvalidCommand as error:
+        raise UsageError(f"--{error.field}: {error.message}.") from None
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, filters.queue)
         if archived:
@@ -250,6 +255,10 @@ async def jobs(
     print_table((*_COLUMNS, *["purged"] * archived), rows, right=("attempt",))
     if next_page is not None:
         print_message(f"There may be more jobs. To show them, repeat the command with --after {next_page}")
+    elif arguments and not rows and after is None:
+        print_message(
+            "No job has all these words. Write NAME=VALUE without spaces. Encrypted jobs are not searched."
+        )
 
 
 def _row(job: JobRecord | JobSummary, cause: str | None) -> list[str]:

@@ -115,7 +115,7 @@ class Key:
         except self._invalid_tag:
             raise Undecryptable(
                 f"its {place.field} does not match {envelope.key_name}: it was encrypted with another key "
-                "of that name, for another queue or job type, or it was changed"
+                "of that name, it was changed, or it was copied from elsewhere"
             ) from None
 
     def capacity(self, envelope_bytes: int) -> int:

@@ -86,6 +86,10 @@ class UnknownTopic(LogError):
     """The topic or partition does not exist. `tidelog init` creates missing topics."""
 
 
+class OldReleaseRuns(LogError):
+    """An upgrade cannot be finalized, because a process of the earlier release uses the log."""
+
+
 class TopicMismatch(LogError):
     """A topic exists with another partition count or cleanup policy."""
 
@@ -471,7 +475,7 @@ class Log(ABC):
     async def finalize_upgrade(self) -> bool:
         """Store records in a format that the earlier release cannot read, and refuse its processes.
 
-        Returns False if there is nothing to do. Raises `LogError` if such a process is using the log.
+        Returns False if there is nothing to do. Raises `OldReleaseRuns` if such a process is using the log.
         """
         return False
 

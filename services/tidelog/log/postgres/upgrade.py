@@ -9,7 +9,7 @@ import asyncio
 import time
 from typing import Final, NamedTuple
 
-from tidelog.log.port import LogError, LogUnavailable
+from tidelog.log.port import LogUnavailable, OldReleaseRuns
 from tidelog.log.postgres.session import Session
 
 _QUIET_SECONDS: Final = 12.0
@@ -22,10 +22,6 @@ SELECT EXISTS (SELECT FROM tidelog_log.schema_version WHERE version >= 12), seen
     tidelog_log.now_ms() - seen_at
 FROM pg_sequence_last_value(to_regclass('tidelog_log.old_release_seen_at')) seen_at
 """
-
-
-class OldReleaseRuns(LogError):
-    """An upgrade cannot be finalized, because a process of the earlier release uses the log."""
 
 
 class UpgradeStatus(NamedTuple):
