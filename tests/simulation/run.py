@@ -74,6 +74,7 @@ class _Run(logging.Handler):
         self._projections = [Projection() for _ in self._ledger.folds]
         self._real_take_over = processor.take_over
         self._takeovers = 0
+        self._owners = {}
         installation.network.on_commit = self._on_commit
 
     def run(self):
@@ -175,12 +176,13 @@ class _Run(logging.Handler):
                 yield f"partition {partition}: {error}"
 
     def _current_states(self):
-        """The states in the engines that are up to date, by partition."""
+        """The owners' states that are up to date, by partition. A fenced engine may have decided as much."""
         return {
             state.partition: state
             for engine in self._installation.engines.values()
             for state in engine.states
-            if state.sequence == self._ledger.folds[state.partition].checker.sequence
+            if state is self._owners.get(state.partition)
+            and state.sequence == self._ledger.folds[state.partition].checker.sequence
         }
 
     async def _check_the_end(self):
@@ -204,6 +206,7 @@ class _Run(logging.Handler):
         term = await self._real_take_over(*args, **kwargs)
         if self._installation.network.store.is_newest(term.writer.fence):  # or it can never commit
             self._takeovers += 1
+            self._owners[term.state.partition] = term.state
             self._note(f"has taken over partition {term.state.partition} at {term.positions}")
             self._check_state(term.state)
         return term

@@ -24,7 +24,7 @@ from tidelog_events.commands import COMMANDS_BY_TYPE
 SEEDS = range(50)
 ROOT = Path(__file__).parents[2]
 PLANS = sorted(Path(__file__).with_name("plans").glob("*.json"))
-"""Shrunk runs that once found a defect, each named after it."""
+"""Shrunk runs that once found a defect of the product or of a check, each named after it."""
 
 
 @contextmanager
