@@ -131,6 +131,7 @@ def expect_updates(page: Page) -> None:
 
 
 @pytest.mark.timeout(400)  # on a busy machine; a quiet one needs half a minute
+@pytest.mark.long
 def test_every_page_is_accessible_fits_on_screens_and_reports_no_error(page: Page) -> None:
     pages = dict(PAGES)
     page.add_init_script(AXE_SCRIPT)
