@@ -225,14 +225,15 @@ def test_rows_stay_where_they_are_while_somebody_reads_them(page: Page) -> None:
     page.goto("/jobs?tab=ended&queue=images")  # a job that is due later would stay the first one
     rows = page.locator("tbody tr")
     read_ids = "rows => rows.map(row => row.id)"
-    before = rows.evaluate_all(read_ids)
-    rows.nth(30).get_by_role("checkbox").check()
+    ticked = page.locator(f"[id='{rows.nth(30).get_attribute('id')}']").get_by_role("checkbox")
+    ticked.check()
+    before = rows.evaluate_all(read_ids)  # until the tick, new rows may come
     position = page.evaluate("scrollY")
     new = page.locator("#waiting")
     expect(new).to_have_text(re.compile(r"^\d+ new jobs?$"), timeout=30_000)
     assert rows.evaluate_all(read_ids) == before
     assert page.evaluate("scrollY") == position > 0
-    expect(rows.nth(30).get_by_role("checkbox")).to_be_checked()
+    expect(ticked).to_be_checked()
     new.click()
     expect(new).to_be_hidden()
     expect(rows.first).not_to_have_attribute("id", before[0])
