@@ -233,7 +233,7 @@ class Steps:
             return expected.decode(step.value)
         except UnfitValue as error:
             reason = error if self._cipher is None else "does not fit its type"  # a validator may quote it
-            self._end_with(StepChanged(f"the recorded value of {name!r} {reason}"))
+            self.end_with(StepChanged(f"the recorded value of {name!r} {reason}"))
 
     # Waits
 
@@ -267,7 +267,7 @@ class Steps:
         with self._lock:
             self._use(name, what)
             if name not in self._stored:
-                self._end_with(Waiting(WaitSpec(kind=kind, name=name), end))
+                self.end_with(Waiting(WaitSpec(kind=kind, name=name), end))
 
     async def _leave(self, waiting: Waiting) -> NoReturn:
         """Raise a wait once the running steps have ended. Before that, a `TaskGroup` would cancel them."""
@@ -346,9 +346,9 @@ class Steps:
         self._refuse(f"The step {name!r} cannot be stored: {reason}. {FEWER_STEPS}")
 
     def _refuse(self, message: str) -> NoReturn:
-        self._end_with(InvalidStep(message))
+        self.end_with(InvalidStep(message))
 
-    def _end_with(self, ending: BaseException) -> NoReturn:
+    def end_with(self, ending: BaseException) -> NoReturn:
         """The first ending counts, except that an error of a running step replaces a wait."""
         if self._ending is None or isinstance(self._ending, Waiting):
             self._ending = ending
