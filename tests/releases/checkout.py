@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-_EXTRAS = {"embedded", "faust", "jwt", "kafka", "mcp", "otel", "webhook"}
+_EXTRAS = {"django", "embedded", "encryption", "faust", "jwt", "kafka", "mcp", "otel", "webhook"}
 
 
 def install(commit: str) -> Path:

@@ -139,7 +139,7 @@ def enqueue_for_later(site: Site) -> None:
     site.run("new", "enqueue", "echo", "--queue", "later", "--delay", "3600", "--timeout", str(SECONDS))
 
 
-def upgrade_one_at_a_time(site: Site, old: dict[str, Process]) -> None:
+def upgrade_one_at_a_time(site: Site, old: dict[str, Process], *, needs_finalizing: bool) -> None:
     site.run("new", "init")
     site.keep_working("init")
     for role in ("projector", "engine", "worker", "observer", "client"):
@@ -154,11 +154,11 @@ def upgrade_one_at_a_time(site: Site, old: dict[str, Process]) -> None:
         site.keep_working(f"the old {role} has stopped")
         if role == "projector":
             enqueue_for_later(site)
-        if role == "observer" and site.is_on_postgres:
+        if role == "observer" and needs_finalizing:
             site.expect_refusal("new", "init", "--finalize", saying="0.2.0 is using the log")
     site.run("new", "init", "--finalize")
     site.keep_working("the upgrade is finalized")
-    if site.is_on_postgres:
+    if needs_finalizing:
         for arguments in (["engine"], ["worker", APP], ["observe", APP], ["enqueue", "echo"]):
             site.expect_refusal("old", *arguments, saying="Upgrade")
         site.keep_working("an old engine, worker, observer and client were refused")
@@ -232,7 +232,12 @@ def upgrade(release: Release, server: str, kafka: str | None, folder: Path) -> i
         site.run("old", "init")
         old = {role: site.start("old", role) for role in ROLES if role != "producer"}
         site.keep_working(f"{release} runs")
-        (upgrade_from_0_1_0 if release.version == "0.1.0" else upgrade_one_at_a_time)(site, old)
+        if release.version == "0.1.0":
+            upgrade_from_0_1_0(site, old)
+        else:
+            upgrade_one_at_a_time(
+                site, old, needs_finalizing=site.is_on_postgres and release.version == "0.2.0"
+            )
         return audit(site, dsn)
     finally:
         site.kill_all()

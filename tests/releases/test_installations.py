@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 import asyncpg
 import pytest
 from tests.cli.running import Installation, wait_until
+from tests.releases import vault
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES
 
 from tidelog import App, Duplicate, Settings
@@ -30,7 +31,8 @@ async def installation(release, postgres_dsn, tmp_path, monkeypatch):
     if release.has("stores.json.gz"):
         async with await open_log(postgres_dsn) as log:
             release.restore_stores(log.address, tmp_path)
-    shutil.copy(FOLDER / "shop.py", tmp_path)
+    for application in ("shop.py", "vault.py"):
+        shutil.copy(FOLDER / application, tmp_path)
     monkeypatch.chdir(tmp_path)
     return Installation(tmp_path, KEEP_EVERYTHING).having(postgres=postgres_dsn)
 
@@ -132,7 +134,8 @@ def test_a_stored_installation_opens_whole_and_its_waiting_jobs_run_once(release
     assert_reads_as_stored(installation, stored)
     assert set(throughput) <= set(asyncio.run(query(postgres_dsn, THROUGHPUT)))
 
-    waiting = [job_id for job_id, job in jobs.items() if not job["terminal_at"]] + stored["undecided"]
+    waiting = [job_id for job_id, job in jobs.items() if not job["terminal_at"] and job["queue"] != "vault"]
+    waiting += stored["undecided"]
     started = datetime.now(UTC)
     with installation.start(
         "up", "shop:app", "--no-monitor", "--queues", "orders,billing,mail,reports"
@@ -154,3 +157,30 @@ def test_a_stored_installation_opens_whole_and_its_waiting_jobs_run_once(release
     for job_id, job in jobs.items():
         if job["terminal_at"]:
             assert_contains(installation.job(job_id), job, job_id)
+
+
+@pytest.mark.parametrize("release", RELEASES[2:], ids=str)
+def test_stored_jobs_with_steps_waits_and_data_keys_finish(installation, postgres_dsn):
+    async def finish():
+        async with App(Settings(postgres=postgres_dsn), encryption=vault.app.encryption).client() as client:
+            for key in ("sleeping", "side-by-side", "snoozing"):
+                await client.reschedule(f"vault/{key}", timeout=60)
+            await client.signal_job("vault/unapproved", "late", "cy")
+            keys = ("ann", "sleeping", "in-line", "unapproved", "side-by-side", "snoozing")
+            return {key: (await client.wait(f"vault/{key}", 60)).output_value for key in keys}
+
+    assert installation.run("init").exit_code == 0
+    with installation.start("up", "vault:app", "--no-monitor") as process:
+        process.expect("Tidelog is up")
+        outputs = asyncio.run(finish())
+        process.stop()
+
+    assert outputs == {
+        "ann": "hello ann",
+        "sleeping": "ann paid 39.98",
+        "in-line": "hello again",
+        "unapproved": "approved by cy",
+        "side-by-side": "reminded",
+        "snoozing": {"page": 7},
+    }
+    assert lines(installation.folder / "steps.txt") == {"vault/sleeping:second": 1}

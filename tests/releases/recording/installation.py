@@ -113,6 +113,32 @@ async def use_what_came_with_0_2_0(client):
     await client.wait(fetch, SECONDS)
 
 
+async def use_what_came_with_0_3_0():
+    """Jobs in each kind of wait, with data keys. No worker of `shop` serves their queue."""
+    from tests.releases import vault
+
+    with running("worker", "tests.releases.vault:app"):
+        async with vault.app.client() as client:
+            await client.set_fairness("vault", True)
+            for name in ("ann", "bob"):
+                job_id = await client.enqueue(vault.greet.job(name), key=name, data_key=f"user-{name}")
+                await client.wait(job_id, SECONDS)
+            await client.erase("user-bob")
+            ann = {"data_key": "user-ann", "order_key": "ann", "concurrency_key": "ann"}
+            await client.enqueue(vault.renew.job("ann"), key="sleeping", **ann)
+            await client.enqueue(vault.greet.job("again"), key="in-line", deadline=FAR_FUTURE, **ann)
+            await client.enqueue(vault.approve.job(), key="unapproved", data_key="user-cy")
+            await client.enqueue(vault.remind.job(), key="side-by-side")
+            await client.enqueue(vault.export.job(), key="snoozing")
+
+            async def all_wait():
+                keys = ("sleeping", "unapproved", "side-by-side", "snoozing")
+                waits = [(await client.get(f"vault/{key}")).wait for key in keys]
+                return all(waits) and waits[1].name == "late"
+
+            await until(all_wait)
+
+
 async def let_a_job_expire():
     """Since 0.2.0, its key stays taken."""
     with running("engine", TIDELOG_RETENTION_CANCELLED="1s"):
@@ -165,6 +191,8 @@ async def build(dsn):
         async with app.client() as client:
             await client.enqueue(echo.job(text="ready"), queue="mail", key="ready", timeout=SECONDS)
             await end_jobs(client)
+            if hasattr(tidelog, "Snooze"):
+                await use_what_came_with_0_3_0()
             with running("observe", APP):
                 await until(observer_has_caught_up)
             unseen = await client.enqueue(quote.job(parent="billing/paid"), key="unobserved")

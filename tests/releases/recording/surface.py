@@ -236,6 +236,18 @@ purge orders/child
 cancel --queue orders --state Scheduled --dry-run
 outbox
 """
+_QUESTIONS_SINCE_0_3_0 = """
+signal-job orders/later approval --payload 7
+steps orders/later
+check shop:app
+what-if --queue orders --limit 2
+rerun billing/declined
+skip billing/declined
+fair mail on
+pause-schedule orders/every-minute
+resume-schedule orders/every-minute
+erase user-42
+"""
 
 
 def documents():
@@ -251,6 +263,8 @@ def documents():
         if hasattr(tidelog, "Workflow"):
             asyncio.run(_start_batch_and_workflow())
             questions += _QUESTIONS_SINCE_0_2_0
+        if hasattr(tidelog, "Snooze"):
+            questions += _QUESTIONS_SINCE_0_3_0
         for line in filter(None, questions.splitlines()):
             surface.setdefault(f"json tidelog {line}", set()).update(_json_fields(_run(line)))
     return {subject: sorted(fields) for subject, fields in surface.items()}
