@@ -9,8 +9,9 @@ from typing import Final
 from bench.figures import Figure, MeasureFailed
 from tidelog import NewJob
 from tidelog.client.encrypting import encrypted_jobs
-from tidelog.encryption import Encryption, Keys, MemoryKeyStore
+from tidelog.encryption import Encryption, Keys
 from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.data_keys import MemoryDataKeys
 from tidelog.encryption.envelope import Envelope, Place
 
 _FIGURES: Final = {
@@ -21,7 +22,7 @@ _FIGURES: Final = {
 
 async def encryption(jobs: int) -> dict[Figure, float]:
     """Encrypt payloads as `enqueue_many` does, and decrypt each as a worker does."""
-    cipher = Cipher(Encryption(Keys({"bench": os.urandom(32)})), MemoryKeyStore())
+    cipher = Cipher(Encryption(Keys({"bench": os.urandom(32)})), MemoryDataKeys())
     values = {}
     for data_key, figure in _FIGURES.items():
         job = NewJob("noop", {"text": "x" * 1_013}, data_key=data_key)

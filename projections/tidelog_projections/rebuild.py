@@ -222,9 +222,11 @@ class Rebuild:
         await connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_SECONDS}s'")
         await connection.execute("SELECT pg_advisory_xact_lock($1)", SWAP_LOCK)
         await keep_archive(connection, SCHEMA, NEW_SCHEMA)
-        for table in ("used_links", "idempotency_keys", "data_keys"):  # the log does not have them
+        for table in ("used_links", "idempotency_keys", "data_keys", "erasures"):  # not in the log
             if await connection.fetchval(f"SELECT to_regclass('{SCHEMA}.{table}') IS NOT NULL"):
                 await connection.execute(f"DROP TABLE {NEW_SCHEMA}.{table}")
+                if table == "data_keys":  # its trigger needs the old function
+                    await connection.execute(f"DROP FUNCTION {NEW_SCHEMA}.merge_data_key")
         await connection.execute(_COPY_GRANTS)
         created = await connection.fetch(_CREATED, NEW_SCHEMA)
         replaced = {name for _, names in created for name in names}

@@ -151,7 +151,7 @@ class App:
             queue=queue,
             retry=retry,
             timeout=timeout,
-            is_encrypted=self.encryption is not None,
+            encryption=self.encryption,
             register=self.registry.add,
         )
 

@@ -100,8 +100,8 @@ def enqueue(
         job: what `handler.job(...)` returned, a `NewJob`, or a wire name if the handler lives elsewhere.
         payload: any JSON value. Only with a wire name.
         prefix: `TIDELOG_PREFIX`. Only needed if several installations use the database.
-        encryption: `app.encryption`. Without it the payload is plain. A data key is created outside of the
-            transaction, on a connection of its own.
+        encryption: `app.encryption`, which is the default for what `handler.job(...)` returned. Without it
+            the payload is plain. A data key is created outside of the transaction, on its own connection.
         options: those of `NewJob`, as for `client.enqueue`.
 
     Raises:
@@ -110,7 +110,8 @@ def enqueue(
         ValueError: the options contradict each other, or a time has no time zone.
     """
     new = new_job(job, payload, options)
-    if encryption is not None or new.needs_encryption:
+    encryption = encryption or getattr(job, "encryption", None)
+    if not new.is_encrypted and (encryption is not None or new.needs_encryption):
         is_async = hasattr(connection, "fetchval") or iscoroutinefunction(
             getattr(connection, "execute", None)
         )

@@ -49,6 +49,11 @@ async def fail(ctx: JobContext, name: str) -> None:
     raise LookupError(f"no address of {{name}}")
 
 
+@app.job("refund")
+async def refund(ctx: JobContext) -> object:
+    return await ctx.wait_for("account", timeout=600)
+
+
 @app.observer("watch", states=["DeadLettered"], start="beginning", retry=Retry(max_attempts=1))
 async def watch(ctx: ObserverContext) -> None:
     name = (await ctx.job()).payload_value["name"]
@@ -57,6 +62,7 @@ async def watch(ctx: ObserverContext) -> None:
     raise ValueError(name)
 
 
+wrong = App(encryption=Encryption(Keys({{"2026-12": {KEY!r}, "other": bytes(32)}}, current="other")))
 app.schedule("default/yearly", "@yearly", export.job("{KEPT}"))
 """
 
@@ -92,22 +98,60 @@ def store_of(folder):
     return b"\n".join(found)
 
 
-async def data_keys(dsn):
+async def key_rows(dsn):
     connection = await asyncpg.connect(dsn)
     try:
-        rows = await connection.fetch("SELECT name, wrapped FROM tidelog.data_keys")
+        return [tuple(row) for row in await connection.fetch("SELECT name, wrapped FROM tidelog.data_keys")]
     finally:
         await connection.close()
+
+
+async def data_keys(dsn):
+    rows = await key_rows(dsn)
     return {name: contract.decrypt(KEY, wrapped, f"data_key:{name}") for name, wrapped in rows}, rows
 
 
-async def page_of(settings, job_id, scopes, encryption):
+async def page_of(settings, job_id, scopes, encryption, signal=None):
     monitor = monitor_app(settings, authorize=lambda _: Access.of("ann", scopes), encryption=encryption)
     async with (
         monitor.router.lifespan_context(monitor),
         httpx.AsyncClient(transport=httpx.ASGITransport(monitor), base_url="http://127.0.0.1") as browser,
     ):
-        return (await browser.get(f"/jobs/{job_id}")).raise_for_status().text
+        page = (await browser.get(f"/jobs/{job_id}")).raise_for_status().text
+        if signal is not None:
+            form = signal | {"csrf": re.search(r'name="csrf" value="([^"]+)"', page)[1]}
+            await browser.post("/actions/signal_job", data=form, headers={"Sec-Fetch-Site": "same-origin"})
+        return page
+
+
+def send_payloads(api, client, settings, encryption):
+    """Through a form and the API of a monitor that has the keys."""
+    waiting = client.enqueue("refund", key="refund", data_key="user-1")
+    wait_until(lambda: client.get(waiting).wait)
+    pages = [asyncio.run(page_of(settings, waiting, "all", keys)) for keys in (encryption, None)]
+    assert ['name="payload"' in page for page in pages] == [True, False]
+    form = {"job_id": waiting, "name": "account", "payload": f'"{ERASED}"'}
+    asyncio.run(page_of(settings, waiting, "all", encryption, signal=form))
+    assert client.wait(waiting).output_value == ERASED
+
+    job, gated = {"wire_name": "export", "payload": {"name": KEPT}, "queue": "idle"}, "idle/gated"
+    client.enqueue("refund", queue="default", key="gated", signal=Signal("later"))
+    for response in (
+        api.post("/api/v1/jobs", json=job | {"job_id": gated}),
+        api.post("/api/v1/jobs", json=[job]),
+        api.post("/api/v1/jobs", json={"wire_name": "foreign", "payload": CONTROL, "job_id": "idle/foreign"}),
+        api.put(
+            "/api/v1/schedules/idle/a", json={"cron": "0 0 1 1 *", "wire_name": "export", "payload": KEPT}
+        ),
+        api.post("/api/v1/queues/default/signal", json={"key": "later", "payload": KEPT}),
+    ):
+        assert response.is_success, response.text
+    wait_until(lambda: client.get("default/gated").signal.payload == f'"{KEPT}"'.encode())
+    assert (client.get(gated).payload_value, client.schedule("idle/a").payload_value) == (
+        {"name": KEPT},
+        KEPT,
+    )
+    assert CONTROL in api.get("/api/v1/jobs/idle/foreign/payload").text
 
 
 def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
@@ -144,6 +188,8 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
             with psycopg.connect(postgres_dsn) as connection:
                 outbox.enqueue(connection, "export", key="outbox", encryption=encryption, **ann)
             asyncio.run(enqueue_bob())
+            with closing(App(settings, encryption=Encryption(Keys({"other": KEY}))).sync_client()) as other:
+                other.enqueue("export", key="other", delay=3_600)
             for key in ("ann", "control", "outbox", "bob"):
                 assert client.wait(f"default/{key}.failed").terminal_cause == "LookupError"
             assert client.get("default/ann").output_value == f"exported {ERASED} for {ERASED}"
@@ -153,7 +199,9 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
             assert f"{ERASED} LookupError: no address of {ERASED}" in watched.read_text()
 
             failed, message = "default/ann.failed", f"no address of {ERASED}"
-            token = run("monitor", "token", "bot", "--scopes", "view sensitive erase rerun").stdout.strip()
+            token = run(
+                "monitor", "token", "bot", "--scopes", "view sensitive erase rerun enqueue schedules"
+            ).stdout.strip()
             viewer = run("monitor", "token", "viewer", "--scopes", "view cancel erase:x").stdout.strip()
             with httpx.Client(base_url=address, headers={"Authorization": f"Bearer {token}"}) as api:
                 page = api.get(f"/jobs/{failed}").text
@@ -165,6 +213,10 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
                 assert message in run("job", failed, "--app", "vault:app").stdout
                 assert "--app" in run("job", failed).output
                 assert f"found {ERASED}" in run("steps", failed, "--app", "vault:app").stdout
+
+                send_payloads(api, client, settings, encryption)
+                unproved = run("rewrap", "vault:wrong")  # only jobs and schedules have the key `other`
+                assert "does not decrypt the payload of default/other" in unproved.stderr
 
                 client.enqueue("export", {"name": "x"}, data_key="user/3", delay=3_600)
                 erase = {"url": "/api/v1/erase", "params": {"data_key": "user/3"}}
@@ -179,6 +231,13 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
                 )
                 assert [run("erase", "user-1").exit_code for _ in range(2)] == [0, 1]
                 assert ERASED not in api.get(f"/jobs/{failed}").text
+                assert "'user-1' was erased" in run("job", failed, "--app", "vault:app").stderr
+                assert client.steps("default/refund")[0].value["data_key"] == "user-1"
+                late = api.post("/api/v1/jobs/default/later/signal", json={"name": "a", "payload": ERASED})
+                assert (late.status_code, "was erased" in late.text) == (409, True)
+                entries = api.get("/api/v1/audit", params={"target": "data_key:user/3"}).json()["entries"]
+                assert {(each["action"], each["actor"][:3]) for each in entries} == {("erase", "bot")}
+                assert "data_key:user-1" in api.get("/audit").text
                 for refusal in (
                     run("rerun", "default/outbox", "--app", "vault:app").stderr,
                     run("rerun", "default/outbox").stderr,
@@ -200,6 +259,7 @@ def test_after_erase_nothing_that_is_stored_has_the_data_or_can_be_decrypted(
     assert ("Error: LookupError" in said, "Error: ValueError" in said, ERASED in said) == (True, True, False)
 
     assert run("rebuild").exit_code == 0
+    assert "data_key:user-1" in asyncio.run(page_of(settings, "../audit", "view", None))
     with closing(app.sync_client()) as client:
         assert client.get("default/bob").output_value == f"exported {KEPT}"
     assert asyncio.run(data_keys(postgres_dsn))[0] == {"user-2": keys["user-2"]}
@@ -242,6 +302,7 @@ def test_after_a_rewrap_the_data_keys_need_only_the_new_key(tmp_path, postgres_d
         "from tidelog import App\nfrom tidelog.encryption import Encryption, Keys, MemoryKeyStore\n"
         f"keys = Keys({{'old': {KEY!r}, 'new': {new!r}}}, current='new')\n"
         "app, plain = App(encryption=Encryption(keys)), App()\n"
+        f"wrong = App(encryption=Encryption(Keys({{'old': {KEY!r}, 'new': {KEY!r}}}, current='new')))\n"
         "kms = App(encryption=Encryption(keys, store=MemoryKeyStore()))\n"
     )
 
@@ -254,11 +315,18 @@ def test_after_a_rewrap_the_data_keys_need_only_the_new_key(tmp_path, postgres_d
     names = [f"user-{number}" for number in range(1_001)]
     before = asyncio.run(ids(names, old=KEY))
     asyncio.run(ids(["stray"], lost=KEY))
+    stored = asyncio.run(key_rows(postgres_dsn))
+    unproved = installation.run("rewrap", "rotated:app")
+    assert (unproved.exit_code, "is encrypted with key new yet" in unproved.stderr) == (1, True)
+    asyncio.run(ids(["zz"], new=new))
+    wrong = installation.run("rewrap", "rotated:wrong")
+    assert (wrong.exit_code, "does not decrypt the data key 'zz'" in wrong.stderr) == (1, True)
+    assert set(stored) < set(asyncio.run(key_rows(postgres_dsn)))
     replace = table.replace
 
     async def erase_meanwhile(connection, changes):
         if changes[0][0] == "user-0":
-            await table.delete(connection, "user-0")
+            await table.erase(connection, "user-0", None, lambda _: None)
             await ids(["user-0"], new=new)
         return await replace(connection, changes)
 
@@ -271,7 +339,7 @@ def test_after_a_rewrap_the_data_keys_need_only_the_new_key(tmp_path, postgres_d
 
     assert installation.run("erase", "stray").exit_code == 0
     again = installation.json("rewrap", "rotated:app")
-    assert again == {"key": "new", "rewrapped": 0, "unchanged": 1_001, "failed": 0, "error": None}
+    assert again == {"key": "new", "rewrapped": 0, "unchanged": 1_002, "failed": 0, "error": None}
     for name, advice in (("plain", "has no encryption"), ("kms", "Keys.rewrap")):
         refused = installation.run("rewrap", f"rotated:{name}")
         assert (refused.exit_code, advice in refused.stderr) == (2, True)

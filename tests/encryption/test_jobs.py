@@ -60,15 +60,20 @@ def log_of(h):
 
 
 async def enqueue_as_is(h, wire_name, job_id, payload):
-    """As SQL, the command line and HTTP do."""
+    """As SQL and the command line do."""
     command = check_command(Enqueue, wire_name=wire_name, job_id=job_id, payload=payload)
-    assert (await h.client.execute(command)).result == "Ok"
+    assert (await h.client._dispatcher.execute(command, "enqueue", 10)).result == "Ok"  # noqa: SLF001
     return job_id
 
 
 async def test_no_way_to_create_a_job_leaves_its_values_in_the_log():
     app, payload, seen = shop(), {"name": NAME}, []
     app.schedule("default/hourly", "@hourly", "greet", payload)
+
+    def built(key):
+        return check_command(
+            Enqueue, wire_name="greet", job_id=f"default/{key}", payload=payload, command_id=key
+        )
 
     @app.job("spread")
     def spread(ctx: JobContext, parent: str) -> None:
@@ -94,6 +99,8 @@ async def test_no_way_to_create_a_job_leaves_its_values_in_the_log():
             *await h.send_many([NewJob("greet", payload)]),
             workflow.add("step", "greet", payload),
             await h.trigger_schedule("default/hourly"),
+            (await h.client.execute(built("one"))).job_id,
+            *(reply.job_id for reply in await h.client.execute_enqueues([built("many")])),
         ]
         await h.start_workflow(workflow)
         async with h.client.batch("sum") as batch:
@@ -108,7 +115,7 @@ async def test_no_way_to_create_a_job_leaves_its_values_in_the_log():
             assert (record.payload_value, record.output_value) == (payload, f"hello {NAME}")
         assert (await h.client.wait("default/followed")).output_value == f"hello hello {NAME}"
         h.assert_output(batch.job_id, [f"hello {NAME}"])
-        assert len(h.assert_enqueued("greet", payload=payload)) == 9
+        assert len(h.assert_enqueued("greet", payload=payload)) == 11
         both = f"hello {NAME} and Al {MARK}"
         assert json.loads(h.assert_output(waiting, both).signal.payload) == f" and Al {MARK}"
         assert seen == [(payload, payload), (f" and Al {MARK}", payload), (both, payload)]

@@ -21,10 +21,7 @@ EXPIRY = datetime(2026, 1, 1, tzinfo=UTC)
 
 def new_context() -> JobContext:
     grant = granted(JobId("q/1"), 7, lease_expiry=from_datetime(EXPIRY))
-    client, sync_client = Harness(App()).client, App().sync_client()
-    return JobContext(
-        grant, client=client, sync_client=sync_client, new_follow_up=new_follow_up, new_steps=None
-    )
+    return JobContext(grant, client=Harness(App()).client, new_follow_up=new_follow_up, new_steps=None)
 
 
 def test_tags_are_distinct_and_at_most_32() -> None:

@@ -1,4 +1,4 @@
-"""Who changed what: the table `audit` (contract section 10)."""
+"""Who changed what: the tables `audit` and `erasures` (contract section 10)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class AuditFilter:
     """Which entries to list. None: all.
 
     Attributes:
-        target: a job, queue or schedule.
+        target: a job, queue or schedule, or `data_key:` and the name of an erased key.
         bulk: the entries of one bulk action. The ids of its commands begin with this text.
     """
 
@@ -45,6 +45,7 @@ class AuditEntry:
     Attributes:
         action: its type.
         result: what it returned.
+        partition, sequence: its position in the log. -1 for `erase`, which the log does not have.
         detail: what it set a limit to. None for other commands.
         previous: the same of the command before. None if there was none.
     """
@@ -75,6 +76,13 @@ _PREVIOUS: Final = """CASE WHEN detail IS NOT NULL THEN (
     ORDER BY b.at DESC, b.partition DESC, b.sequence DESC LIMIT 1
 ) END AS previous"""
 _COLUMNS: Final = ", ".join([*(name for name in AuditEntry.__slots__ if name != "previous"), _PREVIOUS])
+_ENTRIES: Final = """(
+    SELECT at, actor, action, target, result, command_id, partition, sequence, detail FROM tidelog.audit
+    UNION ALL
+    SELECT erased_at, actor, 'erase', 'data_key:' || name, 'Erased',
+        NULL::text COLLATE "C", -1, -1::bigint, NULL::json
+    FROM tidelog.erasures
+)"""
 
 
 async def page(
@@ -102,7 +110,7 @@ async def page(
     where = f" WHERE {' AND '.join(conditions)}" if conditions else ""
     # One entry more than `limit` shows whether there is another page.
     rows = await connection.fetch(
-        f"SELECT {_COLUMNS} FROM tidelog.audit a{where}"  # noqa: S608  our own names
+        f"SELECT {_COLUMNS} FROM {_ENTRIES} a{where}"  # noqa: S608  our own names
         f" ORDER BY {order} DESC, partition DESC, sequence DESC LIMIT {limit + 1}",
         *arguments,
     )

@@ -1,21 +1,35 @@
-"""The table `data_keys`, which clients write. It is not derived from the log."""
+"""The tables `data_keys` and `erasures`, which clients write. They are not derived from the log.
+
+A name has one row, whose key encrypts. A merged backup may add earlier keys, which only decrypt: their rows
+have a line feed and a time after the name (`026_erasures.sql`).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
+_MERGE_LOCK: Final = 0x71DE_0020
+"""Advisory lock: the trigger holds it while a backup is merged."""
 # A key that a crash loses would take the data of its jobs with it, and an erased one must not come back.
 _DURABLY: Final = """
 SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'
 """
+# Names are printable, so only a suffix sorts before the space.
+_FIND: Final = """
+SELECT n.name, k.key_id, k.wrapped FROM unnest($1::text[]) n (name)
+JOIN tidelog.data_keys k ON k.name >= n.name AND k.name < n.name || ' '
+"""
+_DELETE: Final = (
+    "DELETE FROM tidelog.data_keys WHERE name >= $1 AND name < $1 || ' ' RETURNING key_id, wrapped"
+)
 # In order, so that two clients cannot wait for each other.
 _ADD: Final = """
-INSERT INTO tidelog.data_keys (name, wrapped)
-SELECT * FROM unnest($1::text[], $2::text[]) ORDER BY 1 ON CONFLICT (name) DO NOTHING
+INSERT INTO tidelog.data_keys (name, key_id, wrapped)
+SELECT * FROM unnest($1::text[], $2::text[], $3::text[]) ORDER BY 1 ON CONFLICT (name) DO NOTHING
 """
 # A key that was erased since it was read stays so, also if its name has a new one.
 _REPLACE: Final = """
@@ -23,37 +37,95 @@ UPDATE tidelog.data_keys k SET wrapped = c.after
 FROM unnest($1::text[], $2::text[], $3::text[]) c (name, before, after)
 WHERE k.name = c.name AND k.wrapped = c.before RETURNING 1
 """
+_MARK: Final = (
+    "INSERT INTO tidelog.erasures (name, actor, key_ids) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
+)
+_PAYLOADS: Final = """
+(SELECT schedule_id, queue, wire_name, payload::text FROM tidelog.schedules
+    WHERE starts_with(payload::text, $1) LIMIT $2)
+UNION ALL
+(SELECT job_id, queue, wire_name, payload::text FROM tidelog.jobs
+    WHERE starts_with(payload::text, $1) LIMIT $2)
+"""
+
+
+class StoredKey(NamedTuple):
+    """A wrapped data key. `key_id` is the `key` of its envelopes, or None if the store does not know it."""
+
+    key_id: str | None
+    wrapped: bytes
 
 
 async def get(connection: Connection, names: Sequence[str]) -> dict[str, bytes]:
-    """The wrapped keys with these names."""
+    """The wrapped keys that encrypt for these names."""
     rows = await connection.fetch("SELECT name, wrapped FROM tidelog.data_keys WHERE name = ANY($1)", names)
     return {name: wrapped.encode() for name, wrapped in rows}
 
 
-async def add(connection: Connection, keys: Mapping[str, bytes]) -> None:
+async def find(connection: Connection, names: Sequence[str]) -> dict[str, list[StoredKey]]:
+    """All keys with these names, including those of merged backups."""
+    found: dict[str, list[StoredKey]] = {}
+    for name, key_id, wrapped in await connection.fetch(_FIND, names):
+        found.setdefault(name, []).append(StoredKey(key_id, wrapped.encode()))
+    return found
+
+
+async def add(connection: Connection, keys: Mapping[str, StoredKey]) -> None:
     """Store the keys whose names have none."""
+    rows = [(name, key.key_id, key.wrapped.decode()) for name, key in keys.items()]
     async with connection.transaction(isolation="read_committed"):
         await connection.execute(_DURABLY)
-        await connection.execute(_ADD, list(keys), [wrapped.decode() for wrapped in keys.values()])
+        await connection.execute(_ADD, *zip(*rows, strict=True))
 
 
 async def page(connection: Connection, after: str, limit: int) -> list[tuple[str, bytes]]:
-    """The next names, with their wrapped keys."""
+    """The names of the next rows, with their wrapped keys."""
     query = "SELECT name, wrapped FROM tidelog.data_keys WHERE name > $1 ORDER BY name LIMIT $2"
     return [(name, wrapped.encode()) for name, wrapped in await connection.fetch(query, after, limit)]
 
 
+def key_name(row_name: str) -> str:
+    """The name of the data key in a row of `page`."""
+    return row_name.partition("\n")[0]
+
+
 async def replace(connection: Connection, changes: Sequence[tuple[str, bytes, bytes]]) -> int:
-    """For each name, replace one wrapping of its key by another. Returns how many still had the first."""
+    """For each row, replace one wrapping of its key by another. Returns how many still had the first."""
     rows = [(name, before.decode(), after.decode()) for name, before, after in changes]
     async with connection.transaction(isolation="read_committed"):
         await connection.execute(_DURABLY)
         return len(await connection.fetch(_REPLACE, *zip(*rows, strict=True)))
 
 
-async def delete(connection: Connection, name: str) -> bool:
-    """Delete a key. Returns whether there was one."""
+async def erase(
+    connection: Connection,
+    name: str,
+    actor: str | None,
+    ids_of: Callable[[list[StoredKey]], list[str] | None],
+) -> bool:
+    """Delete all keys of a name and leave a mark, in one transaction. Returns whether there was a key."""
     async with connection.transaction(isolation="read_committed"):
         await connection.execute(_DURABLY)
-        return bool(await connection.fetch("DELETE FROM tidelog.data_keys WHERE name = $1 RETURNING 1", name))
+        await connection.execute("SELECT pg_advisory_xact_lock_shared($1)", _MERGE_LOCK)
+        rows = await connection.fetch(_DELETE, name)
+        deleted = [StoredKey(key_id, wrapped.encode()) for key_id, wrapped in rows]
+        await connection.execute(_MARK, name, actor, ids_of(deleted))
+    return bool(deleted)
+
+
+async def mark(connection: Connection, name: str, actor: str | None, key_ids: list[str] | None) -> None:
+    """Leave the mark for a key that was deleted in another store."""
+    async with connection.transaction(isolation="read_committed"):
+        await connection.execute(_DURABLY)
+        await connection.execute(_MARK, name, actor, key_ids)
+
+
+async def marks(connection: Connection, names: Sequence[str]) -> list[tuple[str, list[str] | None]]:
+    """The name and the key ids of each erasure of these names."""
+    rows = await connection.fetch("SELECT name, key_ids FROM tidelog.erasures WHERE name = ANY($1)", names)
+    return [(name, key_ids) for name, key_ids in rows]
+
+
+async def payloads(connection: Connection, prefix: str, limit: int) -> list[tuple[str, str, str, str]]:
+    """The id, queue, wire name and payload of some schedules and jobs whose payloads begin with a prefix."""
+    return [tuple(row) for row in await connection.fetch(_PAYLOADS, prefix, limit)]

@@ -16,8 +16,8 @@ from tidelog.check.result import DeployCheck
 from tidelog.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.check.shapes import JobShape, Shapes, example_of
 from tidelog.clock import wall_clock
-from tidelog.encryption.cipher import Cipher, DataKeyErased, place_of_step
-from tidelog.encryption.envelope import Envelope, Place, Undecryptable
+from tidelog.encryption.cipher import Cipher, place_of_step
+from tidelog.encryption.envelope import DataKeyErased, DataKeyMissing, Envelope, Place, Undecryptable
 from tidelog.formatting import first_few, plural
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
@@ -172,6 +172,8 @@ class _Reader:
             ]
         except DataKeyErased:
             report.skip("Jobs whose data key was erased, which no release can run", job.wire_name, job)
+        except DataKeyMissing:
+            report.skip("Jobs whose data key is missing, which wait with any release", job.wire_name, job)
         except Undecryptable:
             if job.schedule_id not in self._app.schedules:
                 lacking = Misfit("the keys of the application cannot decrypt them")

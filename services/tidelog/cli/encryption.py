@@ -11,13 +11,13 @@ from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_line, print_message, print_result
 from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
 from tidelog.cli.loading import load_app
-from tidelog.cli.options import AppArgument, JsonOption, TimeoutOption
+from tidelog.cli.options import ActorOption, AppArgument, JsonOption, TimeoutOption
 from tidelog.formatting import plural
 from tidelog.runtime.connections import open_projection
 
 if TYPE_CHECKING:
     from tidelog.app import App
-    from tidelog.encryption import Encryption
+    from tidelog.encryption import Encryption, Undecryptable
     from tidelog.settings import Settings
     from tidelog_projections.read.diagnostics import JobDiagnostics
 
@@ -41,43 +41,49 @@ def settings_and_encryption(target: str | None) -> tuple[Settings, Encryption | 
 
 async def decrypted(
     found: JobDiagnostics, encryption: Encryption | None, settings: Settings
-) -> JobDiagnostics:
-    """A job with its values and its traceback decrypted, as far as the application has the keys."""
+) -> tuple[JobDiagnostics, Undecryptable | None]:
+    """A job that is decrypted as far as the application has the keys, and why its traceback is not."""
     from tidelog.client.encrypting import open_cipher
+    from tidelog.encryption.rows import decrypt, readable
 
     async with open_cipher(encryption, settings.postgres) as cipher:
         if cipher is None:
-            return found
-        readable = cipher.readable
+            return found, None
         if found.archived is not None:
-            return replace(
-                found, archived=replace(found.archived, record=await readable(found.archived.record))
-            )
-        return replace(
-            found, job=await readable(found.job), last_error=await readable(found.last_error, found.job)
-        )
+            record = await readable(cipher, found.archived.record)
+            return replace(found, archived=replace(found.archived, record=record)), None
+        found = replace(found, job=await readable(cipher, found.job))
+        if found.last_error is None or found.job is None:
+            return found, None
+        last_error, errors = await decrypt(cipher, found.last_error, found.job)
+        return replace(found, last_error=last_error), errors.get("traceback")
 
 
 async def erase(
     data_key: Annotated[str, typer.Argument(metavar="DATA_KEY", help="Name of the key, such as user-42.")],
+    *,
+    actor: ActorOption,
     app: AppOption = None,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
     """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
 
+    The audit records it, even if there is no such key: a lost key then counts as erased.
     --app is only needed if the application has its own store for data keys.
     """
-    from tidelog.client.checking import check_data_key
+    from tidelog.client.checking import check_actor, check_data_key
     from tidelog.client.encrypting import open_key_store
     from tidelog.encryption import cipher
 
     settings, encryption = settings_and_encryption(app)
     async with open_key_store(encryption, settings.postgres) as store:
-        if not await cipher.erase(store, check_data_key(data_key), timeout):
+        keys = None if encryption is None else cipher.Cipher(encryption, store)
+        if not await cipher.erase(store, keys, check_data_key(data_key), check_actor(actor), timeout):
             hint = "" if app else " If the application has its own store for data keys, add --app MODULE:APP."
             raise CommandFailed(
-                "NotFound", f"There is no data key {data_key!r}, or it is erased already.{hint}"
+                "NotFound",
+                f"There is no data key {data_key!r}, or it is erased already. The erasure is recorded.{hint}",
             )
     print_result("Erased", {"data_key": data_key}, as_json=as_json)
 
@@ -85,9 +91,10 @@ async def erase(
 async def rewrap(target: AppArgument, as_json: JsonOption = False) -> None:
     """Wrap all data keys with the application's current key, so that they no longer need an older one.
 
-    Safe to repeat, also while jobs run. Exits with 1 if the application lacks the key of a data key.
+    Safe to repeat, also while jobs run. It changes nothing unless the current key decrypts what the
+    installation has stored under its id. Exits with 1 then, or if a data key cannot be unwrapped.
     """
-    from tidelog.encryption.rotation import rewrap_all
+    from tidelog.encryption.rotation import KeyNotProved, rewrap_all
 
     app = load_app(target)
     if app.encryption is None:
@@ -95,7 +102,10 @@ async def rewrap(target: AppArgument, as_json: JsonOption = False) -> None:
     if app.encryption.store is not None:
         raise UsageError(f"{target} has its own store for data keys. Pass each of them through Keys.rewrap.")
     async with open_projection(app.settings) as projection:
-        done = await rewrap_all(projection, app.encryption.keys)
+        try:
+            done = await rewrap_all(projection, app.encryption.keys)
+        except KeyNotProved as error:
+            raise CommandFailed("KeyNotProved", str(error)) from None
     if as_json:
         print_json(done)
     else:

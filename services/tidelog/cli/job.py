@@ -26,6 +26,7 @@ from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog.shell import suggest
 
 if TYPE_CHECKING:
+    from tidelog.encryption import Undecryptable
     from tidelog.settings import Settings
     from tidelog_events.identity import JobId
     from tidelog_events.jsontext import Json
@@ -46,7 +47,7 @@ async def job(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption 
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(valid_id))
         found = await projection.diagnose(valid_id)
-    found = await decrypted(found, encryption, settings)
+    found, undecryptable = await decrypted(found, encryption, settings)
     view = job_view(found)
     if view is None:
         raise job_not_found(valid_id)
@@ -56,7 +57,7 @@ async def job(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption 
     if as_json:
         print_json(view)
     else:
-        _print_job(found)
+        _print_job(found, undecryptable)
 
 
 async def batch(
@@ -95,7 +96,7 @@ async def batch(
             print_line(f"{name:<10} {str(value).lower() if isinstance(value, bool) else value}")
 
 
-def _print_job(found: JobDiagnostics) -> None:
+def _print_job(found: JobDiagnostics, undecryptable: Undecryptable | None) -> None:
     from tidelog.encryption.envelope import Envelope
 
     if found.job is not None:
@@ -106,7 +107,9 @@ def _print_job(found: JobDiagnostics) -> None:
         parents = " ".join(f"{parent.job_id} ({parent.state or 'unknown'})" for parent in found.parents)
         more = {"parents": parents, "children": str(found.children), "last_error": last_error}
         print_record(found.job, more)
-        if error is not None and (envelope := Envelope.parse(error.traceback or "")) is not None:
+        if undecryptable is not None:
+            print_message(f"tidelog: {undecryptable}.")
+        elif error is not None and (envelope := Envelope.parse(error.traceback or "")) is not None:
             print_message(
                 f"tidelog: the traceback is encrypted with {envelope.key_name}. To see it, pass an "
                 "application that has this key: --app MODULE:APP."

@@ -26,6 +26,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     """Show the steps, sleeps and signals that a job has recorded. With --app, they are decrypted."""
     from tidelog.client.checking import check_job_id
     from tidelog.client.encrypting import open_cipher
+    from tidelog.encryption.rows import readable
     from tidelog_events.identity import queue_of
 
     settings, encryption = settings_and_encryption(app)
@@ -37,8 +38,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     if not found and job is None:
         raise job_not_found(valid_id)
     async with open_cipher(encryption, settings.postgres) as cipher:
-        if cipher is not None:
-            found = [await cipher.readable(step, job) for step in found]
+        found = [await readable(cipher, step, job) for step in found]
     if as_json:
         print_json({"job_id": valid_id, "steps": found})
         return

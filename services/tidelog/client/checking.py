@@ -9,8 +9,9 @@ from typing import Final, TypeVar
 
 from tidelog.client.invalid import InvalidCommand, shown
 from tidelog.encryption.envelope import MAX_DATA_KEY_CHARS, is_data_key
-from tidelog_events.commands import Command
+from tidelog_events.commands import Command, ResumeQueue
 from tidelog_events.identity import (
+    DEFAULT_QUEUE,
     JOB_ID_PATTERN,
     KNOWN_JOB_ID_PATTERN,
     InvalidName,
@@ -51,6 +52,11 @@ def check_schedule_id(text: str) -> ScheduleId:
     if _SCHEDULE_ID.fullmatch(text) is None:
         raise InvalidCommand("schedule_id", f"schedule_id {shown(text)} must have the form <queue>/<name>")
     return ScheduleId(text)
+
+
+def check_actor(actor: str | None) -> str | None:
+    """Raises `InvalidCommand` unless a command could have this actor."""
+    return check_command(ResumeQueue, queue=DEFAULT_QUEUE, actor=actor).actor
 
 
 def check_data_key(name: str) -> str:

@@ -23,7 +23,8 @@ from tidelog.client.methods.workflows import WorkflowMethods
 from tidelog.client.reading import LazyProjection, ProjectionOpener, Reads
 from tidelog.client.waiting import wait_in_thread
 from tidelog.encryption import Encryption, KeyStore
-from tidelog.encryption.cipher import Cipher, store_of
+from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.data_keys import DataKeys, data_keys_of
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
 from tidelog.why import Timeline, Why, ask_timeline, ask_why
@@ -68,7 +69,7 @@ class Client(
         *,
         projection: ProjectionOpener | None = None,
         encryption: Encryption | None = None,
-        key_store: KeyStore | None = None,
+        key_store: KeyStore | DataKeys | None = None,
     ) -> AsyncIterator[Client]:
         """Open a client on a log that is already open.
 
@@ -100,7 +101,7 @@ class Client(
         *,
         projection: ProjectionOpener | None = None,
         encryption: Encryption | None = None,
-        key_store: KeyStore | None = None,
+        key_store: KeyStore | DataKeys | None = None,
     ) -> AsyncIterator[Client]:
         """Open a client that connects to the log when it is first used.
 
@@ -110,8 +111,7 @@ class Client(
             projection, encryption, key_store: as for `open`.
         """
         postgres = LazyProjection(projection, exchange.written)
-        if key_store is None:
-            key_store = store_of(encryption, postgres.open)
+        key_store = data_keys_of(encryption, postgres.open, key_store)
         cipher = None if encryption is None else Cipher(encryption, key_store)
 
         async def explain(job_id: JobId) -> Why:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -13,23 +14,26 @@ from tidelog.client.invalid import NeedsEncryption, PayloadTooLarge
 from tidelog.client.many import without_blocking
 from tidelog.client.newjob import NewJob
 from tidelog.client.reading import LazyProjection
-from tidelog.encryption import Encryption, KeyStore
-from tidelog.encryption.cipher import STORE_SECONDS, Cipher, store_of
-from tidelog.encryption.envelope import Place
+from tidelog.encryption import Encryption
+from tidelog.encryption.cipher import STORE_SECONDS, Cipher
+from tidelog.encryption.data_keys import DataKeys, data_keys_of
+from tidelog.encryption.envelope import Envelope, Key, Place
 from tidelog_events.bounds import MAX_PAYLOAD_BYTES
-from tidelog_events.commands import PutSchedule
+from tidelog_events.commands import Command, Enqueue, PutSchedule, SendSignal, SignalJob
 from tidelog_events.identity import queue_of
 from tidelog_events.jsontext import NULL
 
+CommandT = TypeVar("CommandT", bound=Command)
+
 
 @asynccontextmanager
-async def open_key_store(encryption: Encryption | None, postgres: str) -> AsyncIterator[KeyStore]:
+async def open_key_store(encryption: Encryption | None, postgres: str) -> AsyncIterator[DataKeys]:
     """The store of the data keys, for code without a client. It connects when it is first used."""
     from tidelog_projections.projection import Projection
 
     projection = LazyProjection(partial(Projection.connect, postgres), {})
     try:
-        yield store_of(encryption, projection.open)
+        yield data_keys_of(encryption, projection.open)
     finally:
         await projection.close()
 
@@ -98,3 +102,22 @@ async def encrypted_signal(
     if cipher is None or payload == NULL:
         return payload
     return (await cipher.keys_to_write([data_key], timeout))[data_key].encrypt(payload, place)
+
+
+def encrypted_command(key: Key, command: CommandT) -> CommandT:
+    """A command that the caller has built, as it is sent. A payload that is an envelope already stays one.
+
+    Engines check the size of the envelope.
+    """
+    given: Command = command
+    if not isinstance(given, Enqueue | PutSchedule | SendSignal | SignalJob) or Envelope.parse(given.payload):
+        return command
+    [queue] = given.routing_keys()
+    if isinstance(given, Enqueue | PutSchedule):
+        place = Place("payload", queue, given.wire_name)
+    elif given.payload == NULL:
+        return command
+    else:
+        place = Place(f"signal:{given.name}" if isinstance(given, SignalJob) else "signal", queue)
+    envelope = key.encrypt(given.payload, place, repeatable=isinstance(given, PutSchedule))
+    return replace(command, payload=envelope)

@@ -19,7 +19,7 @@ from tidelog.client.newjob import TagLike, encoded_tags
 from tidelog.client.payload_search import payload_test
 from tidelog.client.reading import Reads
 from tidelog.client.rerun import check_generation, rerun_all
-from tidelog.encryption import KeyStore
+from tidelog.encryption.data_keys import DataKeys
 from tidelog.formatting import plural
 from tidelog_events import identity
 from tidelog_events.bounds import MAX_TAG_CHARS
@@ -153,7 +153,7 @@ class JobList:
     ```
     """
 
-    def __init__(self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads, key_store: KeyStore) -> None:
+    def __init__(self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads, key_store: DataKeys) -> None:
         self._filters = filters
         self._dispatcher = dispatcher
         self._reads = reads

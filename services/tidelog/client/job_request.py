@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
+from tidelog.encryption import Encryption
 from tidelog_events.identity import QueueName
 from tidelog_events.retry import RetryPolicy
 
@@ -15,13 +16,20 @@ class JobRequest:
 
     Attributes:
         payload: the arguments as a JSON object.
+        encryption: that of the handler's application, for the outbox.
     """
 
     wire_name: str
     payload: bytes
     queue: QueueName
     retry: RetryPolicy
+    encryption: Encryption | None = field(default=None, repr=False, compare=False)
     has_secrets: ClassVar[bool] = False
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Keys are never pickled. Such a copy needs a client with encryption, as one with secrets does."""
+        cls = type(self) if self.encryption is None else SecretJobRequest
+        return cls, (self.wire_name, self.payload, self.queue, self.retry)
 
 
 class SecretJobRequest(JobRequest):

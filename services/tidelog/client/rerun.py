@@ -15,8 +15,8 @@ from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.errors import Conflict, InvalidCommand, unexpected_reply
 from tidelog.client.ids import new_id, now
 from tidelog.client.reading import ReadModel
-from tidelog.encryption import KeyStore
 from tidelog.encryption.cipher import Cipher, find_erased
+from tidelog.encryption.data_keys import DataKeys
 from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
 from tidelog_events.causes import data_key_erased
@@ -34,7 +34,7 @@ _TAG: Final = "rerun_of"
 
 
 async def checked_copy(
-    job: JobRecord, store: KeyStore, cipher: Cipher | None, *, actor: str | None, generation: int | None
+    job: JobRecord, store: DataKeys, cipher: Cipher | None, *, actor: str | None, generation: int | None
 ) -> Enqueue:
     """The command that creates the copy of a job. By default its generation is the one after the job's.
 
@@ -114,7 +114,7 @@ async def enqueue_copy(
 async def rerun_all(
     dispatcher: Dispatcher,
     model: ReadModel,
-    store: KeyStore,
+    store: DataKeys,
     job_ids: Sequence[JobId],
     *,
     actor: str | None,

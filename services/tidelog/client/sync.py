@@ -468,18 +468,23 @@ class SyncClient(BlockingClient):
             timeout=timeout,
         )
 
-    def erase(self, data_key: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> bool:
+    def erase(
+        self, data_key: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> bool:
         """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
 
         Its jobs that still wait are quarantined when they are due. Other processes may use the key for as
         long as `Encryption(cache=...)` says. A later job with this `data_key` gets a new key.
+
+        The audit records the erasure and its `actor`, even if there is no such key: a lost key then counts as
+        erased, and no backup brings it back.
 
         Returns:
             Whether there was such a key.
 
         Raises:
             KeyStoreUnavailable: the key may still exist. Repeat the call."""
-        return self._call(Client.erase, data_key=data_key, timeout=timeout)
+        return self._call(Client.erase, data_key=data_key, actor=actor, timeout=timeout)
 
     def signal(
         self,
@@ -673,7 +678,8 @@ class SyncClient(BlockingClient):
     def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
         """Send any command, and return the reply of the engine, also if that rejects it.
 
-        For programs that pass on the commands of others. An `Enqueue` must have a `job_id`."""
+        For programs that pass on the commands of others. An `Enqueue` must have a `job_id`. With
+        encryption, its payload is encrypted with the current key, unless it is an envelope already."""
         return self._call(Client.execute, command=command, timeout=timeout)
 
     def execute_enqueues(

@@ -46,7 +46,7 @@ def with_dashboard(application: ASGIApp, path: str = "/jobs/") -> ASGIApp:
     if prefix == "/":
         raise ImproperlyConfigured('The dashboard needs a path of its own, such as "/jobs/".')
     app = project_app()
-    monitor = monitor_app(app.settings, authorize=_authorize, application=app)
+    monitor = monitor_app(app.settings, authorize=_authorize, encryption=app.encryption, application=app)
 
     async def choose(scope: ASGIScope, root: str) -> ASGIApp:
         request = ASGIRequest(scope, BytesIO())

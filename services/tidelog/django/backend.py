@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from django.apps import apps
 from django.conf import settings
@@ -18,6 +18,7 @@ from django.urls import get_resolver
 from django.utils import timezone
 
 from tidelog import outbox
+from tidelog.client.checking import check_data_key
 from tidelog.client.client import Client
 from tidelog.client.ids import now
 from tidelog.client.invalid import InvalidCommand
@@ -33,6 +34,7 @@ from tidelog.django.task_api import (
     signals,
 )
 from tidelog.django.task_results import ResultId, digest, new_result, payload_of, result_of
+from tidelog.encryption.rows import decrypt, raise_error
 from tidelog.handler.definitions import declare
 from tidelog.handler.signature import DefinitionError
 from tidelog.retry import Retry
@@ -62,6 +64,12 @@ class TidelogTask(Task):
 
     retry: Retry | None = field(default=None, hash=False)
     timeout: float | timedelta | None = None
+    data_key: str | None = None
+
+    def using(self, *, data_key: str | None = None, **changes: Any) -> Self:
+        """As Django's `using`. With `data_key`, the task is encrypted with that key, which can be erased."""
+        task: Self = Task.using(self, **changes)
+        return task if data_key is None else replace(task, data_key=data_key)
 
 
 class Backend(BaseTaskBackend):
@@ -95,6 +103,11 @@ class Backend(BaseTaskBackend):
         super().validate_task(task)
         if problem := self._problem(task.module_path, task.queue_name, task):
             raise InvalidTask(problem)
+        if (data_key := getattr(task, "data_key", None)) is not None:
+            try:
+                check_data_key(data_key)
+            except InvalidCommand as error:
+                raise InvalidTask(f"{task.module_path}: {error.message}.") from None
         _declared.setdefault(task.module_path, task)
 
     def _problem(self, path: str, queue: str, task: object) -> str | None:
@@ -134,6 +147,11 @@ class Backend(BaseTaskBackend):
         if problem := self._missing_app():
             raise ImproperlyConfigured(problem)
         self.validate_task(task)
+        data_key = getattr(task, "data_key", None)
+        if data_key is not None and project_app().encryption is None:  # now, and not after the commit
+            raise InvalidTask(
+                f"{task.module_path} has a data_key, which needs an App(encryption=...) in the project."
+            )
         payload = payload_of(task, as_json(args), as_json(kwargs))
         due = task.run_after
         if due is not None and timezone.is_naive(due):
@@ -143,6 +161,7 @@ class Backend(BaseTaskBackend):
             payload,
             queue=task.queue_name,
             due=due,
+            data_key=data_key,
             priority=_priority(task.priority),
             retry=replace(self.retry_of(task), jitter=0.0, give_up_on=()),  # the worker applies these
         )
@@ -207,13 +226,12 @@ def _send(job: NewJob) -> Transaction:
 
 def _read(job_id: str) -> tuple[JobRecord | None, list[HistoryStep]]:
     async def read(client: Client) -> tuple[JobRecord | None, list[HistoryStep]]:
-        job = await client.get(job_id)
+        job = await client._for_handler(raise_error).get(job_id)  # noqa: SLF001  views compute with it, too
         if job is None or not job.attempt:
             return job, []
         history = await (await client._reads.model()).history(job.job_id)  # noqa: SLF001
-        if client.cipher is not None:
-            history = [await client.cipher.readable(step, job) for step in history]
-        return job, history
+        decrypted = [await decrypt(client.cipher, step, job) for step in history]
+        return job, [replace(step, failure_detail=None) if errors else step for step, errors in decrypted]
 
     app = project_app()
     lacks_harness = is_testing() and not outbox.recorders

@@ -14,6 +14,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from tidelog.django.task_api import TaskError, TaskResult, TaskResultStatus, update
+from tidelog.encryption.rows import guards_of, unguarded, with_guards
 from tidelog_events.causes import exception_class
 from tidelog_events.identity import is_generated
 from tidelog_events.instants import Instant, to_datetime
@@ -30,6 +31,8 @@ _STATUSES: Final = {
     JobState.LEASED: TaskResultStatus.RUNNING,
     JobState.SUCCEEDED: TaskResultStatus.SUCCESSFUL,
 }
+_VALUES: Final = {"args": "payload", "kwargs": "payload", "_return_value": "output"}
+"""The attributes of a result that come from a value of its job."""
 
 
 class ResultId(NamedTuple):
@@ -106,8 +109,12 @@ def _using(task: Any, **changes: object) -> Any:
 
 
 def result_of(task: Any, job: JobRecord, history: Sequence[HistoryStep]) -> Any:
-    """The result of a job. Postgres may keep only a part of the history, or none."""
-    payload = job.payload_value
+    """The result of a job. Postgres may keep only a part of the history, or none.
+
+    If the job is guarded, so are the arguments and the return value that cannot be decrypted.
+    """
+    guards, stored = guards_of(job), unguarded(job)
+    payload = None if "payload" in guards else stored.payload_value
     result = new_result(task, job.job_id, payload if isinstance(payload, dict) else {})
     steps = [step for step in history if job.enqueue_sequence <= step.sequence <= job.sequence]
     leases = [step for step in steps if step.state is JobState.LEASED]
@@ -126,9 +133,9 @@ def result_of(task: Any, job: JobRecord, history: Sequence[HistoryStep]) -> Any:
         finished_at=None if job.terminal_at is None else django_time(job.terminal_at),
         errors=errors,
         worker_ids=[""] * (job.attempt - len(leases)) + [step.worker_id for step in leases],
-        _return_value=job.output_value,
+        _return_value=stored.output_value,
     )
-    return result
+    return with_guards(result, {name: guards[field] for name, field in _VALUES.items() if field in guards})
 
 
 def _error(error: str, detail: str | None) -> Any:

@@ -4,7 +4,17 @@ Clients, workers and observers encrypt and decrypt. Engines and projectors see e
 any other value. `cryptography` is imported when the first `Keys` are created.
 """
 
+from tidelog.encryption.envelope import DataKeyErased, DataKeyMissing, Undecryptable
 from tidelog.encryption.keys import Encryption, Keys
 from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, MemoryKeyStore
 
-__all__ = ["Encryption", "KeyStore", "KeyStoreUnavailable", "Keys", "MemoryKeyStore"]
+__all__ = [
+    "DataKeyErased",
+    "DataKeyMissing",
+    "Encryption",
+    "KeyStore",
+    "KeyStoreUnavailable",
+    "Keys",
+    "MemoryKeyStore",
+    "Undecryptable",
+]

@@ -1,49 +1,38 @@
-"""`Cipher`: finds the keys of an application, also its data keys, and decrypts what a process reads."""
+"""`Cipher`: finds the keys of an application, and creates and erases its data keys."""
 
 from __future__ import annotations
 
 import os
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from copy import copy
-from dataclasses import is_dataclass
-from dataclasses import replace as replace_fields
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
-from tidelog.encryption.envelope import KEY_BYTES, Envelope, Key, Place, Undecryptable
+from tidelog.encryption.data_keys import DataKeys, Mark, asking
+from tidelog.encryption.envelope import (
+    KEY_BYTES,
+    DataKeyErased,
+    DataKeyMissing,
+    Envelope,
+    Key,
+    Place,
+    Undecryptable,
+)
 from tidelog.encryption.keys import Encryption, key_named, unwrap, wrap
-from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, PostgresKeyStore, asking
+from tidelog.encryption.stores import KeyStoreUnavailable
 from tidelog_events.causes import data_key_erased
-from tidelog_events.jsontext import JsonBytes
-from tidelog_events.specs import JobSignal
 from tidelog_events.steps import StepKind, StepValue
-from tidelog_events.transitions import Signalled, StepRecorded
-
-if TYPE_CHECKING:
-    from tidelog_projections.projection import Projection
+from tidelog_events.transitions import StepRecorded
+from tidelog_projections.tables.data_keys import StoredKey
 
 STORE_SECONDS: Final = 10.0
 _MAX_CACHED: Final = 10_000
-_FIELDS: Final = {
-    "payload": "payload",
-    "output": "output",
-    "value": "step",
-    "cursor": "cursor",
-    "failure_detail": "traceback",
-    "traceback": "traceback",
-}
-"""The attributes of records, events and rows that may be envelopes, and the field of their `Place`."""
 
 T = TypeVar("T")
 
 _last_erasure = object()
 """Replaced at each erasure in this process. That ends all of its caches, in any thread, without a lock."""
-
-
-class DataKeyErased(Undecryptable):
-    """The store has answered, and does not have the data key. No process can decrypt the value."""
 
 
 class _CachedKey(NamedTuple):
@@ -52,50 +41,59 @@ class _CachedKey(NamedTuple):
     erasure: object
 
 
-def store_of(encryption: Encryption | None, projection: Callable[[], Awaitable[Projection]]) -> KeyStore:
-    """The store that an application has chosen, or else the table in Postgres."""
-    chosen = None if encryption is None else encryption.store
-    return PostgresKeyStore(projection) if chosen is None else chosen
-
-
-async def erase(store: KeyStore, name: str, timeout: float = STORE_SECONDS) -> bool:
-    """Delete a data key. Returns whether there was one. Raises `KeyStoreUnavailable`."""
+async def erase(
+    store: DataKeys, cipher: Cipher | None, name: str, actor: str | None, timeout: float = STORE_SECONDS
+) -> bool:
+    """Delete a data key and leave a mark. Returns whether there was a key. Raises `KeyStoreUnavailable`."""
     global _last_erasure
+
+    def ids_of(deleted: list[StoredKey]) -> list[str] | None:
+        known = [key_id for key in deleted if (key_id := _id_of(cipher, name, key)) is not None]
+        return known if deleted and len(known) == len(deleted) else None
+
     try:
         async with asking(store, timeout):
-            return await store.delete(name)
+            return await store.erase(name, actor, ids_of)
     finally:
         _last_erasure = object()
 
 
 async def find_erased(
-    store: KeyStore, cipher: Cipher | None, values: Mapping[T, bytes], timeout: float = STORE_SECONDS
+    store: DataKeys, cipher: Cipher | None, values: Mapping[T, bytes], timeout: float = STORE_SECONDS
 ) -> dict[T, str]:
-    """Those of the values whose data key is erased, with its name. Raises `KeyStoreUnavailable`.
-
-    Without the application's keys, an erased key cannot be told from a later one with the same name.
-    """
-    envelopes = {owner: found for owner, value in values.items() if (found := Envelope.parse(value))}
-    names = {owner: found.data_key for owner, found in envelopes.items() if found.data_key is not None}
-    if not names:
+    """Map each value whose data key is erased to the name of that key. Raises `KeyStoreUnavailable`."""
+    keys = {
+        owner: (found.data_key, found.key)
+        for owner, value in values.items()
+        if (found := Envelope.parse(value)) and found.data_key is not None
+    }
+    if not keys:
         return {}
     async with asking(store, timeout):
-        stored = await store.get(sorted(set(names.values())))
+        stored = await store.find(sorted({name for name, _ in keys.values()}))
+        ids = {name: {_id_of(cipher, name, key) for key in found} for name, found in stored.items()}
+        # A stored key whose id is unknown may be the one.
+        absent = {key for key in keys.values() if ids.get(key[0], set()).isdisjoint({key[1], None})}
+        marks = list(await store.marks(sorted({name for name, _ in absent}))) if absent else []
+    return {owner: key[0] for owner, key in keys.items() if key in absent and _is_marked(marks, *key)}
 
-    def is_erased(name: str, key_id: str) -> bool:
-        if name not in stored:
-            return True
+
+def _id_of(cipher: Cipher | None, name: str, key: StoredKey) -> str | None:
+    if key.key_id is None and cipher is not None:
         with suppress(Undecryptable):
-            return cipher is not None and cipher.data_key(name, stored[name]).id != key_id
-        return False
+            return cipher.data_key(name, key.wrapped).id
+    return key.key_id
 
-    return {owner: name for owner, name in names.items() if is_erased(name, envelopes[owner].key)}
+
+def _is_marked(marks: Iterable[Mark], name: str, key_id: str) -> bool:
+    """Whether a key that is absent was erased. A mark without ids covers every such key of its name."""
+    return any(marked == name and (ids is None or key_id in ids) for marked, ids in marks)
 
 
 class Cipher:
     """The keys of an application on one event loop. Each method may raise `KeyStoreUnavailable`."""
 
-    def __init__(self, encryption: Encryption, store: KeyStore) -> None:
+    def __init__(self, encryption: Encryption, store: DataKeys) -> None:
         self.current = encryption.keys.current
         self._keys = encryption.keys
         self._cache_seconds = encryption.cache_seconds
@@ -119,9 +117,7 @@ class Cipher:
         async with asking(self._store, timeout):
             found = dict(await self._store.get(wanted))
             if missing := [name for name in wanted if name not in found]:
-                await self._store.add(
-                    {name: wrap(self._keys, name, os.urandom(KEY_BYTES)) for name in missing}
-                )
+                await self._store.add({name: self._new_key(name) for name in missing})
                 found |= await self._store.get(missing)  # another process may have been first
         for name in wanted:
             if name not in found:
@@ -130,7 +126,7 @@ class Cipher:
         return keys
 
     async def key_of(self, envelope: Envelope) -> Key:
-        """The key that an envelope names. Raises `Undecryptable`, or its subclass `DataKeyErased`."""
+        """The key that an envelope names. Raises `Undecryptable` or one of its subclasses."""
         name = envelope.data_key
         if name is None:
             return key_named(self._keys, envelope, "it")
@@ -143,37 +139,32 @@ class Cipher:
         if cached is not None and cached.until > now and cached.erasure is erasure:
             return cached.key
         self._cache.pop((name, envelope.key), None)
-        async with asking(self._store, STORE_SECONDS):
-            wrapped = (await self._store.get([name])).get(name)
-        key = None if wrapped is None else self.data_key(name, wrapped)
-        if key is None or key.id != envelope.key:
-            raise DataKeyErased(data_key_erased(name))
+        key = await self._fetch(name, envelope.key)
         self._cache[name, key.id] = _CachedKey(key, now + self._cache_seconds, erasure)
         return key
 
-    async def readable(self, row: T, job: object = None) -> T:
-        """A copy of a record, a schedule, an event or a row, with the values decrypted that can be.
+    async def _fetch(self, name: str, key_id: str) -> Key:
+        async with asking(self._store, STORE_SECONDS):
+            stored = (await self._store.find([name])).get(name, [])
+        lacking: Undecryptable | None = None
+        for candidate in stored:
+            if candidate.key_id in {key_id, None}:
+                try:
+                    if (key := self.data_key(name, candidate.wrapped)).id == key_id:
+                        return key
+                except Undecryptable as error:
+                    lacking = error
+        if lacking is not None:
+            raise lacking
+        async with asking(self._store, STORE_SECONDS):
+            marks = await self._store.marks([name])
+        if _is_marked(marks, name, key_id):
+            raise DataKeyErased(data_key_erased(name))
+        raise DataKeyMissing(f"its data key {name!r} is not in the store, and no erasure is recorded")
 
-        `job` has the queue and the wire name, if the row does not. None stays None.
-        """
-        queue, wire_name = (getattr(job or row, name, "") for name in ("queue", "wire_name"))
-        changes: dict[str, Any] = {}
-        for name, field in _FIELDS.items():
-            value = getattr(row, name, None)
-            if value is None or (envelope := Envelope.parse(value)) is None:
-                continue
-            place = _place_in(row, field, queue, wire_name)
-            with suppress(Undecryptable):
-                plain = (await self.key_of(envelope)).decrypt(envelope, place)
-                changes[name] = plain.decode(errors="replace") if isinstance(value, str) else JsonBytes(plain)
-        if isinstance(signal := getattr(row, "signal", None), JobSignal):
-            changes["signal"] = await self.readable(signal, row)
-        if is_dataclass(row) and not hasattr(row, "__struct_fields__"):
-            return replace_fields(row, **changes)  # type: ignore[type-var]
-        result = copy(row)
-        for name, value in changes.items():
-            setattr(result, name, value)
-        return result
+    def _new_key(self, name: str) -> StoredKey:
+        secret = os.urandom(KEY_BYTES)
+        return StoredKey(Key.for_data(name, secret).id, wrap(self._keys, name, secret))
 
     def data_key(self, name: str, wrapped: bytes) -> Key:
         """A data key from its store. Raises `Undecryptable`."""
@@ -185,11 +176,3 @@ def place_of_step(step: StepValue | StepRecorded, queue: str, wire_name: str) ->
     if step.kind is StepKind.SIGNAL:
         return Place(f"signal:{step.name}", queue)
     return Place(f"step:{step.name}", queue, wire_name)
-
-
-def _place_in(row: object, field: str, queue: str, wire_name: str) -> Place:
-    if isinstance(row, StepValue | StepRecorded):
-        return place_of_step(row, queue, wire_name)
-    return (
-        Place("signal", queue) if isinstance(row, Signalled | JobSignal) else Place(field, queue, wire_name)
-    )

@@ -30,6 +30,14 @@ class Undecryptable(TidelogError):
     """This process lacks the key of an envelope, or the envelope was changed or belongs elsewhere."""
 
 
+class DataKeyErased(Undecryptable):
+    """The data key of a value was erased. No process can decrypt the value any more."""
+
+
+class DataKeyMissing(Undecryptable):
+    """The store does not have the data key of a value, although nobody erased it. Restore a backup."""
+
+
 class Place(NamedTuple):
     """Where a value belongs. Its envelope cannot be decrypted anywhere else."""
 
@@ -68,6 +76,11 @@ class Envelope(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_
     def key_name(self) -> str:
         """Its key, for messages."""
         return f"key {self.key}" if self.data_key is None else f"data key {self.data_key}"
+
+
+def without_encryption(envelope: Envelope) -> str:
+    """Why an application that has no keys at all cannot read an envelope."""
+    return f"it is encrypted with {envelope.key_name}, and this application has no encryption"
 
 
 _DECODER: Final = msgspec.json.Decoder(Envelope)

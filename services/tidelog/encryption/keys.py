@@ -52,7 +52,8 @@ class Keys:
         """A data key from a `KeyStore`, wrapped with the current key. The same bytes if it is already.
 
         `tidelog rewrap` does this for the default store. Replace the key in your own only if it still has the
-        old value, or an erased key could come back.
+        old value, or an erased key could come back. Check first that the current key is the right one: this
+        method cannot.
 
         Raises:
             TidelogError: the key that it is wrapped with is not among these, or it is damaged.
@@ -72,9 +73,14 @@ def key_named(keys: Keys, envelope: Envelope, what: str) -> Key:
     return key
 
 
+def place_of_data_key(name: str) -> Place:
+    """Where a wrapped data key belongs."""
+    return Place(f"data_key:{name}")
+
+
 def wrap(keys: Keys, name: str, secret: bytes) -> bytes:
     """A data key as its store gets it."""
-    return keys.current.encrypt(secret, Place(f"data_key:{name}"))
+    return keys.current.encrypt(secret, place_of_data_key(name))
 
 
 def unwrap(keys: Keys, name: str, wrapped: bytes) -> tuple[Key, bytes]:
@@ -83,7 +89,7 @@ def unwrap(keys: Keys, name: str, wrapped: bytes) -> tuple[Key, bytes]:
     if envelope is None:
         raise Undecryptable(f"the data key {name!r} is damaged in its store")
     key = key_named(keys, envelope, f"the data key {name!r}")
-    return key, key.decrypt(envelope, Place(f"data_key:{name}"))
+    return key, key.decrypt(envelope, place_of_data_key(name))
 
 
 class Encryption:
@@ -112,3 +118,6 @@ class Encryption:
             raise ValueError(f"cache is {cache}; it must be 0 seconds or more")
         self.client: Callable[[float], Any] | None = None
         """Set by `App`: returns, within a timeout, the client through which the outbox gets data keys."""
+
+    def __deepcopy__(self, _: object) -> Encryption:
+        return self  # for `dataclasses.asdict` of a `JobRequest`: keys cannot be copied

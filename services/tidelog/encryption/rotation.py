@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from tidelog.encryption.envelope import Undecryptable
-from tidelog.encryption.keys import Keys
+from tidelog.encryption.envelope import Envelope, Place, Undecryptable
+from tidelog.encryption.keys import Keys, place_of_data_key
+from tidelog_events.errors import TidelogError
 from tidelog_projections.tables import data_keys
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
 
 _AT_ONCE: Final = 1_000
+
+
+class KeyNotProved(TidelogError):
+    """The current key may not be the one that the installation has under its id. Nothing was changed."""
 
 
 @dataclass(slots=True)
@@ -33,13 +39,17 @@ class Rewrapping:
 
 
 async def rewrap_all(projection: Projection, keys: Keys) -> Rewrapping:
-    """Wrap each data key with the current key. It may be repeated, and run while jobs do."""
-    result, after = Rewrapping(keys.current.id), ""
-    while page := await projection.read(data_keys.page, after, _AT_ONCE):
+    """Wrap each data key with the current key. It may be repeated, and run while jobs do.
+
+    Raises:
+        KeyNotProved: the only copy of each data key is replaced, so a wrong key would lose them all.
+    """
+    result, is_proved = Rewrapping(keys.current.id), False
+    async for page in _pages(projection):
         changes: list[tuple[str, bytes, bytes]] = []
-        for name, old in page:
+        for row, old in page:
             try:
-                new = keys.rewrap(name, old)
+                new = keys.rewrap(data_keys.key_name(row), old)
             except Undecryptable as error:
                 result.failed += 1
                 result.error = result.error or str(error)
@@ -47,8 +57,51 @@ async def rewrap_all(projection: Projection, keys: Keys) -> Rewrapping:
             if new == old:
                 result.unchanged += 1
             else:
-                changes.append((name, old, new))
+                changes.append((row, old, new))
         if changes:
+            if not is_proved:
+                await _prove(projection, keys)
+                is_proved = True
             result.rewrapped += await projection.read(data_keys.replace, changes)
-        after = page[-1][0]
     return result
+
+
+async def _prove(projection: Projection, keys: Keys) -> None:
+    """Raise unless the installation has values with the current key's id, and the key decrypts each one."""
+    key, is_used = keys.current, False
+    async for what, envelope, place in _envelopes(projection, key.id):
+        try:
+            key.decrypt(envelope, place)
+        except Undecryptable:
+            raise KeyNotProved(
+                f"Nothing was changed: the key {key.id} of this process does not decrypt {what}, which names "
+                "that key. Check that all processes have the same key under this id. If they do, the value "
+                "is damaged: delete it, and repeat the command."
+            ) from None
+        is_used = True
+    if not is_used:
+        raise KeyNotProved(
+            f"Nothing was changed: no data key, job or schedule is encrypted with key {key.id} yet, so it "
+            "cannot be checked against the key of the other processes. Let one of those enqueue a job "
+            "without a data_key or with a new one, and repeat the command."
+        )
+
+
+async def _envelopes(projection: Projection, key_id: str) -> AsyncIterator[tuple[str, Envelope, Place]]:
+    """All data keys and some payloads that name a key, each with a description and its place."""
+    async for page in _pages(projection):
+        for row, wrapped in page:
+            if (envelope := Envelope.parse(wrapped)) is not None and envelope.key == key_id:
+                name = data_keys.key_name(row)
+                yield f"the data key {name!r}", envelope, place_of_data_key(name)
+    prefix = f'{{"$encrypted":1,"key":"{key_id}","data":'
+    for owner, queue, wire_name, payload in await projection.read(data_keys.payloads, prefix, _AT_ONCE):
+        if (envelope := Envelope.parse(payload)) is not None:
+            yield f"the payload of {owner}", envelope, Place("payload", queue, wire_name)
+
+
+async def _pages(projection: Projection) -> AsyncIterator[list[tuple[str, bytes]]]:
+    after = ""
+    while page := await projection.read(data_keys.page, after, _AT_ONCE):
+        yield page
+        after = page[-1][0]

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from collections.abc import Mapping, Sequence
+from typing import Protocol, runtime_checkable
 
 from tidelog_events.errors import TidelogError
-from tidelog_projections.tables import data_keys
-
-if TYPE_CHECKING:
-    from tidelog_projections.projection import Projection
 
 
 class KeyStoreUnavailable(TidelogError):
@@ -26,7 +20,7 @@ class KeyStore(Protocol):
     """
 
     async def get(self, names: Sequence[str]) -> Mapping[str, bytes]:
-        """The keys with these names. A name that is missing in the result counts as erased."""
+        """The keys with these names. A name that has no key is left out."""
         ...
 
     async def add(self, keys: Mapping[str, bytes]) -> None:
@@ -53,38 +47,3 @@ class MemoryKeyStore:
 
     async def delete(self, name: str) -> bool:
         return self._keys.pop(name, None) is not None
-
-
-class PostgresKeyStore:
-    """The table `data_keys`. `projection` returns the connection, and opens it if necessary."""
-
-    def __init__(self, projection: Callable[[], Awaitable[Projection]]) -> None:
-        self._projection = projection
-
-    async def get(self, names: Sequence[str]) -> Mapping[str, bytes]:
-        return await (await self._projection()).read(data_keys.get, names)
-
-    async def add(self, keys: Mapping[str, bytes]) -> None:
-        await (await self._projection()).read(data_keys.add, keys)
-
-    async def delete(self, name: str) -> bool:
-        return await (await self._projection()).read(data_keys.delete, name)
-
-
-@asynccontextmanager
-async def asking(store: KeyStore, timeout: float) -> AsyncIterator[None]:
-    """Bound the calls of a store in the block, and raise `KeyStoreUnavailable` for any of their errors."""
-    try:
-        # The harness calls its store without an event loop, too.
-        async with nullcontext() if type(store) is MemoryKeyStore else asyncio.timeout(timeout):
-            yield
-    except TimeoutError as error:
-        raise KeyStoreUnavailable(
-            f"The store of the data keys did not respond within {timeout:g} s."
-        ) from error
-    except TidelogError as error:
-        raise KeyStoreUnavailable(f"The store of the data keys failed: {error}") from error
-    except Exception as error:  # its message may have the store's credentials
-        raise KeyStoreUnavailable(
-            f"The store of the data keys failed with {type(error).__name__}."
-        ) from error

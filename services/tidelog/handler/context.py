@@ -7,12 +7,14 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeAlias, Unpack, overload
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeAlias, Unpack, overload
 
 from typing_extensions import TypeVar
 
 from tidelog.compat import context_attribute
+from tidelog.encryption import DataKeyErased, KeyStoreUnavailable, Undecryptable
+from tidelog.encryption.rows import raise_error
 from tidelog.handler.failure import MAX_SCANNED_CHARS
 from tidelog.redaction import DEFAULT_REDACTOR, Redact, redacted
 from tidelog_events.bounds import (
@@ -127,9 +129,6 @@ class JobContext(Generic[StateT_co]):
     that `state` is of the type `Resources`.
 
     Attributes:
-        client: enqueues, controls and reads jobs. All jobs of the worker process share it, and it connects
-            when it is first used.
-        sync_client: the same for plain functions.
         state: what `App(lifespan=...)` yields in this worker process. None without a lifespan.
         cancelled: set when the handler should stop: the job was cancelled, the attempt timed out, the lease
             was lost, or the worker shuts down. Async handlers are also cancelled by `asyncio.CancelledError`.
@@ -140,7 +139,6 @@ class JobContext(Generic[StateT_co]):
         grant: Grant,
         *,
         client: Client,
-        sync_client: SyncClient,
         new_follow_up: NewFollowUp,
         new_steps: Callable[[Grant], Steps],
         on_progress: Callable[[ReadProgress], None] = lambda _: None,
@@ -148,8 +146,8 @@ class JobContext(Generic[StateT_co]):
         state: StateT_co | None = None,
         redact: Redact = DEFAULT_REDACTOR,
     ) -> None:
-        self.client = client
-        self.sync_client = sync_client
+        self._client = client
+        self._missing_key: Undecryptable | KeyStoreUnavailable | None = None
         self.state: StateT_co = state  # type: ignore[assignment]  # None only without a lifespan
         self.cancelled = cancelled or CancelSignal()
         self._grant = grant
@@ -163,6 +161,28 @@ class JobContext(Generic[StateT_co]):
         self._redact = redact
         self._progress: tuple[int, int | None, str | None] = (0, None, None)
         self._has_announced_progress = False
+
+    @cached_property
+    def client(self) -> Client:
+        """Enqueues, controls and reads jobs. The jobs of a worker process share its connections.
+
+        It gives no envelopes: reading a value that cannot be decrypted raises, as for `dependency_output`.
+        """
+        return self._client._for_handler(self._refuse_value)  # noqa: SLF001
+
+    @cached_property
+    def sync_client(self) -> SyncClient:
+        """The same client for plain functions."""
+        from tidelog.client.sync import SyncClient
+
+        return SyncClient(lambda _: self.client, close=lambda: None)
+
+    def _refuse_value(self, error: Undecryptable | KeyStoreUnavailable) -> NoReturn:
+        """Raise for a value that cannot be decrypted. Unless it is erased, this ends the attempt."""
+        if isinstance(error, DataKeyErased):
+            raise_error(error)
+        self._missing_key = self._missing_key or error
+        self._steps.end_with(self._missing_key)
 
     @property
     def job_id(self) -> str:
@@ -451,6 +471,8 @@ class JobContext(Generic[StateT_co]):
 
         Raises:
             WaitTimeout: the job has not ended, does not exist or was purged.
+            DataKeyErased: the output is encrypted with a data key that was erased.
+            Undecryptable: its key is missing. The job is returned, even if this is caught.
             TidelogError: Postgres cannot be read.
         """
         return (await self.client.wait(job_id, _OUTPUT_SECONDS)).output_value

@@ -8,6 +8,7 @@ from inspect import Signature
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 from tidelog.client.job_request import JobRequest, SecretJobRequest
+from tidelog.encryption import Encryption
 from tidelog.handler.context import JobContext
 from tidelog.handler.secrets import WithSecrets
 from tidelog.handler.signature import DefinitionError, HandlerSignature
@@ -46,7 +47,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         queue: QueueName = DEFAULT_QUEUE,
         retry: Retry | None = None,
         timeout: float | None = None,
-        is_encrypted: bool = False,
+        encryption: Encryption | None = None,
     ) -> None:
         self.wire_name = wire_name
         self.queue = queue
@@ -54,7 +55,8 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.retry = self.rules.policy
         self.timeout = timeout
         self.function = function
-        self.signature = HandlerSignature(function, f"job {wire_name!r}", is_encrypted=is_encrypted)
+        self.signature = HandlerSignature(function, f"job {wire_name!r}", is_encrypted=encryption is not None)
+        self._encryption = encryption
         self.task_signature: Signature | None = None
         update_wrapper(self, function, updated=())  # the function's attributes must not overwrite ours
 
@@ -73,7 +75,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         """
         payload = self.signature.encode_arguments(args, kwargs)
         request = SecretJobRequest if type(payload) is WithSecrets else JobRequest
-        return request(self.wire_name, bytes(payload), self.queue, self.retry)
+        return request(self.wire_name, bytes(payload), self.queue, self.retry, self._encryption)
 
     def __repr__(self) -> str:
         return f"<job {self.wire_name!r} on {self.queue}>"
@@ -101,7 +103,7 @@ def declare(
     queue: str = DEFAULT_QUEUE,
     retry: Retry | None = None,
     timeout: float | None = None,
-    is_encrypted: bool = False,
+    encryption: Encryption | None = None,
     register: Callable[[AnyJobDefinition], None],
 ) -> JobDecorator:
     """The decorator of `App.job`, which documents the arguments.
@@ -137,7 +139,7 @@ def declare(
             queue=checked_queue,
             retry=rules,
             timeout=timeout,
-            is_encrypted=is_encrypted,
+            encryption=encryption,
         )
         register(definition)
         return definition

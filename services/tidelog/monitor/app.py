@@ -75,7 +75,8 @@ def monitor_app(
             CSRF token. It is called again every two seconds for each open stream.
         is_local: whether only this machine can reach it. Then everybody may see jobs without signing in,
             unless a setting or a header shows that there is a proxy.
-        encryption: `app.encryption`. With it, the page of a job decrypts it for the scope `sensitive`.
+        encryption: `app.encryption`. With it, the page of a job decrypts it for the scope `sensitive`,
+            and the payloads of forms and of the API are encrypted.
         application: your `App`, for the deploy check. Its encryption is the default of `encryption`.
 
     Raises:

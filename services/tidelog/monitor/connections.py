@@ -13,21 +13,26 @@ from tidelog.check.deploy import CheckTarget, check_deploy
 from tidelog.check.report import Application
 from tidelog.check.result import DeployCheck
 from tidelog.client.client import Client
+from tidelog.client.encrypting import CommandT, encrypted_command
 from tidelog.clock import wall_clock
 from tidelog.doctor.engines import PartitionStatus, partition_statuses
 from tidelog.doctor.examine import NAMES, Target, examine
 from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.doctor.queues import FAILURES
 from tidelog.encryption import Encryption
-from tidelog.encryption.cipher import Cipher, store_of
+from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.data_keys import data_keys_of
+from tidelog.encryption.envelope import Envelope
 from tidelog.inspection.active_workers import NO_WORKERS, ActiveWorkers, WorkerStatus, all_active_workers
 from tidelog.inspection.lag import FRESH_SECONDS, seconds_behind
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, LogError
 from tidelog.settings import Settings
+from tidelog_events.commands import Command, Enqueue, PutSchedule, SignalJob
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import NULL
 from tidelog_projections.projection import Projection
 from tidelog_projections.tables.statistics import activity
 
@@ -136,10 +141,12 @@ class Connections:
     def __init__(
         self, settings: Settings, encryption: Encryption | None = None, application: Application | None = None
     ) -> None:
+        self._registry = None if application is None or encryption is not None else application.registry
+        """If the keys come from an application, only its jobs are encrypted: other workers may lack them."""
         if application is not None:
             encryption = encryption or application.encryption
         self.settings = settings
-        self.key_store = store_of(encryption, self.projection)
+        self.key_store = data_keys_of(encryption, self.projection)
         self.cipher = None if encryption is None else Cipher(encryption, self.key_store)
         self._log = _Lazy(self._open_log)
         self._client = _Lazy(self._open_client)
@@ -159,6 +166,32 @@ class Connections:
         if (await self._client.get()).is_closed:  # after an error that ended it
             await self._client.close()
         return await self._client.get()
+
+    async def encrypted(self, command: CommandT) -> CommandT:
+        """A user's command as it is sent: encrypted, if this monitor has the keys and its handler has, too.
+
+        A signal for a job gets the data key of that job, so that an erasure covers it.
+
+        Raises:
+            Undecryptable: that data key is erased, or not available.
+        """
+        if self.cipher is None:
+            return command
+        given: Command = command
+        wire_name = given.wire_name if isinstance(given, Enqueue | PutSchedule) else None
+        if isinstance(given, SignalJob) and given.payload != NULL:
+            job = await (await self.client()).get(given.job_id)
+            if job is not None and (envelope := Envelope.parse(job.payload)) is not None:
+                key = await self.cipher.key_of(envelope)
+                return encrypted_command(self.cipher.current if key.data_key is None else key, command)
+            wire_name = None if job is None else job.wire_name
+        if (
+            self._registry is not None
+            and set(given.routing_keys()).isdisjoint(self._registry.queues)
+            and all(definition.wire_name != wire_name for definition in self._registry)
+        ):
+            return command
+        return encrypted_command(self.cipher.current, command)
 
     async def projection(self) -> Projection:
         """Postgres."""

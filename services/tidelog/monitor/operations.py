@@ -144,7 +144,7 @@ async def execute(
     """
     command = prepare(access, cls, fields)
     await _check_target(connections, access, command)
-    return await submit(connections, command)
+    return await submit(connections, await connections.encrypted(command))
 
 
 async def submit(connections: Connections, command: Command) -> Reply:

@@ -17,7 +17,7 @@ from tidelog.client.errors import (
     CommandRefused,
     ReplyTimeout,
 )
-from tidelog.encryption import KeyStoreUnavailable
+from tidelog.encryption import KeyStoreUnavailable, Undecryptable
 from tidelog.log.port import LogError, OutcomeUnknown, RecordTooLarge
 from tidelog_events.errors import TidelogError
 from tidelog_events.replies import Result
@@ -99,6 +99,8 @@ def problem_of(error: Exception) -> Problem:
         return Problem(422, f"{errors[0]['pointer']}: {errors[0]['detail']}", errors=errors)
     if isinstance(error, CommandRefused):
         return Problem(STATUS_OF_RESULT.get(error.result, 409), str(error), result=error.result)
+    if isinstance(error, Undecryptable):
+        return Problem(409, f"Nothing was sent to the job: {error}.")
     if isinstance(error, ReplyTimeout | OutcomeUnknown):
         return Problem(504, str(error), outcome="unknown")
     if isinstance(error, BatchTooLarge | RecordTooLarge):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Final, TypeAlias
 
 from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.rows import for_handler, is_guarded
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import JobTransition, Transition
@@ -24,13 +25,11 @@ async def _no_job() -> JobRecord | None:
 
 
 def decrypting(find_job: FindJob, cipher: Cipher | None) -> FindJob:
-    """Finds the same job, with its values decrypted."""
-    if cipher is None:
-        return find_job
+    """Finds the same job, with its values decrypted or guarded."""
 
     async def find_and_decrypt() -> JobRecord | None:
         record = await find_job()
-        return None if record is None else await cipher.readable(record)
+        return None if record is None else await for_handler(cipher, record)
 
     return find_and_decrypt
 
@@ -39,6 +38,8 @@ class ObserverContext:
     """One delivery of a transition to an observer.
 
     Handlers that declare a parameter of this type get it. Tests may create one.
+
+    Reading a value of the event or the job that cannot be decrypted raises `Undecryptable`.
 
     Attributes:
         transition: the event.
@@ -57,7 +58,7 @@ class ObserverContext:
         find_job: FindJob = _no_job,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        self.transition = plain(transition)
+        self.transition = transition if is_guarded(transition) else plain(transition)
         self.observer_id = observer_id
         self.try_number = try_number
         self.is_redrive = is_redrive
@@ -110,7 +111,7 @@ class ObserverContext:
 
     async def _find_job(self) -> JobRecord | None:
         record = await self._find_record()
-        return None if record is None else plain(record)
+        return record if record is None or is_guarded(record) else plain(record)
 
 
 def _text(event: Transition, field: str) -> str | None:

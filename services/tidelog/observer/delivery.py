@@ -11,6 +11,7 @@ from typing import Final
 from tidelog.clock import Backoff, Clock, pause, wall_clock
 from tidelog.encryption import KeyStoreUnavailable
 from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.rows import for_handler
 from tidelog.formatting import escape
 from tidelog.handler.failure import FailureText
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer, Record
@@ -86,7 +87,7 @@ class Deliveries:
         loop = asyncio.get_running_loop()
         tries = 0
         while not stop.is_set():
-            readable = event if self.cipher is None else await self._decrypt(self.cipher, event, stop)
+            readable = await self._decrypt(event, stop)
             if readable is None:
                 break
             tries += 1
@@ -149,12 +150,12 @@ class Deliveries:
             await self._producer.close()
             self._producer = None
 
-    async def _decrypt(self, cipher: Cipher, event: Transition, stop: asyncio.Event) -> Transition | None:
+    async def _decrypt(self, event: Transition, stop: asyncio.Event) -> Transition | None:
         """Wait for the key store, without using up the handler's tries. None if `stop` is set first."""
         backoff = Backoff()
         while not stop.is_set():
             try:
-                return await cipher.readable(event)
+                return await for_handler(self.cipher, event)
             except KeyStoreUnavailable as error:
                 self.counters.retries += 1
                 _logger.log(

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 import httpx
 
+from tidelog.encryption.rows import unguarded
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, DeliveryRefused
 from tidelog_events.errors import TidelogError
@@ -112,7 +113,7 @@ def webhook(
 
     async def post(ctx: ObserverContext) -> None:
         record = await ctx.job() if with_job else None
-        body = _body(ctx, None if record is None else to_wire(record))
+        body = _body(ctx, None if record is None else to_wire(unguarded(record)))
         timestamp = str(int(time.time()))
         sent = {
             **extra_headers,
@@ -237,7 +238,7 @@ async def _excerpt(response: httpx.Response) -> str:
 
 
 def _body(ctx: ObserverContext, job: dict[str, object] | None) -> bytes:
-    transition = to_wire(ctx.transition)
+    transition = to_wire(unguarded(ctx.transition))  # the receiver may have the key
     whole = {"id": ctx.idempotency_key, "observer": ctx.observer_id, "transition": transition, "job": job}
     body = encode(whole)
     for names in _LARGE_FIELDS:

@@ -6,15 +6,18 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.rows import readable
 
 T = TypeVar("T")
 
 
 def readable_now(cipher: Cipher | None, row: T) -> T:
-    """`Cipher.readable` without `await`: a store in memory never waits."""
-    if cipher is None:
-        return row
-    decrypting: Coroutine[Any, Any, T] = cipher.readable(row)
+    """`readable` without `await`."""
+    return without_waiting(readable(cipher, row))
+
+
+def without_waiting(decrypting: Coroutine[Any, Any, T]) -> T:
+    """The result of a decryption. A store in memory never waits."""
     try:
         while True:
             decrypting.send(None)

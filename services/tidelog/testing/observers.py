@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.rows import for_handler
 from tidelog.observer.context import ObserverContext, decrypting
 from tidelog.observer.definition import ObserverDefinition
-from tidelog.testing.encryption import readable_now
+from tidelog.testing.encryption import without_waiting
 from tidelog.testing.engine import Ledger
 from tidelog.testing.handlers import VirtualExecutor
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers
@@ -102,7 +103,7 @@ class VirtualObservers:
             return self._ledger.job_after(event)
 
         context = ObserverContext(
-            readable_now(self._cipher, event),
+            without_waiting(for_handler(self._cipher, event)),
             observer_id=definition.observer_id,
             try_number=queue.tries,
             find_job=decrypting(find_job, self._cipher),

@@ -13,8 +13,9 @@ from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.ids import ids_from
 from tidelog.client.reading import Reads
 from tidelog.client.waiting import wait_in_thread
-from tidelog.encryption import Encryption, MemoryKeyStore
+from tidelog.encryption import Encryption
 from tidelog.encryption.cipher import Cipher
+from tidelog.encryption.data_keys import MemoryDataKeys
 from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
 from tidelog.testing.caller import CallerThread
@@ -77,7 +78,7 @@ class Simulation:
         self._raise_failures = raise_failures
         self._patience = patience
         self.engine = VirtualEngine(partitions, start, remember)
-        key_store = MemoryKeyStore()
+        key_store = MemoryDataKeys()
         cipher = None if encryption is None else Cipher(encryption, key_store)
         self.client = Client(
             Dispatcher(VirtualChannel(self.engine), Topics().commands, partitions, cipher),

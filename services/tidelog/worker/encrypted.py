@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from tidelog.client.job_request import JobRequest
 from tidelog.client.newjob import FollowUpOptions, NewJob, follow_up_entry
-from tidelog.encryption.cipher import Cipher, DataKeyErased, place_of_step
-from tidelog.encryption.envelope import KEY_BYTES, Envelope, Key, Place
+from tidelog.encryption.cipher import Cipher, place_of_step
+from tidelog.encryption.envelope import KEY_BYTES, DataKeyErased, Envelope, Key, Place, without_encryption
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.redaction import Redact
 from tidelog.worker import outcomes
@@ -103,12 +103,13 @@ class AttemptCipher:
 
 def refuse_envelopes(grant: Grant) -> None:
     """Raise `UnroutableJob` if a worker without encryption has got an encrypted job."""
-    signal = NULL if grant.signal is None else grant.signal.payload
-    for text in (grant.payload, signal, grant.cursor or NULL, *(step.value for step in grant.steps or ())):
+    texts = [grant.payload]
+    if grant.steps or grant.cursor or grant.signal is not None:  # this runs for every job, and few have these
+        signal = NULL if grant.signal is None else grant.signal.payload
+        texts += (signal, grant.cursor or NULL, *(step.value for step in grant.steps or ()))
+    for text in texts:
         if (envelope := Envelope.parse(text)) is not None:
-            raise UnroutableJob(
-                f"it is encrypted with {envelope.key_name}, and this application has no encryption"
-            ) from None
+            raise UnroutableJob(without_encryption(envelope))
 
 
 def erased(grant: Grant, error: DataKeyErased) -> Unroutable:

@@ -19,11 +19,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, assert_never
 
 from tidelog.client.client import Client
 from tidelog.client.newjob import new_follow_up
-from tidelog.client.sync import SyncClient
 from tidelog.clock import wall_clock
-from tidelog.encryption import KeyStoreUnavailable
-from tidelog.encryption.cipher import DataKeyErased
-from tidelog.encryption.envelope import Undecryptable
+from tidelog.encryption import DataKeyErased, DataKeyMissing, KeyStoreUnavailable, Undecryptable
+from tidelog.encryption.rows import attempt_refusal
 from tidelog.formatting import escape
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
@@ -170,7 +168,6 @@ class Runner:
         self._calls = CallQueue(loop)
         self._cancel_by_exception = cancel_by_exception
         self._client = client
-        self._sync_client = SyncClient(lambda _: client, close=lambda: None)
         self._on_event = on_event
         self._state = state
         self._executor = executor or HandlerExecutor()
@@ -202,7 +199,6 @@ class Runner:
         context = JobContext(
             grant,
             client=self._client,
-            sync_client=self._sync_client,
             new_follow_up=new_follow_up if cipher is None else cipher.new_follow_up,
             new_steps=self._new_steps if cipher is None else partial(self._new_steps, cipher=cipher),
             on_progress=lambda read: self._on_event(Progressed(key, read)),
@@ -302,16 +298,14 @@ class Runner:
             await cipher.decrypt_grant()
         except DataKeyErased as error:
             self._end(run, erased(run.grant, error))
-        except Undecryptable as error:
-            self._end(run, self._unroutable(run.grant, UnroutableJob(str(error))))
-        except KeyStoreUnavailable as error:
-            self._end(run, self._return(run.grant, "it waits for the store of the data keys", str(error)))
+        except (Undecryptable, KeyStoreUnavailable) as error:
+            self._end(run, self._without_key(run.grant, error))
         else:
             if self._begin(run):
                 await self._run_as_task(run)
 
     async def _run_as_task(self, run: _Run) -> None:
-        run.log.capture()
+        _enter(run)
         if uses_django():
             with around_async_handler:
                 outcome = await self._async_outcome(run)
@@ -325,7 +319,7 @@ class Runner:
 
     def _run_in_thread(self, run: _Run) -> None:
         if self._begin(run):
-            run.log.capture()
+            _enter(run)
             self._end(run, self._outcome(run))
 
     async def _async_outcome(self, run: _Run) -> Outcome | None:
@@ -417,6 +411,17 @@ class Runner:
             return _unroutable(grant, reason)
         return self._return(grant, reason, "If no other worker can run it, it will be quarantined.")
 
+    def _without_key(self, grant: Grant, error: Undecryptable | KeyStoreUnavailable) -> Outcome:
+        """Return a job that needs a key. If the store is at fault, it is never quarantined."""
+        if isinstance(error, KeyStoreUnavailable):
+            return self._return(grant, "it waits for the store of the data keys", str(error))
+        if isinstance(error, DataKeyMissing):
+            outlook = (
+                "Restore the key from a backup, or erase it with `tidelog erase` if it is gone permanently."
+            )
+            return self._return(grant, str(error), outlook)
+        return self._unroutable(grant, UnroutableJob(str(error)))
+
     def _return(self, grant: Grant, reason: str, outlook: str) -> Outcome:
         """Return a job that cannot start now, for longer each time."""
         # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
@@ -459,6 +464,8 @@ class Runner:
 
     def _raised(self, run: _Run, error: BaseException) -> Outcome | None:
         """The outcome of a handler that raised."""
+        if error is (missing_key := run.context._missing_key):  # noqa: SLF001
+            return self._without_key(run.grant, missing_key)
         # Not `isinstance`: it reads `__class__`, which may be the handler's code and raise.
         if issubclass(type(error), asyncio.CancelledError) and run.stop is not None:
             return _stopped_outcome(run, error)
@@ -519,6 +526,12 @@ def _thread_name(grant: Grant) -> str:
     return f"{THREAD_PREFIX}{grant.wire_name} ({grant.job_id})"
 
 
+def _enter(run: _Run) -> None:
+    """Set the context variables of an attempt."""
+    run.log.capture()
+    attempt_refusal.set(run.context._refuse_value)  # noqa: SLF001
+
+
 def _cancel(run: _Run) -> None:
     if run.task is not None:
         run.task.cancel()
@@ -538,13 +551,11 @@ def _call(
 def _arguments(run: _Run) -> dict[str, object]:
     """The arguments for the handler, by name. Raises `UnroutableJob` if the payload does not fit."""
     signature = run.definition.signature
-    if run.cipher is None and (run.grant.steps or run.grant.cursor or run.grant.signal is not None):
+    if run.cipher is None:
         refuse_envelopes(run.grant)
     try:
         arguments = signature.decode_arguments(run.grant.payload)
     except PayloadUndecodable as error:
-        if run.cipher is None:
-            refuse_envelopes(run.grant)
         raise UnroutableJob(
             f"payload for wire name '{run.grant.wire_name}' does not fit its handler: {error}"
         ) from None

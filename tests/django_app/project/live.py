@@ -31,6 +31,7 @@ from shop.urls import beside_a_view
 
 from tidelog import Settings, outbox
 from tidelog.django import backend, with_dashboard
+from tidelog.encryption import DataKeyErased
 from tidelog_projections.postgres.address import PostgresAddress
 
 
@@ -83,6 +84,26 @@ class Running(TestCase):
         assert "in fail" in failed.errors[0].traceback
         assert finished(found).return_value == "found"
         assert finished(counted).return_value == Order.objects.count()
+
+    def test_erasure(self):
+        order = Order.objects.create(item="pills")
+        erased = tasks.item_of.using(data_key="user-1").using(priority=1).enqueue(order.id)
+        kept = tasks.item_of.enqueue(order.id)
+        assert finished(erased).return_value == "pills"
+        assert app.sync_client().erase("user-1") is True
+        result = tasks.item_of.get_result(erased.id)
+        assert (result.status, "pills" in repr(result)) == ("SUCCESSFUL", False)
+        for name in ("return_value", "args", "kwargs"):
+            with self.assertRaisesRegex(DataKeyErased, "'user-1' was erased"):
+                getattr(result, name)
+        assert finished(kept).return_value == "pills"
+        with self.assertRaisesRegex(backend.InvalidTask, "data_key must be"):
+            tasks.item_of.using(data_key=42)
+        with (
+            mock.patch.object(app, "encryption", None),
+            self.assertRaisesRegex(backend.InvalidTask, "needs an App"),
+        ):
+            tasks.item_of.using(data_key="user-1").enqueue(order.id)
 
     def test_dashboard(self):
         job_id = app.sync_client().enqueue("later", {"card": "Visa gold"}, queue="idle")

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias, TypeVar
+from copy import copy
+from typing import Any, Self, TypeAlias, TypeVar
 
 from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.reading import Reads
-from tidelog.encryption import KeyStore
+from tidelog.encryption import KeyStoreUnavailable
+from tidelog.encryption.data_keys import DataKeys
+from tidelog.encryption.rows import Refuse, attempt_refusal, decrypt, guarded, readable
 from tidelog.why import Timeline, Why
 from tidelog_events.identity import (
     JobId,
@@ -20,6 +23,8 @@ from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.wire import plain
 
 RowT = TypeVar("RowT", JobRecord, ScheduleView)
+R = TypeVar("R")
+T = TypeVar("T")
 Explain: TypeAlias = Callable[[JobId], Awaitable[Why]]
 AskTimeline: TypeAlias = Callable[[JobId], Awaitable[Timeline | None]]
 
@@ -32,7 +37,7 @@ class ClientBase:
         dispatcher: Dispatcher,
         reads: Reads,
         *,
-        key_store: KeyStore,
+        key_store: DataKeys,
         explain: Explain | None = None,
         timeline: AskTimeline,
         wait_in_thread: Callable[[Awaitable[Any], float], Any],
@@ -42,14 +47,32 @@ class ClientBase:
         self._key_store = key_store
         self._explain = explain
         self._timeline = timeline
+        self._refuse: Refuse | None = None
         self.cipher = dispatcher.cipher
         """The keys of the application. None without encryption."""
         self.wait_in_thread = wait_in_thread
         """Waits for a call of this client with that timeout, in a thread without an event loop."""
 
+    def _for_handler(self, refuse: Refuse) -> Self:
+        """The same client, whose reads are guarded even in a thread without the context of the attempt."""
+        client = copy(self)
+        client._refuse = refuse  # noqa: SLF001
+        return client
+
     async def _readable(self, row: RowT) -> RowT:
         """A row as the application gets it: decrypted, as far as it has the keys."""
-        return plain(row if self.cipher is None else await self.cipher.readable(row))
+        return await self._decrypted(row, plain)
+
+    async def _decrypted(self, row: R, convert: Callable[[R], T], job: JobRecord | None = None) -> T:
+        """Decrypt and convert a row. For a handler, a value that cannot be decrypted raises when read."""
+        refuse = attempt_refusal.get() or self._refuse
+        if refuse is None:
+            return convert(await readable(self.cipher, row, job))
+        try:
+            row, errors = await decrypt(self.cipher, row, job)
+        except KeyStoreUnavailable as error:
+            refuse(error)
+        return guarded(convert(row), errors, refuse)
 
     def _partition_of(self, job_or_schedule_id: JobId | ScheduleId) -> Partition:
         return self._dispatcher.partition(queue_of(job_or_schedule_id))

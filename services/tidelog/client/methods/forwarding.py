@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from tidelog.client.encrypting import encrypted_command
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
 )
@@ -25,9 +26,12 @@ class ForwardingMethods(ClientBase):
     async def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
         """Send any command, and return the reply of the engine, also if that rejects it.
 
-        For programs that pass on the commands of others. An `Enqueue` must have a `job_id`.
+        For programs that pass on the commands of others. An `Enqueue` must have a `job_id`. With
+        encryption, its payload is encrypted with the current key, unless it is an envelope already.
         """
         timeout = in_seconds(timeout)
+        if self.cipher is not None:
+            command = encrypted_command(self.cipher.current, command)
         is_safe = isinstance(command, Enqueue | TriggerSchedule | RecordStep | SignalJob)
         return await self._dispatcher.execute(command, f"the command {command.TYPE}", timeout, repeat=is_safe)
 
@@ -43,4 +47,6 @@ class ForwardingMethods(ClientBase):
             OutcomeUnknown: the log has all of them or none. It is safe to repeat the call.
         """
         timeout = in_seconds(timeout)
+        if self.cipher is not None:
+            commands = [encrypted_command(self.cipher.current, command) for command in commands]
         return await self._dispatcher.execute_all("enqueue", commands, timeout, atomic=True)

@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from typing import Literal, TypeAlias, cast, get_args
 
 from tidelog.client.checking import (
+    check_actor,
     check_data_key,
     check_job_id,
 )
@@ -307,11 +308,16 @@ class JobMethods(ClientBase):
             Purge, job_id, timeout, Result.PURGED, actor=actor, command_id=command_id, if_version=if_version
         )
 
-    async def erase(self, data_key: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> bool:
+    async def erase(
+        self, data_key: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> bool:
         """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
 
         Its jobs that still wait are quarantined when they are due. Other processes may use the key for as
         long as `Encryption(cache=...)` says. A later job with this `data_key` gets a new key.
+
+        The audit records the erasure and its `actor`, even if there is no such key: a lost key then counts as
+        erased, and no backup brings it back.
 
         Returns:
             Whether there was such a key.
@@ -319,4 +325,6 @@ class JobMethods(ClientBase):
         Raises:
             KeyStoreUnavailable: the key may still exist. Repeat the call.
         """
-        return await erase(self._key_store, check_data_key(data_key), in_seconds(timeout))
+        return await erase(
+            self._key_store, self.cipher, check_data_key(data_key), check_actor(actor), in_seconds(timeout)
+        )

@@ -17,12 +17,13 @@ from tidelog.client.errors import (
 )
 from tidelog.client.job_query import JobFilters, JobList, read_filters
 from tidelog.client.methods.base import ClientBase
+from tidelog.encryption.envelope import Envelope
 from tidelog.why import Timeline, Why
 from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds
-from tidelog_events.steps import JobStep
+from tidelog_events.steps import JobStep, StepRecord
 from tidelog_projections.read.jobs import JobFilter
 
 
@@ -49,9 +50,10 @@ class ReadMethods(ClientBase):
         known = check_job_id(job_id)
         model = await self._reads.current(self._partition_of(known), timeout)
         found = await model.steps(known)
-        if self.cipher is not None and (job := await model.job(known)) is not None:
-            found = [await self.cipher.readable(step, job) for step in found]
-        return [JobStep(step.name, step.kind, loads(step.value), step.attempt, step.at) for step in found]
+        if not any(Envelope.parse(step.value) for step in found):
+            return [_job_step(step) for step in found]
+        job = await model.job(known)  # None if it was purged meanwhile, and its steps with it
+        return [] if job is None else [await self._decrypted(step, _job_step, job) for step in found]
 
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
         """Wait until a job has ended, successfully or not: check its `state`.
@@ -134,3 +136,7 @@ class ReadMethods(ClientBase):
             None if known is None else self._dispatcher.partition(known), timeout
         )
         return [await self._readable(view) for view in await model.schedules(known)]
+
+
+def _job_step(step: StepRecord) -> JobStep:
+    return JobStep(step.name, step.kind, loads(step.value), step.attempt, step.at)

@@ -211,11 +211,11 @@ async def enqueue(
     text, key = await json_text(request, MAX_BODY_BYTES), idempotency_key(request)
     items = split_array(text)
     digest = "" if key is None else _digest(text)  # once, since there may be 10,000 jobs
-    jobs = []
+    connections, jobs = connections_of(request), []
     for index, item in enumerate([text] if items is None else items):
-        jobs.append(prepare(access, Enqueue, _enqueue_fields(access, parse(item), key, index, digest)))
+        job = prepare(access, Enqueue, _enqueue_fields(access, parse(item), key, index, digest))
+        jobs.append(await connections.encrypted(job))
         await asyncio.sleep(0)  # other requests are served in between
-    connections = connections_of(request)
     keys: IdempotencyKeys = request.app.state.idempotency_keys
     key_digest = _digest(access.name, key or "")
     ids = (str(job.job_id) for job in jobs)

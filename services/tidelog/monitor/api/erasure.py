@@ -33,7 +33,12 @@ async def erase(
     access: Access = permitted(Scope.ERASE),
 ) -> Response:
     """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone."""
-    if not await cipher.erase(connections_of(request).key_store, check_data_key(data_key)):
-        raise Problem(404, f"There is no data key {data_key!r}, or it is erased already.")
+    connections = connections_of(request)
+    if not await cipher.erase(
+        connections.key_store, connections.cipher, check_data_key(data_key), access.actor
+    ):
+        raise Problem(
+            404, f"There is no data key {data_key!r}, or it is erased already. The erasure is recorded."
+        )
     _logger.info("%s erased the data key %r.", access.actor, data_key)
     return json_response(Erased(data_key))

@@ -457,7 +457,9 @@ async def list_changes(
     request: Request,
     _access: Viewer,
     actor: str | None = None,
-    target: Annotated[str | None, Query(description="A job, a queue or a schedule.")] = None,
+    target: Annotated[
+        str | None, Query(description="A job, a queue, a schedule, or `data_key:NAME`.")
+    ] = None,
     bulk: Annotated[str | None, Query(description="The `bulk_id` of an action on many jobs.")] = None,
     limit: Limit = DEFAULT_PAGE,
     after: After = None,

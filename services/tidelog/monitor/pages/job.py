@@ -12,6 +12,7 @@ from tidelog.client.checking import check_job_id
 from tidelog.client.errors import CommandRefused, Duplicate
 from tidelog.clock import wall_clock
 from tidelog.encryption.envelope import Envelope
+from tidelog.encryption.rows import readable
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.access import Scope
 from tidelog.monitor.drawing import attempts, marks
@@ -70,7 +71,7 @@ async def job(page: Page) -> Variables:
     cipher = page.connections.cipher if may_read else None
 
     async def decrypted(row: T) -> T:
-        return row if cipher is None else await cipher.readable(row, record)
+        return await readable(cipher, row, record)
 
     async def read_steps() -> list[StepRecord]:
         return [await decrypted(step) for step in await projection.steps(job_id)]
@@ -83,6 +84,7 @@ async def job(page: Page) -> Variables:
         "archived": archived,
         "job": await decrypted(record),
         "stored": record,
+        "takes_payload": page.connections.cipher is not None or Envelope.parse(record.payload) is None,
         "envelope_of": Envelope.parse,
         "json_markup": json_markup,
         "steps": projection.history(job_id),

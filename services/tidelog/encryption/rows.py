@@ -1,0 +1,206 @@
+"""Decrypts the values in records, events and rows: for people who look at them, and for handlers.
+
+A person gets the envelope of a value that cannot be decrypted. A handler gets a *guarded* row, which raises
+when that value is read. Its other fields work, so a handler can still count the states of erased jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from copy import copy
+from dataclasses import fields
+from functools import cache
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar
+
+from msgspec import Struct
+
+from tidelog.encryption.cipher import Cipher, place_of_step
+from tidelog.encryption.envelope import Envelope, Place, Undecryptable, without_encryption
+from tidelog.encryption.stores import KeyStoreUnavailable
+from tidelog_events import transitions as events
+from tidelog_events.jsontext import JsonBytes
+from tidelog_events.record import JobRecord
+from tidelog_events.schedule_record import ScheduleRecord
+from tidelog_events.specs import JobSignal
+from tidelog_events.steps import StepValue
+from tidelog_events.wire import plain
+from tidelog_projections.read.diagnostics import LastError
+from tidelog_projections.read.queries import HistoryStep
+
+T = TypeVar("T")
+StructT = TypeVar("StructT", bound=Struct)
+
+Refuse: TypeAlias = Callable[[Undecryptable | KeyStoreUnavailable], NoReturn]
+"""Raises the error of a value that cannot be decrypted. That of an attempt also returns the job."""
+
+attempt_refusal: Final[ContextVar[Refuse | None]] = ContextVar("tidelog_refusal", default=None)
+"""Set while a handler runs, so that the reads of every client are guarded there."""
+
+ENCRYPTED_FIELDS: Final[Mapping[type, Mapping[str, str]]] = {
+    JobRecord: {"payload": "payload", "output": "output"},
+    JobSignal: {"payload": "signal"},
+    ScheduleRecord: {"payload": "payload"},
+    StepValue: {"value": "step"},
+    HistoryStep: {"failure_detail": "traceback"},
+    LastError: {"traceback": "traceback"},
+    events.Enqueued: {"payload": "payload"},
+    events.Succeeded: {"output": "output"},
+    events.RetryScheduled: {"failure_detail": "traceback"},
+    events.LeaseExpired: {"failure_detail": "traceback"},
+    events.DeadLettered: {"failure_detail": "traceback"},
+    events.StepRecorded: {"value": "step"},
+    events.CursorSaved: {"cursor": "cursor"},
+    events.Signalled: {"payload": "signal"},
+    events.SchedulePut: {"payload": "payload"},
+    events.Transition: {},
+}
+"""For each kind of row, the attributes that may be envelopes, and the field of their `Place`."""
+
+
+class _Guard(NamedTuple):
+    """Takes the place of an envelope in a guarded row."""
+
+    stored: object
+    error: Undecryptable
+    refuse: Refuse
+
+    def __repr__(self) -> str:
+        return "<encrypted>"
+
+
+def raise_error(error: Undecryptable | KeyStoreUnavailable) -> NoReturn:
+    """The `Refuse` of code that is no attempt."""
+    raise copy(error)  # or each read would add to its traceback
+
+
+async def decrypt(cipher: Cipher | None, row: T, job: object = None) -> tuple[T, dict[str, Undecryptable]]:
+    """The row with the values decrypted that can be, and the error of each attribute that cannot.
+
+    `job` has the queue and the wire name, if the row does not. Raises `KeyStoreUnavailable`.
+    """
+    changes: dict[str, object] = {}
+    errors: dict[str, Undecryptable] = {}
+    for name, field in _fields_of(type(row)).items():  # type: ignore[arg-type]
+        value = getattr(row, name)
+        if value is None or (envelope := Envelope.parse(value)) is None:
+            continue
+        owner = job or row
+        try:
+            if cipher is None:
+                raise Undecryptable(without_encryption(envelope))  # noqa: TRY301
+            text = (await cipher.key_of(envelope)).decrypt(envelope, _place(row, field, owner))
+        except Undecryptable as error:
+            owner_id = getattr(owner, "job_id", None) or getattr(owner, "schedule_id", "")
+            errors[name] = type(error)(f"The {field} of {owner_id} cannot be read: {error}")
+        else:
+            changes[name] = text.decode(errors="replace") if isinstance(value, str) else JsonBytes(text)
+    if isinstance(row, JobRecord) and row.signal is not None:
+        changes["signal"], nested = await decrypt(cipher, row.signal, row)
+        if nested:
+            errors["signal"] = nested["payload"]
+    return _copy_as(type(row), row, changes) if changes else row, errors
+
+
+async def readable(cipher: Cipher | None, row: T, job: object = None) -> T:
+    """As `decrypt`, for people: a value that cannot be decrypted stays an envelope. None stays None."""
+    return row if cipher is None or row is None else (await decrypt(cipher, row, job))[0]
+
+
+async def for_handler(cipher: Cipher | None, row: StructT, refuse: Refuse = raise_error) -> StructT:
+    """A record or an event as a handler gets it: decrypted, with Python's own types, and guarded."""
+    row, errors = await decrypt(cipher, row)
+    return guarded(plain(row), errors, refuse)
+
+
+def guarded(row: T, errors: Mapping[str, Undecryptable], refuse: Refuse) -> T:
+    """A struct or a dataclass whose attributes in `errors` call `refuse` when they are read."""
+    guards: dict[str, object] = {}
+    for name, error in errors.items():
+        value = getattr(row, name)
+        is_nested = isinstance(value, JobSignal)
+        guards[name] = (
+            guarded(value, {"payload": error}, refuse) if is_nested else _Guard(value, error, refuse)
+        )
+    return with_guards(row, guards)
+
+
+def guards_of(row: object) -> dict[str, object]:
+    """What a guarded row has in place of its envelopes, by attribute."""
+    return {name: value for name, value in _values(row).items() if type(value) is _Guard}
+
+
+def with_guards(row: T, guards: Mapping[str, object]) -> T:
+    """A struct or a dataclass with guards in these attributes. They may come from another row."""
+    return _copy_as(_guarded_class(type(row)), row, guards) if guards else row  # type: ignore[arg-type]
+
+
+def unguarded(row: T) -> T:
+    """The inverse of `guarded`: the row with its envelopes."""
+    if not is_guarded(row):
+        return row
+    stored = {
+        name: each.stored if type(each) is _Guard else unguarded(each) for name, each in _values(row).items()
+    }
+    return _copy_as(type(row).__bases__[0], row, stored)
+
+
+def is_guarded(row: object) -> bool:
+    """Whether `guarded` has returned this row for a value that cannot be decrypted."""
+    return vars(type(row)).get("__getattribute__") is _read
+
+
+def _read(row: object, name: str) -> object:
+    value = object.__getattribute__(row, name)
+    if type(value) is _Guard:
+        value.refuse(value.error)
+    return value
+
+
+def _describe(row: object) -> str:
+    values = (f"{name}={value!r}" for name, value in _values(row).items())
+    return f"{type(row).__name__}({', '.join(values)})"
+
+
+@cache
+def _guarded_class(cls: type) -> type:
+    members: dict[str, object] = {"__getattribute__": _read, "__repr__": _describe}
+    if not issubclass(cls, Struct):
+        members["__slots__"] = ()
+    metaclass: Any = type(cls)
+    subclass: type = metaclass(cls.__name__, (cls,), members)
+    return subclass
+
+
+def _values(row: Any) -> dict[str, object]:
+    """The fields of a struct or a dataclass, including their guards."""
+    names = row.__struct_fields__ if isinstance(row, Struct) else [field.name for field in fields(row)]
+    return {name: object.__getattribute__(row, name) for name in names}
+
+
+def _copy_as(cls: Any, row: T, changes: Mapping[str, object]) -> T:
+    values = _values(row) | dict(changes)
+    result: T
+    if isinstance(row, Struct):
+        result = cls(**values)
+    else:  # without `__post_init__`, which may read the values
+        result = object.__new__(cls)
+        for name, value in values.items():
+            object.__setattr__(result, name, value)
+    return result
+
+
+@cache
+def _fields_of(cls: type) -> Mapping[str, str]:
+    for base in cls.__mro__:
+        if base in ENCRYPTED_FIELDS:
+            return ENCRYPTED_FIELDS[base]
+    raise TypeError(f"{cls.__name__} is not in ENCRYPTED_FIELDS")
+
+
+def _place(row: object, field: str, owner: Any) -> Place:
+    if field == "signal":
+        return Place(field, owner.queue)
+    if isinstance(row, StepValue | events.StepRecorded):
+        return place_of_step(row, owner.queue, owner.wire_name)
+    return Place(field, owner.queue, owner.wire_name)
