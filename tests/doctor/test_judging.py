@@ -273,6 +273,26 @@ def test_overdue_jobs_without_a_worker_and_paused_queues() -> None:
     assert (paused.health, paused.message) == (Health.WARNING, message)
 
 
+def test_a_timed_pause_is_a_warning_only_if_jobs_were_overdue_long_before_it() -> None:
+    def judge(paused_for: int) -> Finding:
+        paused_at, until = Instant(NOW - paused_for * SECOND), Instant(NOW + SECOND)
+        settings = replace(
+            LATE.settings, paused=True, paused_at=paused_at, paused_until=until, paused_by="w1"
+        )
+        [finding] = judge_queues(
+            [replace(LATE, settings=settings, oldest_due=Instant(NOW - 7_200 * SECOND))], {}, NOW
+        )
+        return finding
+
+    assert judge(7_200).health is Health.OK
+    renewed = judge(30)
+    assert renewed.health is Health.WARNING
+    assert (
+        renewed.message
+        == "queue billing: 1,200 due jobs, the oldest for 2 h, and it was paused by w1 30.0 s ago"
+    )
+
+
 def test_a_batch_that_nobody_closes_is_a_warning() -> None:
     assert judge_batches([], NOW) == []
     [finding] = judge_batches([IdleBatch(JobId("billing/b"), Instant(NOW - 200_000 * SECOND))], NOW)

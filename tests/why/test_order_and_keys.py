@@ -31,6 +31,11 @@ async def test_a_job_waits_for_its_turn_until_the_stopped_key_is_skipped(session
     assert stopped.sentence.endswith(f"`tidelog skip {first}`.")
     finding = f"queue bank: order keys are stopped by a failed job: 'a 7' by {first} (2 waiting)"
     assert await messages(session) == [finding]
+    await session.client.wait(
+        await session.client.enqueue("w", queue="bank", order_key="a 7", expires_in=0.01)
+    )
+    _, dropped = problems(await session.local.examine("queues"))
+    assert dropped.advice.endswith("Resolve the stopped order keys of this queue first.")
 
     await session.client.skip(first)
     assert (await session.client.why(third)).reasons[0].details["first"]["job_id"] == second

@@ -17,6 +17,7 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import BatchCounts
 from tidelog_events.states import JobState
+from tidelog_events.steps import JobWait, WaitKind
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
@@ -155,6 +156,15 @@ def test_a_failed_workflow_can_be_repaired() -> None:
     [reason] = explain(snapshot(JobDiagnostics(job=batch)))
     assert "requeue its failed members and then run `tidelog revive mail/job`" in reason.sentence
     assert reason.sentence.endswith("repair the whole workflow: `tidelog workflow import:7 --repair`.")
+
+
+@pytest.mark.parametrize("kind", WaitKind)
+def test_a_wait_that_outlasts_the_deadline_says_so(kind: WaitKind) -> None:
+    end = Instant(NOW + 3_600 * SECOND)
+    job = replace(JOB, attempt=1, due_time=end, wait=JobWait(kind=kind, name="nap", until=end))
+    for deadline, is_named in ((end, True), (Instant(end + 1), False)):
+        [reason] = explain(snapshot(JobDiagnostics(job=replace(job, deadline=deadline))))
+        assert ("but the job will end at its deadline" in reason.sentence) is is_named
 
 
 def test_a_job_may_have_run_before_its_deadline_passed() -> None:

@@ -35,6 +35,8 @@ _SLOWER: Final = 3
 """A queue is slow if a job waits this many times longer than `_MOST` jobs usually do."""
 _BUSY_JOBS: Final = 1_500
 """Jobs a second in one partition. That is about a third of what a process can decide."""
+_PLANNED_SECONDS: Final = 15 * 60
+"""A timed pause is reported if a job had been due for this long when it began."""
 _BURST: Final = 5
 """A job type is reported if it fails this many times more often than usual."""
 
@@ -56,7 +58,7 @@ async def check_queues(context: CheckContext) -> list[Finding]:
         ),
         *judge_batches(context.postgres.idle_batches, now),
         *judge_stopped_keys(context.postgres.stopped_keys),
-        *judge_dropped(context.postgres.dropped),
+        *judge_dropped(context.postgres.dropped, context.postgres.stopped_keys),
         *judge_ignored_keys(context.postgres.ignoring_keys),
     ]
 
@@ -92,6 +94,9 @@ def judge_queues(
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),
+        *_summarise(
+            [finding for load in loads for finding in _paused_again(load, now)], "queues keep being paused"
+        ),
     ]
     # A timed pause is planned, and ends by itself.
     paused = [
@@ -266,15 +271,16 @@ def judge_stopped_keys(keys: Sequence[StoppedKey]) -> list[Finding]:
     return _summarise(findings, "queues have stopped order keys")
 
 
-def judge_dropped(dropped: Mapping[QueueName, int]) -> list[Finding]:
+def judge_dropped(dropped: Mapping[QueueName, int], stopped: Sequence[StoppedKey] = ()) -> list[Finding]:
     """Jobs that were cancelled at their deadline, by queue."""
+    advice = {key.queue: "Resolve the stopped order keys of this queue first." for key in stopped}
     findings = [
         Finding(
             QUEUES,
             Health.WARNING,
             f"queue {queue}: {plural(count, 'job')} missed the deadline in the last hour",
-            f"See them: {suggest('jobs', queue=queue, state=JobState.CANCELLED.value)}. Start more workers, "
-            "or allow the jobs more time.",
+            f"See them: {suggest('jobs', queue=queue, state=JobState.CANCELLED.value)}. "
+            f"{advice.get(queue, 'Start more workers, or allow the jobs more time.')}",
             title=f"{plural(count, 'missed deadline')} in {queue}",
             queue=queue,
             remedy=Remedy.SEE_CANCELLED,
@@ -378,6 +384,27 @@ def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
         title=f"{load.due.of('job')} without a worker in {queue}",
         queue=queue,
     )
+
+
+def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
+    """A timed pause that began long after the oldest job was due, as when handlers keep renewing it."""
+    settings, oldest = load.settings, load.oldest_due
+    if settings.paused_until is None or settings.paused_at is None or oldest is None:
+        return []
+    if settings.paused_at - oldest < _PLANNED_SECONDS * SECOND:
+        return []
+    queue, by = settings.queue, "" if settings.paused_by is None else f" by {plain(settings.paused_by)}"
+    return [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"queue {queue}: {load.due.of('due job')}, the oldest for {span(oldest, now)}, and it was paused"
+            f"{by} {ago(settings.paused_at, now)}",
+            "If a handler keeps pausing it with `Snooze(pause_queue=True)`, repair what it waits for.",
+            queue=queue,
+            title=f"{load.due.of('job')} held up by pauses in {queue}",
+        )
+    ]
 
 
 def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity]) -> list[Finding]:

@@ -121,7 +121,7 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
 def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait) -> Reason:
     name = plain(wait.name or "")
     end = wait.until if wait.kind is WaitKind.SIGNAL else job.due_time
-    until = f"until {at(end)}, in {span(snapshot.now, end)}"
+    until = f"until {at(end)}, in {span(snapshot.now, end)}{_deadline_before(job, end)}"
     if wait.kind is WaitKind.SIGNAL:
         return Reason(
             ReasonCode.AWAITING_SIGNAL,
@@ -135,6 +135,16 @@ def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait) -> Reason:
         return Reason(ReasonCode.SLEEPING, f"The handler sleeps in {name!r} {until}. {remedy}", details)
     return Reason(
         ReasonCode.SNOOZED, f"The handler has snoozed the job {until}. {remedy}", {"due_time": at(end)}
+    )
+
+
+def _deadline_before(job: JobRecord, start: Instant) -> str:
+    """A clause about the deadline, if the job cannot wait until `start`."""
+    if job.deadline is None or job.deadline > start:
+        return ""
+    # A job that has run may have recorded steps, and is then dead-lettered.
+    return (
+        f", but the job will {'end' if job.attempt else 'be cancelled'} at its deadline, {at(job.deadline)}"
     )
 
 
@@ -168,8 +178,7 @@ def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
 def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
     details: dict[str, Json] = {"due_time": at(job.due_time), "attempt": job.attempt}
     due = f"due at {at(job.due_time)}, in {span(snapshot.now, job.due_time)}"
-    if job.deadline is not None and job.deadline <= job.due_time:
-        due += f", but the job will be cancelled at its deadline, {at(job.deadline)}"
+    due += _deadline_before(job, job.due_time)
     error = snapshot.diagnostics.last_error
     if job.attempt == 0 or error is None or job.wait is not None:
         subject = "The job" if job.attempt == 0 else f"Attempt {job.attempt + 1}"
