@@ -78,6 +78,7 @@ class Folded:
     output: bytes
     tags: tuple[Tag, ...]
     retry: RetryPolicy
+    pinned_retry: bool
     trace_context: str | None
     workflow_id: str | None
     schedule_id: ScheduleId | None
@@ -136,6 +137,7 @@ class Folded:
             output=NULL,
             tags=tuple(birth.tags),
             retry=birth.retry,
+            pinned_retry=birth.pinned_retry,
             trace_context=birth.trace_context,
             workflow_id=birth.workflow_id,
             schedule_id=birth.schedule_id,
@@ -163,6 +165,7 @@ class Folded:
             case Leased() | LeaseRenewed():
                 self.lease_owner, self.lease_expiry = fact.worker_id, fact.lease_expiry
                 self.progress = getattr(fact, "progress", None) or self.progress
+                self.retry = getattr(fact, "retry", None) or self.retry
             case Succeeded():
                 self.output = fact.output
             case Returned():

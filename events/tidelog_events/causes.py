@@ -79,6 +79,8 @@ class CancelCause(NamedTuple):
 
 
 DEADLINE_PASSED: Final = CancelCause(CancelKind.DEADLINE_PASSED)
+UNFINISHED_AT_DEADLINE: Final = "The deadline passed after some of the steps."
+"""The terminal cause of a job that is dead-lettered instead, so that it can be requeued."""
 
 
 def is_dropped(event: object) -> bool:

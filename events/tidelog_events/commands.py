@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from tidelog_events import bounds
 from tidelog_events.cron import BUNDLED, NotACron, UnknownZone, cron_fields
@@ -33,15 +34,18 @@ from tidelog_events.fields import (
     WorkerIdField,
     json_within,
     list_of,
+    map_of,
     object_of,
     read_fields,
     seconds,
+    shared,
     text,
     whole_number,
 )
 from tidelog_events.identity import DEFAULT_QUEUE, JobId, QueueName, queue_of
-from tidelog_events.instants import SECOND, Micros
+from tidelog_events.instants import SECOND, Instant, Micros, later
 from tidelog_events.jsontext import NULL, Json, JsonBytes, NotStorable, dumps
+from tidelog_events.retry import RetryPolicy
 from tidelog_events.specs import ExpiresInField, JobSpec, Progress, ScheduleSpec, SignalSpec
 from tidelog_events.states import DependencyMode, OnConflict
 from tidelog_events.steps import CursorField, StepNameField, StepValueField, WaitField
@@ -50,6 +54,10 @@ from tidelog_events.wire import NO_TAGS, Message, typed_classes
 DEFAULT_LEASE = Micros(60_000_000)
 SlotsField: TypeAlias = Annotated[
     int, whole_number(1).described("How many jobs the worker runs at most. For lists of workers.")
+]
+RetryField: TypeAlias = Annotated[
+    RetryPolicy | None,
+    shared(object_of(RetryPolicy)).described("If absent, the policy of the job's handler applies."),
 ]
 
 
@@ -133,6 +141,8 @@ class Enqueue(Command, JobSpec, WaitingFields):
         .described(f"More than {bounds.MAX_PARENTS} distinct ones are `TooManyParents`."),
     ] = ()
     mode: DependencyMode = DependencyMode.ON_SUCCESS
+    tags: TagsField = NO_TAGS
+    retry: RetryField = None  # type: ignore[assignment]
 
     def validate(self) -> None:
         if self.job_id is not None and self.queue is not None and queue_of(self.job_id) != self.queue:
@@ -172,9 +182,22 @@ class Enqueue(Command, JobSpec, WaitingFields):
     def routing_keys(self) -> Iterable[QueueName]:
         return (self.target_queue,)
 
+    def written_at(self, at: Instant) -> Enqueue:
+        """The command with a deadline instead of an `expires_in` that would count from its decision.
+
+        A command may wait for a long time before it is decided, for example while no engine runs.
+        """
+        if self.expires_in is None or self.due_time is not None:
+            return self
+        return replace(self, expires_in=None, deadline=later(at, self.expires_in))
+
 
 class Claim(Command):
-    """Request jobs of a queue. With `wait_seconds`, the claim is parked until there are jobs."""
+    """Request jobs of a queue. With `wait_seconds`, the claim is parked until there are jobs.
+
+    `policies` are the retry policies of the worker's handlers, by wire name. If they have a `policies_id`,
+    later claims may have only that.
+    """
 
     TYPE = "claim"
 
@@ -184,6 +207,8 @@ class Claim(Command):
     lease_seconds: Annotated[Micros, seconds(positive=True)] = DEFAULT_LEASE
     wait_seconds: Annotated[Micros, seconds()] = Micros(0)
     slots: SlotsField | None = None
+    policies: Annotated[dict[str, RetryPolicy], map_of(shared(object_of(RetryPolicy)))] | None = None
+    policies_id: Annotated[str, text(1, bounds.MAX_COMMAND_ID_CHARS)] | None = None
 
     def routing_keys(self) -> Iterable[QueueName]:
         return (self.queue,)
@@ -566,6 +591,8 @@ class PutSchedule(ScheduleCommand, ScheduleSpec):
     ] = "UTC"
     wire_name: Annotated[str, text(1, bounds.MAX_WIRE_NAME_CHARS)]
     payload: Annotated[JsonBytes, json_within(bounds.MAX_PAYLOAD_BYTES)] = NULL
+    tags: TagsField = NO_TAGS
+    retry: RetryField = None  # type: ignore[assignment]
 
 
 class RemoveSchedule(ScheduleCommand):

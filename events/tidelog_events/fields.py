@@ -179,6 +179,23 @@ def list_of(item: Field, *, min_items: int | None = None, max_items: int | None 
     )
 
 
+def map_of(item: Field) -> Field:
+    """An object with any keys. The error names the first invalid value."""
+
+    def read(value: Any) -> dict[str, Any]:
+        if not isinstance(value, dict):
+            raise InvalidValue("must be an object")
+        found = {}
+        for key, each in value.items():
+            try:
+                found[_string(key)] = item.read(each)
+            except InvalidValue as error:
+                raise InvalidValue(error.message, f".{key}{error.path}") from None
+        return found
+
+    return Field(read, {"type": "object", "additionalProperties": item.schema})
+
+
 def _read_boolean(value: Any) -> bool:
     if not isinstance(value, bool):
         raise InvalidValue("must be true or false")
@@ -320,12 +337,12 @@ def _field_of(hint: Any) -> Field:
         if issubclass(hint, bool):
             return Field(_read_boolean, {"type": "boolean"})
         if issubclass(hint, Struct):
-            return _shared(object_of(hint)) if hint.__struct_config__.frozen else object_of(hint)
+            return shared(object_of(hint)) if hint.__struct_config__.frozen else object_of(hint)
     (only,) = (part for part in get_args(hint) if part not in (NoneType, UnsetType))
     return _field_of(only)
 
 
-def _shared(field: Field) -> Field:
+def shared(field: Field) -> Field:
     """The same, but equal values are checked once and share their object: the retry policy of many jobs."""
 
     @lru_cache(maxsize=256)

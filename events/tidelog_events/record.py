@@ -16,6 +16,7 @@ from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, loads
+from tidelog_events.retry import DEFAULT_RETRY
 from tidelog_events.specs import BatchCounts, JobHeader, JobSignal, JobSpec, Progress, copy_job_spec
 from tidelog_events.states import DependencyMode, JobState
 from tidelog_events.steps import JobWait
@@ -57,6 +58,8 @@ class JobRecord(JobHeader, JobSpec):
 
     Attributes:
         payload, output: compact JSON text.
+        retry: the policy of its command. Without one, the default until a lease gives it that of its handler.
+        pinned_retry: whether its command has named the default policy, which then stays.
         returned: the number of attempts that workers returned. They do not count.
         expired: the number of expired leases, if the `retry` has `max_expiries`. They do not count.
         batch: for a batch, the counts after the last event about its members.
@@ -83,6 +86,7 @@ class JobRecord(JobHeader, JobSpec):
     signal: JobSignal | None = None
     batch: BatchCounts | None = None
     member_of: JobId | None = None
+    pinned_retry: bool = False
     order_position: Sequence | None = None
     progress: Progress | None = None
     wait: JobWait | None = None
@@ -111,6 +115,11 @@ class JobRecord(JobHeader, JobSpec):
         return self.state is JobState.CANCELLED and CancelCause.parse(self.terminal_cause).is_revivable
 
     @property
+    def has_own_retry(self) -> bool:
+        """Whether the job keeps its `retry`, whatever its handler declares."""
+        return self.pinned_retry or self.retry != DEFAULT_RETRY
+
+    @property
     def stops_order(self) -> bool:
         """Whether the job has failed for good, and keeps the later jobs with its `order_key` from running."""
         return self.order_position is not None and self.state.is_terminal
@@ -137,6 +146,7 @@ class JobRecord(JobHeader, JobSpec):
         record.terminal_at = event.terminal_at
         record.terminal_cause = event.terminal_cause
         record.member_of = event.member_of
+        record.pinned_retry = event.pinned_retry
         copy_job_spec(event, record)
         if event.signal is not None:
             record.signal = derive(JobSignal, event.signal)
@@ -186,6 +196,8 @@ def _leased(record: JobRecord, event: Leased) -> None:
     record.lease_owner = event.worker_id
     record.lease_expiry = event.lease_expiry
     record.wait = None
+    if event.retry is not None:
+        record.retry = event.retry
 
 
 def _lease_renewed(record: JobRecord, event: LeaseRenewed) -> None:

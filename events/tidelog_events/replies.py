@@ -153,12 +153,14 @@ class Grant(JobHeader, JobSpec):
 class ClaimReply(Reply):
     """The granted jobs, if any. If `more` is true, another reply with the same `command_id` follows.
 
-    If `more_due` is true, another claim would be granted jobs immediately.
+    If `more_due` is true, another claim would be granted jobs immediately. If `needs_policies` is true, the
+    engine does not know the claim's `policies_id`: claim again, with the `policies`.
     """
 
     jobs: tuple[Grant, ...]
     next_due: Instant | None
     more_due: Literal[True] | None = None
+    needs_policies: Literal[True] | None = None
     more: Literal[True] | None = None
 
 

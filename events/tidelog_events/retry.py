@@ -57,3 +57,11 @@ class RetryPolicy(msgspec.Struct, frozen=True, gc=False):
 
 DEFAULT_RETRY = RetryPolicy()
 act_as_dataclasses(RetryPolicy)
+
+
+def stored_retry(named: RetryPolicy | None) -> tuple[RetryPolicy, bool]:
+    """The `retry` and `pinned_retry` of a job or schedule, for the `retry` of its command.
+
+    The default policy stands for "none" unless it is pinned. Jobs of releases without the pin have it, too.
+    """
+    return (DEFAULT_RETRY, False) if named is None else (named, named == DEFAULT_RETRY)

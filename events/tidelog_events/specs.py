@@ -39,7 +39,8 @@ PriorityField = Annotated[
     int, whole_number(0, MAX_PRIORITY).described(f"0 (lowest) to {MAX_PRIORITY} (critical).")
 ]
 ExpiresInField = Annotated[
-    Micros, seconds(positive=True).described("Sets the deadline, so many seconds after the due time.")
+    Micros,
+    seconds(positive=True).described("Sets the deadline, so many seconds after the due time or the write."),
 ]
 
 
@@ -76,6 +77,7 @@ _OPTIONAL_FIELDS: Final = tuple(name for name in JobSpec.__struct_fields__ if na
 LATER_FIELDS: Final = frozenset(
     {
         *_OPTIONAL_FIELDS,
+        "pinned_retry",
         "order_position",
         "signal",
         "batch",

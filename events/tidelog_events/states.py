@@ -72,7 +72,7 @@ class OnConflict(StrEnum):
     REJECT = "Reject"
     """It is not created."""
     REPLACE = "Replace"
-    """It replaces those that wait. Running jobs continue."""
+    """It replaces those that wait. Jobs that run or have recorded steps continue."""
 
 
 class CatchUp(StrEnum):
@@ -94,6 +94,7 @@ LEGAL_STEPS: frozenset[tuple[JobState | None, JobState]] = frozenset(
         (JobState.AWAITING_PARENT, JobState.DEAD_LETTERED),
         (JobState.SCHEDULED, JobState.LEASED),
         (JobState.SCHEDULED, JobState.CANCELLED),
+        (JobState.SCHEDULED, JobState.DEAD_LETTERED),
         (JobState.LEASED, JobState.SUCCEEDED),
         (JobState.LEASED, JobState.SCHEDULED),
         (JobState.LEASED, JobState.DEAD_LETTERED),

@@ -110,7 +110,8 @@ class JobTransition(JobEvent):
 class Enqueued(JobTransition, JobSpec):
     """A job was created. It is Scheduled, AwaitingParent, or Cancelled because of a parent or its deadline.
 
-    `worker_id` is set if it is a follow-up of a job that this worker ran.
+    `worker_id` is set if it is a follow-up of a job that this worker ran. If `retry` is the default policy,
+    that of the handler replaces it at a lease, unless the command has named it: `pinned_retry`.
     """
 
     TYPE = "enqueued"
@@ -133,6 +134,7 @@ class Enqueued(JobTransition, JobSpec):
     batch: bool = False
     member_of: JobId | None = None
     worker_id: WorkerId | None = None
+    pinned_retry: bool = False
 
 
 class Released(JobTransition):
@@ -147,15 +149,17 @@ class Released(JobTransition):
 class Leased(JobTransition):
     """The job is leased to a worker until `lease_expiry`. `sequence` is the `lease` of the grant.
 
-    `reply_to` is the client that claimed the job. It gets a message if the job is cancelled.
+    `reply_to` is the client that claimed the job. It gets a message if the job is cancelled. `retry` is set
+    if the job takes the policy of its handler.
     """
 
     TYPE = "leased"
-    CHANGES = ("lease_owner", "lease_expiry", "wait")
+    CHANGES = ("lease_owner", "lease_expiry", "wait", "retry")
 
     worker_id: WorkerId
     lease_expiry: Instant
     reply_to: ClientId | None = None
+    retry: RetryPolicy | None = None
 
 
 class Succeeded(JobTransition):
@@ -214,7 +218,10 @@ class Returned(JobTransition):
 
 
 class DeadLettered(JobTransition):
-    """The attempt failed, and there is no retry. Or the job's signal did not come in time."""
+    """The attempt failed, and there is no retry.
+
+    Without a `worker_id`, the job's signal did not come in time, or its deadline passed between its steps.
+    """
 
     TYPE = "dead_lettered"
     CHANGES = (*_END, "terminal_cause", "tags")
@@ -400,11 +407,13 @@ class Rescheduled(JobEvent):
 
 
 class JobSkipped(JobEvent):
-    """The failed job no longer stops its order key."""
+    """The failed job no longer stops its order key. `automatic` is true if it only ran out of time."""
 
     TYPE = "job_skipped"
     CHANGES = ("order_position",)
     AUDIT = AuditSpec("skip", Result.SKIPPED)
+
+    automatic: bool = False
 
 
 class PurgeRequested(JobEvent):

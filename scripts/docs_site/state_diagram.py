@@ -78,6 +78,7 @@ ARROWS: Final[dict[Step, _Arrow]] = {
     (_C, _A): _Arrow("M800 92 V82 Q800 66 784 66 H248 Q232 66 232 82 V88", ("revived",), (532, 62)),
     (_C, _S): _Arrow("M918 106 H966 Q982 106 982 122 V532 Q982 548 966 548 H226 Q210 548 210 532 V312"),
     (_S, _C): _Arrow("M290 254 C330 164 440 119 560 119 H750"),
+    (_S, _D): _Arrow("M250 306 C270 430 400 420 520 420 S720 400 790 364"),
     (_S, _L): _Arrow("M314 272 H446", ("leased",), (380, 262)),
     (_L, _S): _Arrow(
         "M500 306 C470 352 310 352 268 310",
@@ -98,7 +99,8 @@ ARROWS: Final[dict[Step, _Arrow]] = {
     ),
 }
 """All steps. `lease_expired` leads to DeadLettered when no attempt is left. Jobs go from AwaitingParent to
-DeadLettered and back if their signal did not come. A skipped job that is requeued may wait for its turn."""
+DeadLettered and back if their signal did not come, and from Scheduled if their deadline passed between steps.
+A skipped job that is requeued may wait for its turn."""
 
 _STYLE: Final = (
     "text{font-family:system-ui,sans-serif}"

@@ -126,6 +126,7 @@ class ProbedLog(MemoryLog):
         closed_writers: how many were closed.
         gate: while it is cleared, appends and transactions block.
         failures: errors for the next ones, and whether to append the records nevertheless.
+        before_append: gets the records of each append first.
         read_failures: errors for the next reads.
     """
 
@@ -138,6 +139,7 @@ class ProbedLog(MemoryLog):
         self.gate = asyncio.Event()
         self.gate.set()
         self.failures: list[tuple[LogError, bool]] = []
+        self.before_append: Callable[[Sequence[NewRecord]], Awaitable[None]] | None = None
         self.read_failures: list[LogError] = []
 
     async def _append_or_fail(self, append: Callable[[], Awaitable[T]]) -> T:
@@ -155,6 +157,8 @@ class ProbedLog(MemoryLog):
 
         async def probed(records: Sequence[NewRecord], *, timeout: float, is_durable: bool = True) -> None:
             self.appends.append(_count(records))
+            if self.before_append is not None:
+                await self.before_append(records)
             await self._append_or_fail(lambda: append(records, timeout=timeout, is_durable=is_durable))
 
         producer.append = probed  # type: ignore[method-assign]

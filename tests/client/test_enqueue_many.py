@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
-from tests.client.core_engine import OUTAGE, PARTITIONS, TOPICS, CoreEngine, ProbedLog, until
+from tests.client.core_engine import OUTAGE, PARTITIONS, TOPICS, CoreEngine, ProbedLog, running_engine, until
 from tests.conformance.cluster import read_to_end
+from tests.memory_log import MemoryLog
 
 from tidelog.client.client import Client
 from tidelog.client.errors import (
@@ -24,10 +26,12 @@ from tidelog.client.errors import (
 )
 from tidelog.client.many import generations
 from tidelog.client.newjob import NewJob
+from tidelog.clock import wall_clock
 from tidelog.handler.definitions import JobRequest
-from tidelog.log.port import Fenced, LogError, LogUnavailable, OutcomeUnknown
+from tidelog.log.port import Fenced, LogError, LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog_events.codec import encode_command, values_in
 from tidelog_events.identity import QueueName
+from tidelog_events.instants import SECOND
 from tidelog_events.replies import EnqueueReply
 from tidelog_events.retry import DEFAULT_RETRY
 from tidelog_events.states import JobState
@@ -182,6 +186,35 @@ async def test_outage_during_a_batch_loses_no_job(client: Client, engine: CoreEn
     log.failures = [(NO_ANSWER, True), *OUTAGE[:3]]
     ids = await client.enqueue_many([REQUEST] * 2_000, timeout=5)
     assert sorted(engine.jobs) == sorted(ids)
+
+
+async def test_nothing_overtakes_a_chunk_with_order_keys_that_the_log_may_lack(
+    client: Client, engine: CoreEngine, log: ProbedLog
+) -> None:
+    """Only one partition gets its part of the first chunk. That has a reply, so the chunk is not repeated."""
+    jobs = [NewJob("x", key=str(number), order_key="account") for number in range(1_000)]
+
+    async def write_a_part(records: Sequence[NewRecord]) -> None:
+        log.before_append = None
+        async with MemoryLog(log.store) as other:
+            part = [record for record in records if record.key == b"billing"]
+            await (await other.producer()).append(part, timeout=5)
+        await until(lambda: client.pending == len(jobs))
+        raise NO_ANSWER
+
+    log.before_append = write_a_part
+    await client.enqueue_many([REQUEST, *jobs], timeout=2)
+    assert [job.job_id for job in engine.jobs.values() if job.order_key] == [job.job_id for job in jobs]
+
+
+async def test_expires_in_counts_from_the_sending(client: Client, log: ProbedLog) -> None:
+    job = NewJob("x", expires_in=60)
+    before = wall_clock()
+    await client.send(job)
+    after = wall_clock()
+    async with running_engine(log.store) as engine:
+        await until(lambda: job.job_id in engine.jobs)
+    assert before <= engine.jobs[job.job_id].deadline - 60 * SECOND <= after
 
 
 # In one transaction

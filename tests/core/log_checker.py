@@ -14,6 +14,7 @@ from tests.core.step_checker import LoggedSteps
 from tests.fold import Folded
 
 from tidelog.core.retention import Retention
+from tidelog_events.causes import CancelCause
 from tidelog_events.identity import (
     CommandId,
     JobId,
@@ -30,6 +31,7 @@ from tidelog_events.specs import BatchCounts
 from tidelog_events.states import LEGAL_STEPS, WAITING_STATES, DependencyMode, JobState
 from tidelog_events.transitions import (
     BatchClosed,
+    Cancelled,
     ConcurrencyLimitSet,
     Enqueued,
     FairnessSet,
@@ -250,9 +252,8 @@ class LogChecker:
                 self.served.pop(event.queue, None)
 
     def _forget_idle_keys(self, queue: QueueName) -> None:
-        active = (*self.in_state(JobState.SCHEDULED, queue), *self.in_state(JobState.LEASED, queue))
-        keys = {job.concurrency_key for job in active}
-        self.served[queue] = {key: lease for key, lease in self.served[queue].items() if key in keys}
+        if not self.in_state(JobState.SCHEDULED, queue) and not self.in_state(JobState.LEASED, queue):
+            self.served[queue] = {}
 
     def _see_new_job(self, event: Enqueued) -> None:
         assert event.job_id not in self.jobs, "an id is free only after its job was purged"
@@ -326,8 +327,9 @@ class LogChecker:
 
     def _check_unique_key(self, job: LoggedJob) -> None:
         record = job.record
-        if record.unique_key is not None and record.state in WAITING_STATES:
-            live = [other.record for other in self.jobs.values() if not other.record.state.is_terminal]
+        if record.unique_key is not None and record.state in WAITING_STATES and not job.steps.has_work:
+            others = (other for other in self.jobs.values() if not other.steps.has_work)
+            live = [other.record for other in others if not other.record.state.is_terminal]
             for other in live:
                 if other is not record and (other.queue, other.unique_key) == (
                     record.queue,
@@ -339,6 +341,9 @@ class LogChecker:
         job = self.jobs[event.job_id]
         record = job.record
         order_checker.check_event(record, event, self.rivals(record))
+        if job.steps.has_work and isinstance(event, Cancelled):
+            cause = CancelCause.parse(event.terminal_cause)
+            assert not cause.is_automatic, "the engine cancels no job that has recorded steps"
         if record.state is JobState.LEASED and record.lease_expiry is not None:
             assert (record.lease_expiry <= event.at) is isinstance(event, LeaseExpired), "leases expire"
         if isinstance(event, JobTransition):

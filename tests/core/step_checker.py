@@ -21,6 +21,11 @@ class LoggedSteps:
     cursor: bytes = b"null"
     waits: int = 0
 
+    @property
+    def has_work(self) -> bool:
+        """Whether the handler has recorded a step that is not a wait."""
+        return any(step.kind == "Step" for step in self.steps)
+
     def see(self, event: JobEvent, before: Folded) -> None:
         """Check the next event of the job."""
         names = [step.name for step in self.steps]

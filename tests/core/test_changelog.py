@@ -15,6 +15,7 @@ from tests.core.playing import (
     report,
     resume,
     success,
+    trigger,
 )
 from tests.core.stored import StoredPartition, events_of
 
@@ -188,3 +189,21 @@ def test_the_entry_of_a_job_has_only_the_fields_that_differ_from_their_default()
 def test_an_unreadable_entry_is_named(key: str, value: bytes, message: str) -> None:
     with pytest.raises(UnreadableState, match=message):
         restore([(key, value)], Partition(0), 1, RETENTION)
+
+
+def test_retry_policies_survive_a_takeover() -> None:
+    """The handler's policy is only in a deferred event, and the pin of a schedule only in its entry."""
+    stored, now = StoredPartition(), Instant(0)
+
+    def do(command: dict[str, object]) -> None:
+        stored.events += events_of(decide(stored.state, parse_command(command), now, ()))
+        stored.commit(now=now)
+
+    do(enqueue("q/a"))
+    do(claim("q", "w", policies={"work": {"max_attempts": 1}}))
+    do(put_schedule("q/s", "0 0 * * *"))
+    do(put_schedule("q/s", "0 0 * * *", retry={}))
+    stored.restart()
+    do(trigger("q/s", command_id="t"))
+    assert stored.state.jobs["q/a"].retry.max_attempts == 1
+    assert stored.state.jobs["q/s@trigger-t"].pinned_retry

@@ -80,6 +80,7 @@ def test_a_record_has_every_field() -> None:
         "lease_expiry": None,
         "cancel_requested": False,
         "paused": False,
+        "pinned_retry": False,
         "progress": None,
         "wait": None,
         "terminal_at": None,

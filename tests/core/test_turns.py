@@ -51,6 +51,17 @@ def test_a_grant_visits_no_other_keys_and_idle_keys_leave_nothing_behind():
     assert {key for key in partition.changelog if not key.startswith("q/")} == {"q", "@position"}
 
 
+def test_only_the_keys_that_were_idle_for_the_shortest_time_are_remembered(monkeypatch):
+    monkeypatch.setattr("tidelog.core.turns._MAX_IDLE_KEYS", 1)
+    script = playing.Script()
+    script.do(0, {"type": "set_fairness", "queue": "q", "fair": True})
+    script.do_all(0, [playing.enqueue(f"q/{key}1", concurrency_key=key) for key in "abc"])
+    script.do(0, playing.claim("q", "w", max_jobs=3))
+    script.do(1, playing.report("w", playing.success("q/b1"), playing.success("q/a1")))
+    script.do_all(2, [playing.enqueue(f"q/{key}2", concurrency_key=key) for key in "abd"])
+    assert script.do(2, playing.claim("q", "w", max_jobs=3)).granted == ["q/b2", "q/d2", "q/a2"]
+
+
 def test_cancelled_jobs_do_not_pile_up_behind_one_that_waits():
     partition = StoredPartition()
 

@@ -47,6 +47,7 @@ def test_events_match(name: str) -> None:
         optional.add("worker_id")
     if event["type"] in {"enqueued", "revived"}:
         optional.add("batch")
+    optional.add("retry" if event["type"] == "leased" else "pinned_retry")
     if event["type"] == "job_signalled":
         optional.add("due_time")
 

@@ -117,8 +117,13 @@ class CommandSender:
         self._topic = f"{prefix}.commands"
         self.replies = TopicReader(brokers, f"{prefix}.replies", "replies")
 
-    def send(self, command: Mapping[str, object], *, key: str, partition: int = -1) -> int:
-        """Send a command, and return its partition. By default the partitioner chooses it."""
+    def send(
+        self, command: Mapping[str, object], *, key: str, partition: int = -1, timestamp: int = 0
+    ) -> int:
+        """Send a command, and return its partition. By default the partitioner chooses it.
+
+        `timestamp` is in milliseconds since 1970, and by default now.
+        """
         delivered: list[int | None] = []
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
@@ -127,7 +132,9 @@ class CommandSender:
             delivered.append(message.partition())
 
         value = json.dumps({"reply_to": self.client_id, **command}).encode()
-        self._producer.produce(self._topic, value, key.encode(), partition, on_delivery=on_delivery)
+        self._producer.produce(
+            self._topic, value, key.encode(), partition, on_delivery=on_delivery, timestamp=timestamp
+        )
         assert self._producer.flush(SECONDS) == 0
         [landed] = delivered
         assert landed is not None

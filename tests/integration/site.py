@@ -18,7 +18,7 @@ QUEUES = ("audio", "billing", "images", "mail", "orders", "reports", "search", "
 """The queues of the worker. They are so many that any two partitioners place at least one differently."""
 
 SHOP = """\
-from tidelog import App, JobContext
+from tidelog import App, JobContext, Retry
 
 app = App()
 
@@ -33,6 +33,11 @@ async def flaky(ctx: JobContext) -> int:
     if ctx.attempt == 1:
         raise ValueError("not yet")
     return ctx.attempt
+
+
+@app.job("charge", retry=Retry(max_attempts=1))
+async def charge(ctx: JobContext) -> int:
+    return ctx.max_attempts
 
 
 @app.job("spread")

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+from datetime import datetime
 from uuid import uuid4
 
+import asyncpg
 import pytest
 from tests.integration.foreign import CommandSender, TopicReader
 from tests.integration.site import PARTITIONS, QUEUES, Site
@@ -42,6 +46,40 @@ def test_a_job_that_is_sent_to_every_partition_exists_once(
     replies = [sender.replies.first(command_id=f"{key}-{partition}") for partition in range(PARTITIONS)]
     assert sorted(reply["result"] for reply in replies) == ["Duplicate"] * (PARTITIONS - 1) + ["Ok"]
     assert_ran_once(events, f"mail/{key}", replies[0]["partition"])
+
+
+def test_a_command_without_a_policy_has_that_of_the_handler(
+    site: Site, sender: CommandSender, events: TopicReader
+) -> None:
+    async def enqueue_in_sql() -> str:
+        connection = await asyncpg.connect(site.dsn)
+        try:
+            return await connection.fetchval("SELECT tidelog.enqueue('charge', '{}', queue => 'billing')")
+        finally:
+            await connection.close()
+
+    reply = sender.request("billing", type="enqueue", queue="billing", wire_name="charge", payload={})
+    for job_id in (reply["job_id"], asyncio.run(enqueue_in_sql())):
+        assert events.first(job_id=job_id, type="leased")["retry"]["max_attempts"] == 1
+        assert events.first(job_id=job_id, type="succeeded")["output"] == 1
+
+
+def test_expires_in_counts_from_the_time_of_the_record(sender: CommandSender, events: TopicReader) -> None:
+    """It may have waited for an engine, and then be forwarded. A time in the future counts as now."""
+    now = int(time.time())
+    command = {"type": "enqueue", "wire_name": "greet", "payload": {"name": "ann"}, "expires_in": 60}
+    for partition in range(PARTITIONS):
+        job_id = f"mail/{uuid4().hex}"
+        sender.send(
+            {**command, "job_id": job_id}, key="mail", partition=partition, timestamp=(now - 61) * 1000
+        )
+        event = events.first(job_id=job_id)
+        assert event["terminal_cause"] == "deadline-passed"
+        assert datetime.fromisoformat(event["deadline"]).timestamp() == now - 1
+    job_id = f"mail/{uuid4().hex}"
+    sender.send({**command, "job_id": job_id}, key="mail", timestamp=(now + 600) * 1000)
+    event = events.first(job_id=job_id)
+    assert (datetime.fromisoformat(event["deadline"]) - datetime.fromisoformat(event["at"])).seconds == 60
 
 
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])

@@ -144,7 +144,7 @@ async def test_a_job_exists_if_its_transaction_is_committed(
             command_id="again",
         ),
         NewJob("book", queue="ledger", order_key="account 7", deadline=datetime(2031, 2, 3, tzinfo=UTC)),
-        NewJob("remind", queue="reminders", expires_in=90.5),
+        NewJob("remind", queue="reminders", delay=5, expires_in=90.5),
         NewJob("report", queue="reports", batch=True),
         NewJob("resize", {"image": 1}, queue="batches", member_of="batches/report"),
     ]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+from datetime import datetime, timedelta
+
 import asyncpg
 import pytest
 from tests.conformance.cluster import SECONDS, read_to_end
@@ -71,6 +74,34 @@ async def test_wrong_arguments_are_rejected_at_once(outbox_dsn: str) -> None:
         r"""SELECT tidelog.enqueue('x', ('[ "' || repeat('\u00fc', 32766) || '" ]')::json)"""
     )
     await connection.close()
+
+
+async def test_a_command_has_a_policy_only_if_it_is_given_and_expires_after_the_call(
+    outbox_dsn: str, topics: Topics
+) -> None:
+    connection = await asyncpg.connect(outbox_dsn)
+    before = await connection.fetchval("SELECT clock_timestamp()")
+    for arguments in (
+        "expires_in => 60",
+        "max_attempts => 10",
+        "delays => '{1}', expires_in => 5, due_time => now()",
+    ):
+        await connection.execute(f"SELECT tidelog.enqueue('x', {arguments})")
+    after = await connection.fetchval("SELECT clock_timestamp()")
+    await connection.close()
+    commands = []
+
+    async def collect(records) -> None:
+        commands.extend(json.loads(value) for _, value in records)
+
+    async with await Outbox.open(outbox_dsn, topics.commands) as outbox:
+        await outbox.forward(collect)
+    assert [(command.get("retry"), command.get("expires_in")) for command in commands] == [
+        (None, None),
+        ({"max_attempts": 10}, None),
+        ({"max_attempts": 10, "delays": [1]}, 5),
+    ]
+    assert before <= datetime.fromisoformat(commands[0]["deadline"]) - timedelta(seconds=60) <= after
 
 
 async def test_queues_have_the_partitions_of_kafka(postgres_dsn: str) -> None:

@@ -53,10 +53,12 @@ class Story:
         return self.do("enqueue", **{"job_id": job_id, "wire_name": "work", **fields})
 
     def claim(
-        self, queue: str = "default", max_jobs: int = 1, worker_id: str = "worker-1"
+        self, queue: str = "default", max_jobs: int = 1, worker_id: str = "worker-1", **fields: Json
     ) -> list[Transition]:
         """Claim jobs for ten minutes."""
-        return self.do("claim", queue=queue, max_jobs=max_jobs, worker_id=worker_id, lease_seconds=600)
+        return self.do(
+            "claim", queue=queue, max_jobs=max_jobs, worker_id=worker_id, lease_seconds=600, **fields
+        )
 
     def report(
         self, job_id: str = "default/job", outcome: str = "Success", **fields: Json
@@ -154,13 +156,16 @@ def _enqueue(story: Story, choose: random.Random) -> None:
         parents=parents,
         mode=choose.choice(["OnSuccess", "OnAnyTerminal"]),
         tags=choose.sample(_TAGS, choose.choice([0, 1, 3])),
-        retry={"max_attempts": choose.choice([1, 3]), "delays": [1]},
+        retry=choose.choice([None, {}, *({"max_attempts": count, "delays": [1]} for count in (1, 3))]),
     )
 
 
 def _claim(story: Story, choose: random.Random) -> None:
     story.claim(
-        choose.choice(_QUEUES), max_jobs=choose.choice([1, 3]), worker_id=f"worker-{choose.choice('ab')}"
+        choose.choice(_QUEUES),
+        max_jobs=choose.choice([1, 3]),
+        worker_id=f"worker-{choose.choice('ab')}",
+        policies={"work": {"max_attempts": 2, "delays": [1]}},
     )
 
 

@@ -123,6 +123,7 @@ async def test_a_job_has_a_row_with_tags_and_parents(projection: Projection, tab
         "expired": 0,
         "parents_remaining": 2,
         "cancel_requested": False,
+        "pinned_retry": False,
         "paused": False,
         "due_time": start.replace(hour=12),
         "at": start.replace(hour=12),
@@ -355,6 +356,18 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         ("fay", "signal", "default/signalled"),
         *(("gus", action, target) for action, (_, target), _ in others),
     ]
+
+
+async def test_a_job_that_leaves_its_line_by_itself_is_not_in_the_audit(
+    projection: Projection, tables: Tables
+) -> None:
+    story = Story()
+    story.enqueue(order_key="a", expires_in=60, retry={"delays": [100]})
+    story.claim()
+    assert story.report(outcome="Failure", error="no")[-1].TYPE == "job_skipped"
+    await projection.apply(batch_of(story.events))
+    assert not (await projection.job(JOB)).stops_order
+    assert await tables.rows("SELECT * FROM audit") == []
 
 
 async def test_cancel_requests_are_those_to_the_worker_of_this_job(projection: Projection) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from tests.simulation.jobs import NEVER, RETRY, scripted
+from tests.simulation.jobs import NEVER, scripted
 from tests.simulation.ledger import TICK_SECONDS, Invariant
 from tests.torture.jobs import SIGNAL, Kind
 
@@ -62,13 +62,14 @@ class Actor:
 
     def job(self, kind, script=None, *, queue=None, **options):
         rng = self.rng
-        request = scripted.job(
-            script=script or _SCRIPTS.get(kind) or rng.choice(["work", "work", "progress", "snooze"]),
-            seconds=round(rng.choice([0, 0, 0.1, 0.1, 1, 1, 12]) * rng.random(), 3),
-            other_queue=rng.choice(self.queues),
-        )
-        options.setdefault("retry", Retry(max_attempts=1) if kind is Kind.FAILING else RETRY)
-        return NewJob(request, queue=queue or self.queue, key=self.key(kind), **options)
+        payload = {
+            "script": script or _SCRIPTS.get(kind) or rng.choice(["work", "work", "progress", "snooze"]),
+            "seconds": round(rng.choice([0, 0, 0.1, 0.1, 1, 1, 12]) * rng.random(), 3),
+            "other_queue": rng.choice(self.queues),
+        }
+        options.setdefault("retry", Retry(max_attempts=1) if kind is Kind.FAILING else None)
+        # By its wire name, the job gets the handler's policy only from a claim.
+        return NewJob(scripted.wire_name, payload, queue=queue or self.queue, key=self.key(kind), **options)
 
     def steered(self, script=None, **options):
         """A job that may well fail."""

@@ -11,8 +11,9 @@ from tidelog.core.changelog import POSITION_KEY, is_job_key
 from tidelog.core.entities import PURGED_JOBS, Job, id_digest
 from tidelog.core.journal import Journal
 from tidelog_events.record import RECORD_FIELDS
+from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
-from tidelog_events.wire import encode
+from tidelog_events.wire import derive, encode
 from tidelog_projections.tables.fold import Changes, JobChange
 
 
@@ -121,7 +122,8 @@ class Projection:
         counts = Counter((job.wire_name, job.queue, job.state) for job in jobs.values())
         yield from _differences("job_counts", {key: n for key, n in self._counts.items() if n}, counts)
         rows = {key: astuple(record) for key, record in self._schedules.items()}
-        yield from _differences("schedules", rows, {key: astuple(s) for key, s in state.schedules.items()})
+        records = {key: astuple(derive(ScheduleRecord, entry)) for key, entry in state.schedules.items()}
+        yield from _differences("schedules", rows, records)
         rows = {
             queue: values
             for queue, row in self._queues.items()

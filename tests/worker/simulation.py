@@ -41,6 +41,7 @@ from tidelog_events.replies import (
     Result,
     RowResult,
 )
+from tidelog_events.retry import RetryPolicy
 
 PARTITIONS = 4
 WORKER = WorkerId("worker-1")
@@ -55,6 +56,7 @@ class Simulation:
     Args:
         policy: other queues.
         max_jobs: after how many jobs it retires.
+        retries: the retry policies of its handlers.
         settings: those of `WorkerSettings`.
 
     Attributes:
@@ -63,11 +65,15 @@ class Simulation:
     """
 
     def __init__(
-        self, policy: DispatchPolicy | None = None, max_jobs: int | None = None, **settings: Any
+        self,
+        policy: DispatchPolicy | None = None,
+        max_jobs: int | None = None,
+        retries: dict[str, RetryPolicy] | None = None,
+        **settings: Any,
     ) -> None:
         settings = {"concurrency": 4, "lease_seconds": 60.0, "wait_seconds": 5.0, **settings}
         self.driver = Driver(
-            WORKER, "s", WorkerSettings(**settings), policy or Strict(["q"]), PARTITIONS, max_jobs
+            WORKER, "s", WorkerSettings(**settings), policy or Strict(["q"]), PARTITIONS, max_jobs, retries
         )
         self.now = 1_000.0
         self.sent: list[Outgoing] = []

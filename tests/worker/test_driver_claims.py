@@ -5,13 +5,15 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 from tests.worker.simulation import Simulation, granting, id_of
 
 from tidelog.worker.dispatch import Strict, Weighted
-from tidelog.worker.driver_port import SendFailed
+from tidelog.worker.driver_port import Answered, SendFailed
 from tidelog_events.commands import Claim
 from tidelog_events.instants import SECOND
 from tidelog_events.replies import Grant
+from tidelog_events.retry import RetryPolicy
 
 
 def slots(sim: Simulation) -> list[tuple[str, int, float]]:
@@ -77,6 +79,20 @@ def test_a_takeover_repeats_the_claims_that_waited_at_the_old_engine() -> None:
     assert slots(sim) == [("q", 2, 0.0)]
     sim.take_over("q")
     assert not sim.claims, "a claim that does not wait had its reply, or will have it"
+
+
+def test_retry_policies_are_sent_once_and_again_when_an_engine_lacks_them() -> None:
+    policies = {"charge": RetryPolicy(1)}
+    sim = Simulation(retries=policies)
+    first = sim.claim()
+    assert first.policies == policies
+    sim.grant(first, sim.job("a"))
+    assert (sim.claim().policies, sim.claim().policies_id) == (None, first.policies_id)
+    sim.step(Answered(replace(granting(sim.claim()).answer, needs_policies=True)))
+    assert sim.claim().policies == policies
+    sim.take_over()
+    assert sim.claim().policies == policies
+    assert Simulation(retries={"charge": RetryPolicy(2)}).claim().policies_id != first.policies_id
 
 
 def test_with_a_high_concurrency_a_backlog_is_claimed_and_reported_in_two_halves() -> None:

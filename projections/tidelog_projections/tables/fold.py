@@ -42,6 +42,7 @@ from tidelog_events.transitions import (
     FairnessSet,
     JobEvent,
     JobSignalled,
+    JobSkipped,
     JobTransition,
     KeyLimitSet,
     KeyRateLimitSet,
@@ -384,7 +385,7 @@ def _is_automatic(event: Transition) -> bool:
     match event:
         case BatchClosed() | QueuePaused():
             return event.worker_id is not None
-        case QueueResumed():
+        case QueueResumed() | JobSkipped():
             return event.automatic
         case Cancelled():
             # Released engines stored an actor as the cause even if it looks like one of their own.

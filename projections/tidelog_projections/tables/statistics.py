@@ -267,7 +267,7 @@ class ActivityChanges:
         # Up to this event, the job has either waited since its due time or run since its lease.
         since = self._due_or_leased_at.pop(event.job_id, None)
         if type(event) is DeadLettered and event.worker_id is None:
-            return  # Its signal did not come in time, so there was no attempt.
+            return  # A timer has ended it, not an attempt.
         for name in _COUNTS_OF_TYPE.get(kind, ()):
             window.counts[name] += 1
         if since is not None and (kind is Leased or kind in _RUN_ENDS):

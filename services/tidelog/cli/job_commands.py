@@ -109,7 +109,11 @@ async def enqueue(
         ),
     ] = "normal",
     max_attempts: Annotated[
-        int | None, typer.Option(metavar="N", help="Maximum number of attempts, 1 to 1000. Default: 10.")
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Maximum number of attempts, 1 to 1000. Default: the handler's policy, or 10 with --delays.",
+        ),
     ] = None,
     delays: Annotated[
         str | None,

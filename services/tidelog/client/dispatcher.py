@@ -25,7 +25,7 @@ from tidelog.client.errors import (
     unexpected_reply,
 )
 from tidelog.client.exchange import Channel, Request, in_chunks
-from tidelog.client.ids import new_id
+from tidelog.client.ids import new_id, now
 from tidelog.client.many import Results, result_of, without_blocking
 from tidelog.client.newjob import NewJob
 from tidelog.encryption.cipher import Cipher
@@ -219,6 +219,8 @@ class Dispatcher:
         return await self.channel.request(Request(what, records, records.__getitem__, timeout, atomic=True))
 
     def _record(self, command: Command, queue: QueueName) -> NewRecord:
+        if type(command) is Enqueue and command.expires_in is not None:
+            command = command.written_at(now())
         return NewRecord(self._topic, self.partition(queue), queue.encode(), encode_command(command))
 
     def _no_reply(

@@ -137,16 +137,19 @@ class _Call:
     async def send_in_chunks(
         self, records: Iterable[tuple[CommandId, NewRecord]], sender: Sender, *, repeat: bool
     ) -> None:
-        """Encode and send a chunk at a time. Engines process the first chunks while the last are encoded."""
+        """Encode and send a chunk at a time. Engines process the first chunks while the last are encoded.
+
+        If the order matters, nothing is sent after a chunk that the log may lack.
+        """
         for chunk in in_chunks(records):
-            await self.send(chunk, sender, repeat=repeat)
-            if not self.seconds_left:
+            is_confirmed = await self.send(chunk, sender, repeat=repeat)
+            if not self.seconds_left or (self._in_order and not is_confirmed):
                 return
 
     async def send(
         self, records: Mapping[CommandId, NewRecord], sender: Sender, *, repeat: bool, atomic: bool = False
-    ) -> None:
-        """Send some of the commands in one append.
+    ) -> bool:
+        """Send some of the commands in one append. Returns whether the log is known to have them.
 
         `LogUnavailable` is raised only if no command of the call was sent. Otherwise, the unsent commands get
         no reply.
@@ -162,10 +165,14 @@ class _Call:
         except LogUnavailable:
             if not self._is_sent:
                 raise
+            return False
         except OutcomeUnknown:
             if atomic and not self.replies:
                 raise
+            self._is_sent = True
+            return False
         self._is_sent = True
+        return True
 
     async def wait_for_progress(self, *, within: float) -> bool:
         """Wait for replies. Returns whether one arrived. Raises `ClientClosed` if no more will arrive."""

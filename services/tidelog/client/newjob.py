@@ -135,14 +135,16 @@ class NewJob:
             `set_rate_limit` with `per_key` go by it.
         unique_key: at most one job of the queue waits with this key, 1 to 255 characters.
         on_conflict: what happens if another job that has not ended has the `unique_key`. `"reject"` raises
-            `Conflict`. `"replace"` cancels it if it waits, and lets it continue if it is running.
+            `Conflict`. `"replace"` cancels it if it waits, and lets it continue if it is running or has
+            recorded steps.
         batch: whether the job waits for members, until `Client.close_batch`. `Client.batch` does it for you.
         member_of: the id of an open batch in the same queue.
         order_key: the jobs of a queue with this key run one after another, in the order of their enqueues.
             1 to 255 characters. Not with `parents`, `batch`, `signal` or `on_conflict="replace"`.
-        expires_in: seconds, or a timedelta, from the due time to the deadline. Not together with `deadline`.
+        expires_in: seconds, or a timedelta, from the sending to the deadline; with `delay` or `due`, from the
+            due time. Not together with `deadline`.
         deadline: no attempt starts at or after this time, which needs a time zone. A job that still waits
-            then is cancelled.
+            then is cancelled, or dead-lettered if it has recorded steps.
         data_key: encrypts the job with the data key of this name, such as `user-42`, which `Client.erase`
             deletes. 1 to 200 characters, which stay readable. It needs `App(encryption=...)`.
         actor: who enqueues the job, at most 200 characters.
@@ -207,7 +209,7 @@ class NewJob:
         command_id: str | None = None,
     ) -> None:
         request = request_of(job, payload)
-        policy = policy_of(retry, request.retry)
+        policy = named_policy(retry, request)
         random_id = new_id()
         self.queue = check_queue(request.queue if queue is None else queue)
         self.job_id: str = _job_id(self.queue, key, random_id)
@@ -322,12 +324,19 @@ def priority_number(priority: PriorityName | int) -> Json:
     return _PRIORITIES[priority]
 
 
-def _definition(wire_name: str, retry: RetryPolicy) -> dict[str, Json]:
-    return {"wire_name": wire_name, "retry": None if retry == DEFAULT_RETRY else to_wire(retry)}
+def named_policy(retry: Retry | None, request: JobRequest) -> RetryPolicy | None:
+    """The `retry` of a command. None leaves it to the worker's handler. Raises as `policy_of`."""
+    if retry is None and request.retry == DEFAULT_RETRY:
+        return None
+    return policy_of(retry, request.retry)
+
+
+def _definition(wire_name: str, retry: RetryPolicy | None) -> dict[str, Json]:
+    return {"wire_name": wire_name, "retry": None if retry is None else to_wire(retry)}
 
 
 @lru_cache(maxsize=1_024)
-def _plain_command(wire_name: str, retry: RetryPolicy) -> Enqueue:
+def _plain_command(wire_name: str, retry: RetryPolicy | None) -> Enqueue:
     """The command of a job without options. Most jobs have none, so it is built and checked only once."""
     return check_command(Enqueue, **_definition(wire_name, retry))
 

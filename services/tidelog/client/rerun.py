@@ -64,6 +64,8 @@ def _copy(job: JobRecord, actor: str | None, generation: int | None, bulk_id: st
     if generation is None:
         generation = 1 + (int(earlier[2]) if earlier else 0)
     options |= {"payload": JsonBytes(job.payload), "tags": Tags(tags[:MAX_TAGS])}
+    if not job.has_own_retry:
+        options["retry"] = None
     if job.deadline is not None and job.deadline <= now():
         options["deadline"] = None  # the copy would be cancelled at once
     return Enqueue(

@@ -9,8 +9,15 @@ from tidelog.client.checking import check_command
 from tidelog.client.errors import InvalidCommand, shown
 from tidelog.client.ids import now
 from tidelog.client.job_request import JobRequest
-from tidelog.client.newjob import PriorityName, TagLike, encoded_tags, priority_number, request_of
-from tidelog.retry import Retry, policy_of
+from tidelog.client.newjob import (
+    PriorityName,
+    TagLike,
+    encoded_tags,
+    named_policy,
+    priority_number,
+    request_of,
+)
+from tidelog.retry import Retry
 from tidelog_events.commands import PutSchedule
 from tidelog_events.cron import read_cron
 from tidelog_events.identity import QueueName, ScheduleId, queue_of
@@ -65,7 +72,7 @@ class Schedule:
     ) -> None:
         request = request_of(job, payload)
         self.has_secrets = request.has_secrets
-        cron = expand_cron(cron)
+        cron, policy = expand_cron(cron), named_policy(retry, request)
         self._fields: dict[str, Json] = {
             "schedule_id": schedule_id,
             "cron": cron,
@@ -73,7 +80,7 @@ class Schedule:
             "wire_name": request.wire_name,
             "payload": loads(request.payload),
             "tags": encoded_tags(tags),
-            "retry": to_wire(policy_of(retry, request.retry)),
+            "retry": None if policy is None else to_wire(policy),
             "catch_up": catch_up,
             "no_overlap": no_overlap,
             "priority": priority_number(priority),

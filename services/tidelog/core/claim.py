@@ -36,6 +36,7 @@ def claim(decision: Decision, command: Claim) -> None:
 
     With `max_jobs=0`, which no client can send, a repeated claim still gets the jobs of the first one.
     """
+    command = decision.state.policies.complete(command)
     queue = decision.state.queue(command.queue)
     replaced = queue.parked.get(command.worker_id)
     if replaced is not None and command.command_id is not None and replaced.claim == command:
@@ -47,6 +48,9 @@ def claim(decision: Decision, command: Claim) -> None:
     if replaced is not None:
         decision.state.parking.unpark(queue, replaced)
         _reply(decision, queue, replaced.claim, [])
+    if command.policies is None and command.policies_id is not None:
+        _reply(decision, queue, command, [], needs_policies=True)
+        return
     grants = _grant(decision, queue, command)
     if grants or not command.wait_seconds:
         _reply(decision, queue, command, grants)
@@ -130,17 +134,18 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
         fields = decision.transition_fields(job)
         # A parked claim is served in the decision of another command, which is not the cause of the lease.
         fields["cause_command_id"] = command.command_id
-        decision.emit(
-            Leased(
-                **fields,
-                actor=command.actor,
-                state=LEASED,
-                attempt=job.attempt + 1,
-                worker_id=command.worker_id,
-                lease_expiry=expiry,
-                reply_to=command.reply_to,
-            )
+        event = Leased(
+            **fields,
+            actor=command.actor,
+            state=LEASED,
+            attempt=job.attempt + 1,
+            worker_id=command.worker_id,
+            lease_expiry=expiry,
+            reply_to=command.reply_to,
         )
+        if command.policies and job.wire_name in command.policies and not job.has_own_retry:
+            event.retry = command.policies[job.wire_name]
+        decision.emit(event)
         grants.append(_grant_of(job))
         if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
             break
@@ -184,6 +189,9 @@ def _grant_of(job: Job) -> Grant:
     return grant
 
 
-def _reply(decision: Decision, queue: Queue, command: Claim, grants: list[Grant]) -> None:
+def _reply(
+    decision: Decision, queue: Queue, command: Claim, grants: list[Grant], *, needs_policies: bool = False
+) -> None:
     next_due, is_due = queue.next_due(decision.now)
-    decision.reply_in_parts(command, ClaimReply, "jobs", grants, next_due=next_due, more_due=is_due or None)
+    fields = {"next_due": next_due, "more_due": is_due or None, "needs_policies": needs_policies or None}
+    decision.reply_in_parts(command, ClaimReply, "jobs", grants, **fields)

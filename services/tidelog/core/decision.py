@@ -23,13 +23,14 @@ from tidelog_events.replies import AnyReply, InvalidReply, Reply, Result
 from tidelog_events.states import SCHEDULED, JobState
 from tidelog_events.transitions import (
     Cancelled,
+    DeadLettered,
     JobTransition,
     Purged,
     Released,
     Requeued,
     Transition,
 )
-from tidelog_events.wire import Message, Tags, encode
+from tidelog_events.wire import NO_TAGS, Message, Tags, encode
 
 Position: TypeAlias = tuple[int, ...]
 """The position of a command in its input. Job ids are generated from it, so a replay creates the same ids."""
@@ -216,10 +217,14 @@ class Decision:
             self.woken[queue] = waiting
 
     def release(self, job: Job) -> None:
-        """Schedule a job that no longer waits for anything."""
+        """Schedule a job that no longer waits for anything.
+
+        A job with an order key keeps its due time. Otherwise each job of a line would go behind the whole
+        backlog of the queue.
+        """
         fields: Any = self.transition_fields(job)
         fields["state"], fields["attempt"] = SCHEDULED, job.attempt
-        fields["due_time"] = max(self.now, job.due_time)
+        fields["due_time"] = max(self.now, job.due_time) if job.order_key is None else job.due_time
         self.emit(Released(**fields))
         self.wake_claims(job.queue)
 
@@ -233,6 +238,21 @@ class Decision:
                 attempt=job.attempt,
                 terminal_at=self.now,
                 terminal_cause=cause.text,
+            )
+        )
+
+    def dead_letter(self, job: Job, error: str) -> None:
+        """Dead-letter a job that no worker runs. The caller resolves its dependents."""
+        self.emit(
+            DeadLettered(
+                **self.transition_fields(job),
+                state=JobState.DEAD_LETTERED,
+                attempt=job.attempt,
+                error=error,
+                failure_detail=None,
+                add_tags=NO_TAGS,
+                terminal_at=self.now,
+                terminal_cause=error,
             )
         )
 

@@ -29,6 +29,7 @@ from tidelog_events.commands import Enqueue, Revive
 from tidelog_events.identity import JobId, WorkerId, derived_key
 from tidelog_events.instants import later
 from tidelog_events.replies import EnqueueReply, Result
+from tidelog_events.retry import stored_retry
 from tidelog_events.specs import SignalSpec, copy_job_spec
 from tidelog_events.states import SCHEDULED, JobState, OnConflict
 from tidelog_events.transitions import Enqueued, Revived
@@ -163,6 +164,7 @@ def create_job(
     event.batch, event.member_of = command.batch, command.member_of
     copy_job_spec(command, event)
     event.deadline = deadline
+    event.retry, event.pinned_retry = stored_retry(command.retry)
     if command.signal is not None:
         event.signal = SignalSpec(
             key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds

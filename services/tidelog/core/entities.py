@@ -28,6 +28,7 @@ from tidelog_events.identity import (
 from tidelog_events.instants import Instant, later
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
+from tidelog_events.steps import StepKind
 from tidelog_events.transitions import CursorSaved, Enqueued, JobEvent, Leased, StepRecorded
 from tidelog_events.wire import Message
 
@@ -120,6 +121,12 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     def charged(self) -> int:
         """The attempts that count towards `max_attempts`."""
         return self.attempt - self.returned - self.expired
+
+    @property
+    def is_half_done(self) -> bool:
+        """Whether its handler has recorded a step. The engine does not cancel it, since that is final."""
+        steps = () if self.journal is None else self.journal.steps.values()
+        return any(step.kind is StepKind.STEP for step in steps)
 
     @property
     def timer_key(self) -> tuple[Sequence, JobId]:

@@ -219,6 +219,7 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
 def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None:
     """An ended job is live again."""
     job.purge_requested = False
+    job.signal_deadline = None  # a job that was created as Cancelled still has one
     if isinstance(event, Revived):
         _set_parents(state, job, tuple(job.parents))
         job.member_failure, job.revived_at = None, event.sequence

@@ -84,7 +84,7 @@ def _send(decision: Decision, command: Enqueue, job_id: JobId, worker_id: Worker
     decision.messages.append(
         FollowUp(
             cause_command_id=decision.cause,
-            command=command,
+            command=command.written_at(decision.now),
             worker_id=worker_id,
             link=link,
             parent_sequence=reporter.enqueue_sequence,

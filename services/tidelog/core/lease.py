@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import UNSET
 
-from tidelog.core.deadlines import is_too_late
+from tidelog.core.deadlines import is_too_late, skip_late_job
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.entities import Job
@@ -114,6 +114,8 @@ def expire_leases(decision: Decision, limit: int) -> None:
                 expired=expired,
             )
         )
+        if due_time is None and not is_exhausted:
+            skip_late_job(decision, job)
         yield_to_newer(decision, job)
         decision.wake_claims(job.queue)
         if job.state.is_terminal:

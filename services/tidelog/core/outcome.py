@@ -6,7 +6,7 @@ from typing import Any, assert_never
 
 from msgspec import UNSET
 
-from tidelog.core.deadlines import drop_if_overdue, is_too_late
+from tidelog.core.deadlines import drop_if_overdue, is_too_late, skip_late_job
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.entities import Job
@@ -63,25 +63,32 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
             if started is None:
                 return RowResult.FOLLOW_UP_REFUSED
             follow_ups = started
-    elif isinstance(row, ReturnedOutcome) and row.wait is not None:
-        if not job.cancel_requested:
+    elif isinstance(row, ReturnedOutcome):
+        if row.wait is not None and not job.cancel_requested:
             wait = begin_wait(decision, command, job, row.wait, row.next_due)
             if wait is None:
                 return RowResult.WAIT_REFUSED
-        else:
+        if row.pause_queue and row.next_due is not None:
+            pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
+        if row.wait is not None and job.cancel_requested:
             row = CancelledOutcome(job_id=row.job_id, attempt=row.attempt)
-    if type(row) is ReturnedOutcome and row.pause_queue and row.next_due is not None:
-        pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
     if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:
         save_cursor(decision, job, command, row.cursor)
     decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
+    _follow_outcome(decision, job, row)
+    return RowResult.APPLIED
+
+
+def _follow_outcome(decision: Decision, job: Job, row: Outcome) -> None:
+    """Apply the deadline and the unique key of a job whose attempt has ended, and its cascade."""
     if not job.state.is_terminal:
         drop_if_overdue(decision, job)
         yield_to_newer(decision, job)
+    elif type(row) is Failure and _retry_at(decision, job, row) is not None:
+        skip_late_job(decision, job)
     decision.wake_claims(job.queue)
     if job.state.is_terminal:
         resolve_dependents(decision, job)
-    return RowResult.APPLIED
 
 
 def _event_of(

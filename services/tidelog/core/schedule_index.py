@@ -16,7 +16,14 @@ _TRIGGER_MARK: Final = "@trigger-"
 
 
 class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
-    """A schedule, as the engine stores it in the changelog."""
+    """A schedule, as the engine stores it in the changelog.
+
+    Attributes:
+        pinned_retry: whether its last `put_schedule` has named the default policy, which its jobs then keep.
+            Only their events have it: the `retry` of the definition is the same either way.
+    """
+
+    pinned_retry: bool = False
 
 
 def trigger_job_id(schedule_id: ScheduleId, name: str) -> JobId:

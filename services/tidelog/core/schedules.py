@@ -11,6 +11,8 @@ from hashlib import blake2b
 from itertools import chain, count
 from typing import Final
 
+from msgspec.structs import replace
+
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.schedule_index import trigger_job_id
 from tidelog.core.state import PartitionState
@@ -28,6 +30,7 @@ from tidelog_events.identity import CommandId, JobId, ScheduleId, is_key, queue_
 from tidelog_events.instants import SECOND, Instant, format_basic, later
 from tidelog_events.parsing import invalid
 from tidelog_events.replies import Result, TriggerReply
+from tidelog_events.retry import stored_retry
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.specs import ScheduleSpec
 from tidelog_events.states import CatchUp, DependencyMode, JobState
@@ -60,7 +63,10 @@ def put_schedule(decision: Decision, command: PutSchedule) -> None:
     An unchanged definition writes nothing, because workers put their schedules at every start.
     """
     existing = decision.state.schedules.get(command.schedule_id)
+    retry, is_pinned = stored_retry(command.retry)
+    command = replace(command, retry=retry)
     if existing is not None and existing.error is None and _is_same(existing, command):
+        _pin_retry(decision.state, command.schedule_id, is_pinned=is_pinned)
         decision.reply(command, Result.OK)
         return
     cron = read_cron(command.cron, command.time_zone, decision.state.schedule_index.zones)
@@ -79,7 +85,15 @@ def put_schedule(decision: Decision, command: PutSchedule) -> None:
             next_due=next_due,
         )
     )
+    _pin_retry(decision.state, command.schedule_id, is_pinned=is_pinned)
     decision.reply(command, Result.OK)
+
+
+def _pin_retry(state: PartitionState, schedule_id: ScheduleId, *, is_pinned: bool) -> None:
+    schedule = state.schedules[schedule_id]
+    if schedule.pinned_retry != is_pinned:
+        schedule.pinned_retry = is_pinned
+        state.schedules.changed[schedule_id] = None
 
 
 def _is_same(schedule: ScheduleRecord, command: PutSchedule) -> bool:

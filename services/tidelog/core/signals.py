@@ -12,9 +12,7 @@ from tidelog.core.steps import time_out_signals
 from tidelog_events.bounds import MAX_SIGNAL_BYTES
 from tidelog_events.commands import SendSignal
 from tidelog_events.replies import Result, SignalReply
-from tidelog_events.states import JobState
-from tidelog_events.transitions import DeadLettered, Signalled
-from tidelog_events.wire import NO_TAGS
+from tidelog_events.transitions import Signalled
 
 _MAX_REACHED: Final = 1_000
 """How many jobs one command reaches, so that a decision stays short."""
@@ -47,19 +45,7 @@ def expire_signals(decision: Decision, limit: int) -> None:
             time_out_signals(decision, job)
         if job is None or job.signal is None or not SIGNAL.is_closed(job):
             continue  # the cascade of an earlier one has cancelled it
-        error = f"Signal '{job.signal.key}' did not come in time."
-        decision.emit(
-            DeadLettered(
-                **decision.transition_fields(job),
-                state=JobState.DEAD_LETTERED,
-                attempt=job.attempt,
-                error=error,
-                failure_detail=None,
-                add_tags=NO_TAGS,
-                terminal_at=decision.now,
-                terminal_cause=error,
-            )
-        )
+        decision.dead_letter(job, f"Signal '{job.signal.key}' did not come in time.")
         resolve_dependents(decision, job)
 
 

@@ -29,6 +29,7 @@ from tidelog.core.entities import (
 from tidelog.core.key_rates import KeyBuckets
 from tidelog.core.messages import DependencyKey
 from tidelog.core.order_lines import OrderLines
+from tidelog.core.policies import KnownPolicies
 from tidelog.core.queue import Parking, Queue
 from tidelog.core.retention import RetainedJobs, Retention
 from tidelog.core.schedule_index import ScheduleEntry, ScheduleIndex
@@ -113,6 +114,7 @@ class PartitionState:
         self.next_sweep = Instant(0)
         """When to call `forget_idle_queues`."""
         self.parking = Parking()
+        self.policies = KnownPolicies()
         self.dirty = DirtyJobs(self.jobs)
         self.retained = RetainedJobs(self.jobs, self.retention, self.remote_by_parent)
         self.schedule_index = ScheduleIndex()

@@ -3,10 +3,14 @@
 A queue with fair turns, or with a rate for each key, moves its due jobs into a *lane* for each key. A heap
 has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and gets
 its new place when a claim comes. Nothing here is stored, so turns start again after a takeover.
+
+A key is often without a runnable job for a moment, for example between two jobs of an order key. Its last
+turn is remembered, since it would otherwise be new each time, and go first.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
@@ -29,6 +33,8 @@ _NO_KEY: Final = ""
 """The lane of the jobs without a key. No key is empty."""
 _MIN_STALE: Final = 64
 """A heap with fewer stale entries is not rebuilt."""
+_MAX_IDLE_KEYS: Final = 10_000
+"""A queue remembers the last turns of so many keys without a lane, and only while it has a lane."""
 
 
 def first_due(due: DueJobs, jobs: Mapping[JobId, Job]) -> Job | None:
@@ -76,6 +82,7 @@ class Turns:
         "_changed",
         "_full",
         "_heap",
+        "_idle",
         "_jobs",
         "_lanes",
         "_settings",
@@ -90,6 +97,8 @@ class Turns:
         self._jobs = jobs
         self._buckets = buckets
         self._lanes: dict[str, _Lane] = {}
+        self._idle: OrderedDict[str, Sequence] = OrderedDict()
+        """The `served` of keys without a lane, in the order in which they lost it."""
         self._heap: list[_Turn] = []
         self._changed: dict[str, _Lane] = {}
         self._busy: dict[str, _Lane] = {}
@@ -114,7 +123,7 @@ class Turns:
         key, state = job.concurrency_key or _NO_KEY, job.state
         lane = self._lanes.get(key)
         if lane is None:
-            lane = self._lanes[key] = _Lane()
+            lane = self._lanes[key] = _Lane(served=self._idle.pop(key, NO_SEQUENCE))
         leased = (state is LEASED) - (before is LEASED)
         lane.leased += leased
         if added := leased + (state is SCHEDULED) - (before is SCHEDULED):
@@ -123,11 +132,7 @@ class Turns:
         if state is LEASED and before is SCHEDULED and self._settings.fair:
             lane.served = job.sequence
         if not lane.jobs:
-            del self._lanes[key]
-            self._changed.pop(key, None)
-            self._busy.pop(key, None)
-            if lane.waits:
-                self._stop_waiting(key, lane)
+            self._remove(key, lane)
         elif lane.due:
             (self._busy if lane.leased and self._settings.fair else self._changed)[key] = lane
 
@@ -143,6 +148,7 @@ class Turns:
         """Give all lanes a new place, after a setting for keys has changed."""
         self._changed = dict(self._lanes)
         if not self._settings.fair:
+            self._idle.clear()
             for lane in self._lanes.values():
                 lane.served = NO_SEQUENCE
 
@@ -173,6 +179,19 @@ class Turns:
         if job.deadline is not None:  # if it is overdue, it is passed over, and no `count` marks the lane
             self._changed[key] = lane
         return job
+
+    def _remove(self, key: str, lane: _Lane) -> None:
+        del self._lanes[key]
+        self._changed.pop(key, None)
+        self._busy.pop(key, None)
+        if lane.waits:
+            self._stop_waiting(key, lane)
+        if not self._lanes:
+            self._idle.clear()
+        elif lane.served != NO_SEQUENCE:
+            self._idle[key] = lane.served
+            if len(self._idle) > _MAX_IDLE_KEYS:
+                self._idle.popitem(last=False)
 
     def _place_all(self, lanes: dict[str, _Lane], now: Instant) -> None:
         for key, lane in lanes.items():

@@ -11,19 +11,22 @@ from tidelog_events.states import WAITING_STATES, JobState
 
 
 def replace_waiting(decision: Decision, holders: list[Job], new: JobId) -> None:
-    """Cancel the jobs that wait with the key of a new one, each with its cascade. Running jobs continue."""
+    """Cancel the jobs that wait with the key of a new one, each with its cascade.
+
+    Jobs that run or are half done continue.
+    """
     for job in holders:
-        if job.state in WAITING_STATES:  # a cascade may have cancelled it
+        if job.state in WAITING_STATES and not job.is_half_done:  # a cascade may have cancelled it
             decision.cancel(job, CancelCause(CancelKind.REPLACED, new))
             resolve_dependents(decision, job)
 
 
 def yield_to_newer(decision: Decision, job: Job) -> None:
-    """Cancel a job that waits for another attempt, if a newer live job has its key.
+    """Cancel a job that waits for another attempt, if a newer live job has its key and it is not half done.
 
     The caller resolves its dependents.
     """
-    if job.unique_key is None or job.state is not JobState.SCHEDULED:
+    if job.unique_key is None or job.state is not JobState.SCHEDULED or job.is_half_done:
         return
     newest = next(reversed(decision.state.queue(job.queue).unique[job.unique_key]))
     if newest != job.job_id:

@@ -13,7 +13,8 @@ from tidelog.engine.commit_batch import MESSAGE, CommitBatch
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
 from tidelog_events.bounds import cut_text
-from tidelog_events.commands import Claim, Command
+from tidelog_events.codec import encode_command
+from tidelog_events.commands import Claim, Command, Enqueue
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
 
@@ -35,6 +36,12 @@ def _single(record: Record, value: bytes | None, index: int | None) -> Record:
     if key and index is not None:
         key = key[:TRUNCATED_KEY_BYTES]  # it is written again for every such command of the array
     return record._replace(key=key, value=value)
+
+
+def _written_at(record: Record, now: Instant) -> Instant:
+    """When a record was written. `now` if its producer has set no time, or one in the future."""
+    millis = record.written_at
+    return now if millis is None or millis <= 0 else Instant(min(millis * 1_000, now))
 
 
 class Intake:
@@ -81,6 +88,9 @@ class Intake:
         except NotACommand as error:
             self._reject(batch, _single(record, value, index), str(error))
             return
+        if type(command) is Enqueue and command.expires_in is not None:
+            command = command.written_at(_written_at(record, now))
+            value = encode_command(command)  # in case it is forwarded
         if not isinstance(command, Invalid):
             target = partition_for(command, self._partitions)
             if target is not None and target != self._state.partition:

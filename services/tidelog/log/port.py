@@ -153,6 +153,9 @@ class Record(NamedTuple):
 
     Offsets start at 0 and grow within a partition. They may have gaps: from compaction, aborted transactions,
     and the commit markers that Kafka writes.
+
+    Attributes:
+        written_at: in milliseconds since 1970. Only logs that other programs can write to provide it.
     """
 
     topic: str
@@ -161,6 +164,7 @@ class Record(NamedTuple):
     key: bytes | None
     value: bytes | None
     headers: tuple[tuple[str, bytes], ...] = ()
+    written_at: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

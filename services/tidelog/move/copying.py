@@ -152,8 +152,8 @@ def _differs(target: Log, tp: TopicPartition) -> MoveRefused:
 
 def _add(digest: blake2b, records: Iterable[Record]) -> None:
     for record in records:
-        digest.update(repr(record[2:]).encode())
+        digest.update(repr(record[2:6]).encode())
 
 
 def _new(record: Record) -> NewRecord:
-    return NewRecord(record.topic, record.partition, *record[3:])
+    return NewRecord(record.topic, record.partition, record.key, record.value, record.headers)

@@ -196,7 +196,7 @@ class _Forwarder:
             while True:
                 records = await reader.read(max_records=1_000, timeout=1.0)
                 await producer.append(
-                    [NewRecord(record.topic, record.partition, *record[3:]) for record in records],
+                    [NewRecord(*record[:2], record.key, record.value, record.headers) for record in records],
                     timeout=APPEND_SECONDS,
                 )
         finally:

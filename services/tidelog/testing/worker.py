@@ -71,7 +71,9 @@ class VirtualWorker:
             wait_seconds=settings.wait_seconds or _WAIT_SECONDS,
             max_hanging=sys.maxsize,  # no supervisor would restart the harness
         )
-        self._driver = Driver(WORKER_ID, WORKER_ID, settings, policy, engine.partitions)
+        self._driver = Driver(
+            WORKER_ID, WORKER_ID, settings, policy, engine.partitions, retries=registry.retries
+        )
         self._runner = Runner(
             registry,
             worker_id=WORKER_ID,

@@ -11,12 +11,16 @@ queues, polls are short and take turns.
 While one queue has a backlog, the others are polled every `_IDLE_SECONDS`, for one job and without waiting.
 If there are fewer slots than queues, they are polled less often, which leaves each slot the same time for the
 backlog. With strict order, only the more urgent ones are polled.
+
+The first claim to a partition has the retry policies of the handlers. Later ones have only their id, until
+the engine asks for them, or another engine takes over.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from hashlib import blake2b
 from math import inf
 
 from tidelog.worker.dispatch import DispatchPolicy
@@ -27,6 +31,8 @@ from tidelog_events.commands import Claim
 from tidelog_events.identity import ClientId, CommandId, Partition, QueueName, WorkerId, partition_of
 from tidelog_events.instants import from_seconds
 from tidelog_events.replies import ClaimReply
+from tidelog_events.retry import RetryPolicy
+from tidelog_events.wire import encode
 
 _REPLY_SECONDS = 10.0
 """How late a reply may be before the claim is abandoned. This is only for lost replies, since engines
@@ -73,6 +79,7 @@ class Claims:
         policy: shares slots over queues with a backlog.
         partitions: of the commands topic.
         next_id: creates command ids.
+        retries: the retry policies of the handlers, by wire name.
     """
 
     def __init__(
@@ -82,6 +89,7 @@ class Claims:
         policy: DispatchPolicy,
         partitions: int,
         next_id: Callable[[], CommandId],
+        retries: dict[str, RetryPolicy],
     ) -> None:
         self._worker_id = worker_id
         self._concurrency = settings.concurrency
@@ -90,6 +98,10 @@ class Claims:
         self._wait_seconds = min(settings.wait_seconds, settings.lease_seconds / 4)
         self._policy = policy
         self._next_id = next_id
+        self._retries = retries
+        self._retries_id = blake2b(encode(retries), digest_size=8).hexdigest() if retries else None
+        self._informed: set[Partition] = set()
+        """The partitions that were sent the retry policies."""
         self._queues = {name: _Queue(name, partition_of(name, partitions)) for name in policy.queues}
         self._open: dict[CommandId, _OpenClaim] = {}
         self._reserved = 0
@@ -132,7 +144,9 @@ class Claims:
             claim.reply_by = now + _REPLY_SECONDS
             return claim.sent_at
         self._close(reply.command_id, claim)
-        if not claim.is_abandoned:
+        if reply.needs_policies:
+            self._informed.discard(claim.queue.partition)
+        elif not claim.is_abandoned:
             queue = claim.queue
             queue.has_backlog = reply.more_due is True
             came_at_once = not self._wait_seconds or now < claim.sent_at + claim.wait_seconds / 2
@@ -156,6 +170,7 @@ class Claims:
         Most of them waited in the memory of the old engine and are lost. If the new engine reads one after
         all, the next claim of this worker replaces it.
         """
+        self._informed.discard(partition)
         for claim in self._open.values():
             # The engine replied to the others before it stopped.
             if claim.queue.partition == partition and claim.wait_seconds and not claim.is_abandoned:
@@ -245,7 +260,11 @@ class Claims:
             lease_seconds=from_seconds(self._lease_seconds),
             wait_seconds=from_seconds(wait_seconds),
             slots=self._concurrency,
+            policies_id=self._retries_id,
         )
+        if self._retries and queue.partition not in self._informed:
+            self._informed.add(queue.partition)
+            command.policies = self._retries
         return Outgoing(queue.name, command_id, command)
 
     def _close(self, command_id: CommandId, claim: _OpenClaim) -> None:

@@ -49,6 +49,7 @@ from tidelog_events.replies import (
     InvalidReply,
     ReportReply,
 )
+from tidelog_events.retry import RetryPolicy
 
 _MIN_BATCH = 100
 """Smaller batches would cost the engine more than they save."""
@@ -74,6 +75,7 @@ class Driver:
         policy: shares free slots over the queues.
         partitions: of the commands topic.
         max_jobs: it retires when it has started so many attempts.
+        retries: the retry policies of the handlers, by wire name.
 
     Attributes:
         failure: why the worker has to be restarted; None if it does not.
@@ -87,6 +89,7 @@ class Driver:
         policy: DispatchPolicy,
         partitions: int,
         max_jobs: int | None = None,
+        retries: dict[str, RetryPolicy] | None = None,
     ) -> None:
         self._worker_id = worker_id
         self._session = session
@@ -94,7 +97,7 @@ class Driver:
         self._last_id = 0
         self._now = -inf
         self._max_batch = max(_MIN_BATCH, ceil(settings.concurrency / 2))
-        self._claims = Claims(worker_id, settings, policy, partitions, self._next_id)
+        self._claims = Claims(worker_id, settings, policy, partitions, self._next_id, retries or {})
         self._reports = Reports(worker_id, partitions, self._next_id)
         heartbeats = Heartbeats(worker_id, settings, self._next_id)
         self._attempts = Attempts(self._reports, heartbeats, settings, partitions)

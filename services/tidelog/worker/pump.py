@@ -42,6 +42,7 @@ from tidelog.worker.settings import WorkerSettings
 from tidelog.worker.stalls import StallWatch
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import ClientId, JobId, WorkerId, partition_of
+from tidelog_events.retry import RetryPolicy
 
 _logger = logging.getLogger("tidelog.worker")
 
@@ -69,6 +70,7 @@ class Pump:
         settings: of the worker.
         policy: shares free slots over the queues.
         limits: when the worker retires.
+        retries: the retry policies of the handlers, by wire name.
 
     Attributes:
         finished: done when the pump has ended. The result has the jobs whose handlers still run.
@@ -82,6 +84,7 @@ class Pump:
         settings: WorkerSettings,
         policy: DispatchPolicy,
         limits: WorkerLimits,
+        retries: dict[str, RetryPolicy],
     ) -> None:
         self._open_log = open_log
         self._topics = topics
@@ -89,6 +92,7 @@ class Pump:
         self._settings = settings
         self._policy = policy
         self._limits = limits
+        self._retries = retries
         self._events: deque[Event] = deque()
         self._calls: CallQueue | None = None
         self._wake = asyncio.Event()
@@ -124,6 +128,7 @@ class Pump:
                 self._policy,
                 partitions,
                 self._limits.jobs,
+                self._retries,
             )
             self._calls = CallQueue(asyncio.get_running_loop())
             reading = asyncio.create_task(self._read(inbox), name="tidelog worker inbox")

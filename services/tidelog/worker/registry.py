@@ -12,6 +12,7 @@ from tidelog.handler.signature import DefinitionError
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import QueueName
+from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
 
 
 class CallNext(Protocol):
@@ -67,6 +68,11 @@ class JobRegistry:
     def queues(self) -> tuple[QueueName, ...]:
         """The queues of the declared jobs, in the order of declaration, and the other queues."""
         return tuple(dict.fromkeys([*(definition.queue for definition in self), *self.other_queues]))
+
+    @property
+    def retries(self) -> dict[str, RetryPolicy]:
+        """The retry policies that are not the default, by wire name. A job may be on any queue."""
+        return {each.wire_name: each.retry for each in self if each.retry != DEFAULT_RETRY}
 
     def add(self, definition: AnyJobDefinition) -> None:
         """Register a job.

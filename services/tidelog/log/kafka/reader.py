@@ -167,7 +167,10 @@ class KafkaReader(Reader):
         except KafkaError as error:
             raise self._connection.unavailable("reading records", error) from error
         self._check_responses(has_records=bool(found))
-        return [Record(r.topic, r.partition, r.offset, r.key, r.value, tuple(r.headers)) for r in found]
+        return [
+            Record(r.topic, r.partition, r.offset, r.key, r.value, tuple(r.headers), r.timestamp)
+            for r in found
+        ]
 
     def position(self, tp: TopicPartition) -> int:
         self._check(tp)
