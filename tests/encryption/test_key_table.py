@@ -110,9 +110,11 @@ async def test_a_mark_says_who_erased_which_key_and_covers_no_later_one(settings
         await client.erase("user-2")
         newest = await tables.read(audit.page, audit.AuditFilter(), limit=1)
         older = await tables.read(audit.page, audit.AuditFilter(), after=newest.after)
-        assert [(each.actor, each.action, each.target) for each in newest.entries + older.entries] == [
-            (None, "erase", "data_key:user-2"),
-            ("ann", "erase", "data_key:user-1"),
+        assert [
+            (each.actor, each.action, each.target, each.result) for each in newest.entries + older.entries
+        ] == [
+            (None, "erase", "data_key:user-2", "NotFound"),
+            ("ann", "erase", "data_key:user-1", "Erased"),
         ]
 
 

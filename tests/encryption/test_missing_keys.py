@@ -14,8 +14,9 @@ from tests.encryption import contract
 from tests.encryption.test_jobs import MARK, NAME, NEW, OLD, ONCE, enqueue_as_is, log_of, shop
 
 from tidelog import App, InvalidCommand, JobContext, ObserverContext, Signal, outbox
-from tidelog.encryption import DataKeyErased, MemoryKeyStore, Undecryptable
+from tidelog.encryption import DataKeyErased, MemoryKeyStore
 from tidelog.encryption.rows import ENCRYPTED_FIELDS
+from tidelog.observer.log_line import log_line
 from tidelog.testing import Harness
 from tidelog_events import transitions
 from tidelog_events.jsontext import JsonBytes
@@ -181,6 +182,8 @@ async def test_an_observer_gets_the_events_of_an_erased_job_but_no_envelope():
         await ctx.client.erase("user-1")
         return NAME
 
+    app.observer("lines")(log_line())
+
     @app.observer("watch", states=["Succeeded"])
     async def watch(ctx: ObserverContext) -> None:
         job = await ctx.job()
@@ -194,8 +197,8 @@ async def test_an_observer_gets_the_events_of_an_erased_job_but_no_envelope():
     async with Harness(app) as h:
         await h.enqueue(forget.job(), key="a", data_key="user-1")
         await h.run_until_idle()
+        assert not h.observer_failures
     assert seen == [(True, "Succeeded", True)]
-    assert issubclass(DataKeyErased, Undecryptable)
 
 
 async def test_only_the_mark_of_a_key_makes_it_erased(monkeypatch):

@@ -19,7 +19,8 @@ from tests.events.samples import LIFE
 from tests.observer.stage import Stage
 from tests.providers.certificates import Certificate, make_certificate
 
-from tidelog.observer.context import ObserverContext
+from tidelog.encryption.rows import for_observer
+from tidelog.observer.context import ObserverContext, decrypting
 from tidelog.observer.errors import BadObserver
 from tidelog.observer.webhook import MAX_BODY_BYTES, BadSignature, WebhookRefused, sign, verify, webhook
 from tidelog_events.jsontext import JsonBytes
@@ -120,6 +121,22 @@ async def test_each_event_is_posted_with_a_signature_and_the_same_id_in_each_try
         verify(SECRET, headers, body, now=time.time() + 301)
     with pytest.raises(BadSignature, match="is missing"):
         verify(SECRET, {}, body)
+
+
+async def test_a_value_that_cannot_be_decrypted_is_posted_as_its_envelope() -> None:
+    envelope = {"$encrypted": 1, "key": "k", "data": "AAAA"}
+    event = replace(LIFE[0], payload=JsonBytes(orjson.dumps(envelope)))
+
+    async def find_job() -> JobRecord:
+        return JobRecord.created(event)
+
+    context = ObserverContext(
+        await for_observer(None, event), observer_id="crm", find_job=decrypting(find_job, None)
+    )
+    async with receiving(OK) as receiver:
+        await receiver.handler(with_job=True)(context)
+    sent = orjson.loads(receiver.requests[0].body)
+    assert sent["transition"]["payload"] == sent["job"]["payload"] == envelope
 
 
 async def test_the_certificate_is_checked(tmp_path: Path) -> None:

@@ -79,7 +79,8 @@ _COLUMNS: Final = ", ".join([*(name for name in AuditEntry.__slots__ if name != 
 _ENTRIES: Final = """(
     SELECT at, actor, action, target, result, command_id, partition, sequence, detail FROM tidelog.audit
     UNION ALL
-    SELECT erased_at, actor, 'erase', 'data_key:' || name, 'Erased',
+    SELECT erased_at, actor, 'erase', 'data_key:' || name,
+        CASE WHEN deleted THEN 'Erased' ELSE 'NotFound' END,
         NULL::text COLLATE "C", -1, -1::bigint, NULL::json
     FROM tidelog.erasures
 )"""

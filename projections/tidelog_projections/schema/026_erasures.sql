@@ -4,6 +4,7 @@ CREATE TABLE erasures (
     name      text COLLATE "C" NOT NULL,          -- the name of the data key
     erased_at timestamptz NOT NULL DEFAULT now(),
     actor     text,
+    deleted   boolean NOT NULL,                   -- whether the store had a key to delete
     key_ids   text[],                             -- the ids of the deleted keys. Null if unknown: then the mark covers every absent key with this name
     PRIMARY KEY (name, erased_at)
 );

@@ -37,9 +37,9 @@ UPDATE tidelog.data_keys k SET wrapped = c.after
 FROM unnest($1::text[], $2::text[], $3::text[]) c (name, before, after)
 WHERE k.name = c.name AND k.wrapped = c.before RETURNING 1
 """
-_MARK: Final = (
-    "INSERT INTO tidelog.erasures (name, actor, key_ids) VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
-)
+_MARK: Final = """
+INSERT INTO tidelog.erasures (name, actor, deleted, key_ids) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING
+"""
 _PAYLOADS: Final = """
 (SELECT schedule_id, queue, wire_name, payload::text FROM tidelog.schedules
     WHERE starts_with(payload::text, $1) LIMIT $2)
@@ -109,15 +109,17 @@ async def erase(
         await connection.execute("SELECT pg_advisory_xact_lock_shared($1)", _MERGE_LOCK)
         rows = await connection.fetch(_DELETE, name)
         deleted = [StoredKey(key_id, wrapped.encode()) for key_id, wrapped in rows]
-        await connection.execute(_MARK, name, actor, ids_of(deleted))
+        await connection.execute(_MARK, name, actor, bool(deleted), ids_of(deleted))
     return bool(deleted)
 
 
-async def mark(connection: Connection, name: str, actor: str | None, key_ids: list[str] | None) -> None:
-    """Leave the mark for a key that was deleted in another store."""
+async def mark(
+    connection: Connection, name: str, actor: str | None, key_ids: list[str] | None, deleted: bool
+) -> None:
+    """Leave the mark of an erasure in another store."""
     async with connection.transaction(isolation="read_committed"):
         await connection.execute(_DURABLY)
-        await connection.execute(_MARK, name, actor, key_ids)
+        await connection.execute(_MARK, name, actor, deleted, key_ids)
 
 
 async def marks(connection: Connection, names: Sequence[str]) -> list[tuple[str, list[str] | None]]:

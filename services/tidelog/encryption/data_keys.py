@@ -76,9 +76,9 @@ class CustomDataKeys(DataKeys):
     async def erase(self, name: str, actor: str | None, ids_of: IdsOf) -> bool:
         """The mark comes last, so it never claims too much. A repeated call leaves one that is missing."""
         key_ids = ids_of((await self.find([name])).get(name, []))
-        was_stored = await self.store.delete(name)
-        await self._mark(name, actor, key_ids)
-        return was_stored
+        deleted = await self.store.delete(name)
+        await self._mark(name, actor, key_ids, deleted)
+        return deleted
 
     async def marks(self, names: Sequence[str]) -> Iterable[Mark]:
         try:
@@ -87,9 +87,9 @@ class CustomDataKeys(DataKeys):
             _logger.warning("Erased data keys count as missing, because Postgres cannot be read: %s", error)
             return []
 
-    async def _mark(self, name: str, actor: str | None, key_ids: list[str] | None) -> None:
+    async def _mark(self, name: str, actor: str | None, key_ids: list[str] | None, deleted: bool) -> None:
         try:
-            await (await self._projection()).read(table.mark, name, actor, key_ids)
+            await (await self._projection()).read(table.mark, name, actor, key_ids, deleted)
         except TidelogError as error:  # a client with its own store may have no access to Postgres
             _logger.warning(
                 "The data key %r is deleted, but its jobs wait until it is erased again with access to "
@@ -109,7 +109,7 @@ class MemoryDataKeys(CustomDataKeys):
     async def marks(self, names: Sequence[str]) -> Iterable[Mark]:
         return [mark for mark in self._marks if mark[0] in names]
 
-    async def _mark(self, name: str, actor: str | None, key_ids: list[str] | None) -> None:  # noqa: ARG002
+    async def _mark(self, name: str, actor: str | None, key_ids: list[str] | None, deleted: bool) -> None:  # noqa: ARG002
         self._marks.append((name, key_ids))
 
 

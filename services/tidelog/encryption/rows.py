@@ -107,10 +107,10 @@ async def readable(cipher: Cipher | None, row: T, job: object = None) -> T:
     return row if cipher is None or row is None else (await decrypt(cipher, row, job))[0]
 
 
-async def for_handler(cipher: Cipher | None, row: StructT, refuse: Refuse = raise_error) -> StructT:
-    """A record or an event as a handler gets it: decrypted, with Python's own types, and guarded."""
+async def for_observer(cipher: Cipher | None, row: StructT) -> StructT:
+    """A record or an event for an observer. A guarded one is `plain` already, since that reads its values."""
     row, errors = await decrypt(cipher, row)
-    return guarded(plain(row), errors, refuse)
+    return guarded(plain(row), errors, raise_error) if errors else row
 
 
 def guarded(row: T, errors: Mapping[str, Undecryptable], refuse: Refuse) -> T:

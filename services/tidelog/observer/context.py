@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Final, TypeAlias
 
 from tidelog.encryption.cipher import Cipher
-from tidelog.encryption.rows import for_handler, is_guarded
+from tidelog.encryption.rows import for_observer, is_guarded
 from tidelog_events.identity import Partition, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import JobTransition, Transition
@@ -29,7 +29,7 @@ def decrypting(find_job: FindJob, cipher: Cipher | None) -> FindJob:
 
     async def find_and_decrypt() -> JobRecord | None:
         record = await find_job()
-        return None if record is None else await for_handler(cipher, record)
+        return None if record is None else await for_observer(cipher, record)
 
     return find_and_decrypt
 

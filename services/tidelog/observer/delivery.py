@@ -11,7 +11,7 @@ from typing import Final
 from tidelog.clock import Backoff, Clock, pause, wall_clock
 from tidelog.encryption import KeyStoreUnavailable
 from tidelog.encryption.cipher import Cipher
-from tidelog.encryption.rows import for_handler
+from tidelog.encryption.rows import for_observer
 from tidelog.formatting import escape
 from tidelog.handler.failure import FailureText
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer, Record
@@ -155,7 +155,7 @@ class Deliveries:
         backoff = Backoff()
         while not stop.is_set():
             try:
-                return await for_handler(self.cipher, event)
+                return await for_observer(self.cipher, event)
             except KeyStoreUnavailable as error:
                 self.counters.retries += 1
                 _logger.log(

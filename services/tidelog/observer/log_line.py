@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from tidelog.encryption.rows import unguarded
 from tidelog.observer.context import ObserverContext
 from tidelog_events.instants import format_instant
 from tidelog_events.wire import to_wire
@@ -34,7 +35,7 @@ def log_line(
     target = logger or logging.getLogger("tidelog.events")
 
     def write(context: ObserverContext) -> None:
-        event = context.transition
+        event = unguarded(context.transition)
         fields = {name: _truncated(value) for name, value in to_wire(event).items() if name not in _OMITTED}
         fields["idempotency_key"] = context.idempotency_key
         is_failure = fields.get("state") in {"DeadLettered", "Quarantined"}

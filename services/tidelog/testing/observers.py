@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from tidelog.encryption.cipher import Cipher
-from tidelog.encryption.rows import for_handler
+from tidelog.encryption.rows import for_observer
 from tidelog.observer.context import ObserverContext, decrypting
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.testing.encryption import without_waiting
@@ -103,7 +103,7 @@ class VirtualObservers:
             return self._ledger.job_after(event)
 
         context = ObserverContext(
-            without_waiting(for_handler(self._cipher, event)),
+            without_waiting(for_observer(self._cipher, event)),
             observer_id=definition.observer_id,
             try_number=queue.tries,
             find_job=decrypting(find_job, self._cipher),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from copy import copy
 from typing import Any, Self, TypeAlias, TypeVar
 
 from tidelog.client.dispatcher import Dispatcher
@@ -32,6 +31,8 @@ AskTimeline: TypeAlias = Callable[[JobId], Awaitable[Timeline | None]]
 class ClientBase:
     """The two ports of a client, and its keys."""
 
+    __slots__ = ("__dict__", "__weakref__", "_refuse")
+
     def __init__(
         self,
         dispatcher: Dispatcher,
@@ -55,8 +56,9 @@ class ClientBase:
 
     def _for_handler(self, refuse: Refuse) -> Self:
         """The same client, whose reads are guarded even in a thread without the context of the attempt."""
-        client = copy(self)
-        client._refuse = refuse  # noqa: SLF001
+        client = object.__new__(type(self))
+        client.__dict__ = self.__dict__  # only the slot is its own, so a test's patch of one applies to both
+        client._refuse = refuse
         return client
 
     async def _readable(self, row: RowT) -> RowT:
