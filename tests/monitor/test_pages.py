@@ -267,3 +267,15 @@ def test_jobs_are_rerun_once_from_the_api_their_page_and_a_list(site: Site, brow
     question = browser.get(unescape(address))
     fields = dict(re.findall(r'name="(\w+)" value="([^"]*)"', question.text))
     assert re.search(r"\b4 jobs rerun\.", browser.post(question.url, data=fields | {"generation": "3"}).text)
+
+
+def test_a_job_that_has_not_run_shows_whose_retry_policy_applies(site: Site) -> None:
+    with site.browser() as browser:
+        for key, options, shown in (
+            ("open", (), "as its handler declares, or 10 attempts"),
+            ("named", ("--max-attempts", "10"), "10 attempts"),
+        ):
+            site.installation.run("enqueue", "work", "--queue", "policies", "--key", key, *options)
+            wait_until(lambda key=key: browser.get(f"/jobs/policies/{key}").status_code == 200)
+            assert f"<dt>Retries</dt><dd>{shown}</dd>" in browser.get(f"/jobs/policies/{key}").text
+            site.installation.run("cancel", f"policies/{key}")
