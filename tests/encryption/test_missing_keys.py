@@ -13,7 +13,7 @@ import pytest
 from tests.encryption import contract
 from tests.encryption.test_jobs import MARK, NAME, NEW, OLD, ONCE, enqueue_as_is, log_of, shop
 
-from tidelog import App, InvalidCommand, JobContext, ObserverContext, Signal, outbox
+from tidelog import App, InvalidCommand, JobContext, NewJob, ObserverContext, Signal, outbox
 from tidelog.encryption import DataKeyErased, MemoryKeyStore
 from tidelog.encryption.rows import ENCRYPTED_FIELDS
 from tidelog.observer.log_line import log_line
@@ -225,8 +225,10 @@ async def test_the_outbox_encrypts_the_jobs_of_an_application_with_encryption():
     async with Harness(app, outbox=True) as h:
         request = export.job(NAME)
         job_ids = [outbox.enqueue(object(), request, data_key=data_key) for data_key in (None, "user-1")]
-        with pytest.raises(InvalidCommand, match="would not be encrypted"):
-            outbox.enqueue(object(), pickle.loads(pickle.dumps(request)))  # noqa: S301
+        job_ids.append(outbox.enqueue(object(), NewJob(request)))
+        for job in (request, NewJob(request)):
+            with pytest.raises(InvalidCommand, match="would not be encrypted"):
+                outbox.enqueue(object(), pickle.loads(pickle.dumps(job)))  # noqa: S301
         await h.run_due()
         for job_id in job_ids:
             h.assert_output(job_id, NAME)

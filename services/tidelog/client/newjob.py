@@ -171,6 +171,7 @@ class NewJob:
         "_payload",
         "command_id",
         "data_key",
+        "encryption",
         "is_encrypted",
         "job_id",
         "needs_encryption",
@@ -217,6 +218,7 @@ class NewJob:
         self.wire_name = request.wire_name
         self.data_key = None if data_key is None else check_data_key(data_key)
         self.needs_encryption = data_key is not None or request.has_secrets
+        self.encryption = request.encryption
         self.is_encrypted = False
         options: dict[str, Json] = {}
         if command_id is not None:
@@ -276,6 +278,13 @@ class NewJob:
         job = copy(self)
         job._payload, job.is_encrypted, job.needs_encryption = envelope, True, False  # noqa: SLF001
         return job
+
+    def __getstate__(self) -> tuple[None, dict[str, object]]:
+        """Keys are never pickled. Such a copy needs a client with encryption, as for `JobRequest`."""
+        state = {name: getattr(self, name) for name in NewJob.__slots__}
+        if self.encryption is not None:
+            state |= {"encryption": None, "needs_encryption": not self.is_encrypted}
+        return None, state
 
     def __repr__(self) -> str:
         return f"NewJob({self.wire_name!r}, job_id={self.job_id!r})"
