@@ -48,7 +48,14 @@ from tidelog_events.jsontext import NULL, Json, JsonBytes, NotStorable, dumps
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.specs import ExpiresInField, JobSpec, Progress, ScheduleSpec, SignalSpec
 from tidelog_events.states import DependencyMode, OnConflict
-from tidelog_events.steps import CursorField, StepNameField, StepValueField, WaitField
+from tidelog_events.steps import (
+    CursorField,
+    RecordedKindField,
+    StepKind,
+    StepNameField,
+    StepValueField,
+    WaitField,
+)
 from tidelog_events.wire import NO_TAGS, Message, typed_classes
 
 DEFAULT_LEASE = Micros(60_000_000)
@@ -373,7 +380,10 @@ class Report(Command):
 
 
 class RecordStep(JobCommand):
-    """Record the value of a step of a running job. The first value of a name stays."""
+    """Record the value of a step of a running job. The first value of a name stays.
+
+    With the `kind` Sleep or Timeout, it records that a wait has ended while the attempt was running.
+    """
 
     TYPE = "record_step"
 
@@ -382,6 +392,7 @@ class RecordStep(JobCommand):
     lease: Annotated[int, whole_number()] | None = None
     name: StepNameField
     value: StepValueField = NULL
+    kind: RecordedKindField = StepKind.STEP
 
 
 class VersionGuard(Message):

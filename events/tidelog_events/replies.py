@@ -108,9 +108,13 @@ class SignalReply(Reply):
 
 
 class StepReply(Reply):
-    """Has a `message` with `PayloadTooLarge`. A `Duplicate` of `record_step` has the stored `step`."""
+    """Has a `message` with `PayloadTooLarge`. A `Duplicate` of `record_step` has the stored `step`.
+
+    `missed` are the signals and ends of waits that were recorded during the attempt, just before the step.
+    """
 
     step: StepValue | None = None
+    missed: tuple[StepValue, ...] = ()
     message: str | None = None
 
 

@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 from tidelog_events.bounds import MAX_ATTEMPTS, MAX_DELAYS, MAX_EXPIRIES
 from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.fields import list_of, seconds, whole_number
-from tidelog_events.instants import MAX_SECONDS, SECOND, Micros
+from tidelog_events.instants import MAX_SECONDS, SECOND, Instant, Micros, later
 
 DEFAULT_MAX_ATTEMPTS = 10
 _DELAY_CAP = Micros(300 * SECOND)
@@ -47,6 +47,17 @@ class RetryPolicy(msgspec.Struct, frozen=True, gc=False):
     def is_exhausted(self, charged: int) -> bool:
         """Whether no attempt is left. `charged` is the number of attempts that count."""
         return charged >= self.max_attempts
+
+    def next_attempt(
+        self, charged: int, now: Instant, deadline: Instant | None, asked: Instant | UnsetType | None = UNSET
+    ) -> Instant | None:
+        """When a job is due whose attempt fails now. None if that attempt was its last.
+
+        Engines decide by this, and workers and handlers ask it too. `asked` is the failure's `next_due`.
+        """
+        if asked is UNSET:
+            asked = None if self.is_exhausted(charged) else later(now, self.delay_after(charged))
+        return None if asked is None or (deadline is not None and deadline <= max(asked, now)) else asked
 
     def delay_after(self, charged: int) -> Micros:
         """The delay after the `charged`-th attempt has failed."""

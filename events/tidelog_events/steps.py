@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, Final, TypeAlias
 
-from tidelog_events.bounds import MAX_CURSOR_BYTES, MAX_STEP_BYTES, MAX_STEP_NAME_CHARS
-from tidelog_events.fields import JSON, InvalidValue, json_within, object_of, printable_text
+from msgspec import UNSET, UnsetType
+
+from tidelog_events.bounds import MAX_CURSOR_BYTES, MAX_STEP_BYTES, MAX_STEP_NAME_CHARS, MAX_STEPS
+from tidelog_events.fields import (
+    JSON,
+    InvalidValue,
+    TimeField,
+    choice,
+    json_within,
+    list_of,
+    object_of,
+    printable_text,
+)
 from tidelog_events.instants import Instant
-from tidelog_events.jsontext import JsonBytes
-from tidelog_events.wire import Message
+from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.wire import Message, encode
 
 STEP_NAME: Final = printable_text(MAX_STEP_NAME_CHARS)
 StepNameField: TypeAlias = Annotated[str, STEP_NAME]
@@ -23,6 +35,12 @@ CursorField: TypeAlias = Annotated[
         f"At most {MAX_CURSOR_BYTES} bytes of compact JSON. null removes the cursor."
     ),
 ]
+
+MAX_WAIT_NAMES_BYTES: Final = 32 * 1024
+"""The bound for the names of a job's `others`, which its entry and its event repeat."""
+
+FAILURE_NAME: Final = re.compile(r"(?P<verb>failed|retry)#(?P<number>[0-9]+):(?P<step>.+)")
+"""The names under which Tidelog's worker records that a step has failed, or is to be tried again."""
 
 
 class StepKind(StrEnum):
@@ -80,11 +98,32 @@ class WaitKind(StrEnum):
     SIGNAL = "Signal"
 
 
+class NamedWait(Message):
+    """A sleep that ends at `until`, or a wait for a signal that times out then."""
+
+    kind: WaitKind
+    name: StepNameField
+    until: TimeField
+
+    def ending(self) -> tuple[StepKind, JsonBytes]:
+        """The kind and the value of the step that is recorded at `until`."""
+        if self.kind is WaitKind.SLEEP:
+            return StepKind.SLEEP, JsonBytes(encode(self.until))
+        return StepKind.TIMEOUT, NULL
+
+
 class WaitSpec(Message):
-    """What a job waits for between two attempts. A sleep and a signal have a name, a snooze has none."""
+    """What a job waits for between two attempts. A sleep and a signal have a name, a snooze has none.
+
+    `others` are the waits beside this one, if there are any. The job is due when any of them ends.
+    """
 
     kind: WaitKind
     name: StepNameField | None = None
+    others: (
+        Annotated[tuple[NamedWait, ...], list_of(object_of(NamedWait), min_items=1, max_items=MAX_STEPS)]
+        | UnsetType
+    ) = UNSET
 
 
 class JobWait(WaitSpec):
@@ -92,11 +131,30 @@ class JobWait(WaitSpec):
 
     until: Instant
 
+    @property
+    def named(self) -> tuple[NamedWait, ...]:
+        """This wait and the `others`, in the order of their ends. Empty for a snooze."""
+        if self.name is None:
+            return ()
+        return NamedWait(kind=self.kind, name=self.name, until=self.until), *(self.others or ())
 
-def _with_fitting_name(wait: WaitSpec) -> WaitSpec:
+
+def _with_fitting_names(wait: WaitSpec) -> WaitSpec:
     if (wait.name is None) != (wait.kind is WaitKind.SNOOZE):
         raise InvalidValue("is required" if wait.name is None else "must be absent for a snooze", ".name")
+    if wait.others:
+        if WaitKind.SNOOZE in (wait.kind, *(each.kind for each in wait.others)):
+            raise InvalidValue("cannot be combined with a snooze", ".others")
+        if len({wait.name, *(each.name for each in wait.others)}) <= len(wait.others):
+            raise InvalidValue("has a name twice", ".others")
     return wait
 
 
-WaitField: TypeAlias = Annotated[WaitSpec, object_of(WaitSpec).then(_with_fitting_name)]
+def _recordable(kind: StepKind) -> StepKind:
+    if kind is StepKind.SIGNAL:
+        raise InvalidValue("cannot be Signal; send `signal_job` instead")
+    return kind
+
+
+WaitField: TypeAlias = Annotated[WaitSpec, object_of(WaitSpec).then(_with_fitting_names)]
+RecordedKindField: TypeAlias = Annotated[StepKind, choice(StepKind).then(_recordable)]

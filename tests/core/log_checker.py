@@ -483,6 +483,7 @@ class LogChecker:
             assert record.lease_expiry is None or record.lease_expiry > now, "an expired lease"
             order_checker.check_after_timers(record, now)
             assert all(at > now for at in job.steps.timeouts.values()), "a signal did not time out"
+            assert all(at > now for at in job.steps.sleeps.values()), "a sleep did not end"
             is_kept = self._is_needed(job) or record.job_id in self.maybe_needed
             if record.terminal_at is not None and not is_kept:
                 assert self._kept_until(job) > now, "a job was not purged"

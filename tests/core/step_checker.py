@@ -8,8 +8,16 @@ from tests.fold import Folded
 
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Grant
-from tidelog_events.states import JobState
-from tidelog_events.transitions import CursorSaved, JobEvent, JobSignalled, Requeued, Returned, StepRecorded
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.transitions import (
+    CursorSaved,
+    JobEvent,
+    JobSignalled,
+    Requeued,
+    Rescheduled,
+    Returned,
+    StepRecorded,
+)
 
 
 @dataclass(slots=True)
@@ -18,6 +26,7 @@ class LoggedSteps:
 
     steps: list[StepRecorded] = field(default_factory=list)
     timeouts: dict[str, Instant] = field(default_factory=dict)
+    sleeps: dict[str, Instant] = field(default_factory=dict)
     cursor: bytes = b"null"
     waits: int = 0
 
@@ -41,33 +50,45 @@ class LoggedSteps:
                 assert not before.cancel_requested
                 assert event.due_time == wait.until
                 self.waits += 1
-                if wait.kind == "Sleep":
-                    assert wait.name in names
-                elif wait.name in names:
-                    assert event.due_time == event.at, "no signal is lost"
-                elif wait.kind == "Signal":
-                    assert self.timeouts.setdefault(wait.name, wait.until) == wait.until
+                assert all(wait.until <= each.until for each in wait.named)
+                for each in wait.named:
+                    if each.kind == "Sleep" and not wait.others:
+                        assert each.name in names
+                    elif each.name in names:
+                        assert event.due_time <= event.at, "no signal is lost"
+                    else:
+                        known = self.timeouts.pop(each.name, self.sleeps.pop(each.name, each.until))
+                        assert known == each.until
+                        (self.sleeps if each.kind == "Sleep" else self.timeouts)[each.name] = each.until
+            case Rescheduled() if before.wait is not None:
+                for name in [each.name for each in before.wait.named if each.name in self.sleeps][:1]:
+                    self.sleeps[name] = event.due_time
             case Requeued():
                 self.waits = 0
                 if event.kept_steps is not None:
                     self.steps, self.cursor = self.steps[: event.kept_steps], b"null"
         if event.state.is_terminal:
             self.timeouts.clear()
+            self.sleeps.clear()
 
     def _see_step(self, event: StepRecorded, before: Folded) -> None:
         self.steps.append(event)
-        timeout = self.timeouts.pop(event.name, None)
-        assert not event.state.is_terminal
-        assert (event.kind == "Timeout") is (timeout is not None and timeout <= event.at)
+        timeout, wake_up = self.timeouts.pop(event.name, None), self.sleeps.pop(event.name, None)
+        if event.state.is_terminal:
+            assert event.kind == "Signal"
+            assert event.state in REQUEUEABLE_STATES
         assert (event.kind == "Signal") is isinstance(event, JobSignalled)
-        if event.kind in ("Step", "Sleep"):
+        is_overdue = any(end is not None and end <= event.at for end in (timeout, wake_up))
+        if event.worker_id is not None:
             assert (before.state, before.lease_owner) == (JobState.LEASED, event.worker_id)
         elif isinstance(event, JobSignalled):
-            is_awaited = before.wait is not None and (before.wait.kind, before.wait.name) == (
-                "Signal",
-                event.name,
-            )
+            waits = () if before.wait is None else before.wait.named
+            is_awaited = any((each.kind, each.name) == ("Signal", event.name) for each in waits)
             assert event.due_time == (min(before.due_time, event.at) if is_awaited else None)
+            assert not is_overdue
+        else:
+            assert is_overdue
+            assert event.kind == ("Timeout" if wake_up is None else "Sleep")
 
     def check_grant(self, grant: Grant) -> None:
         """A worker gets everything that was recorded, so no recorded step runs again."""

@@ -605,7 +605,14 @@ class StepMachine(TwinMachine):
                 row |= {"outcome": kind, "error": "e", "next_due": None}
             else:
                 end = format_instant(Instant(self.now + data.draw(st.sampled_from([1, 4, 30])) * SECOND))
-                wait = {"kind": kind, "name": data.draw(STEP_NAMES)}
+                name, *others = data.draw(st.lists(STEP_NAMES, min_size=1, unique=True))
+                wait = {"kind": kind, "name": name}
+                for other in others:
+                    until = format_instant(
+                        Instant(self.now + data.draw(st.sampled_from([1, 4, 30])) * SECOND)
+                    )
+                    beside = {"kind": data.draw(st.sampled_from(["Signal", "Sleep"])), "name": other}
+                    wait.setdefault("others", []).append(beside | {"until": until})
                 row |= {"outcome": "Returned", "next_due": end, "wait": wait}
             self.command(playing.report("w", row))
 
@@ -615,7 +622,7 @@ class StepMachine(TwinMachine):
         job = self.log.jobs.get(JobId(f"q/{number}"))
         stored = [] if job is None else [step for step in job.steps.steps if step.name == name]
         expected = Result.DUPLICATE if stored else Result.OK
-        if job is None or job.record.state.is_terminal:
+        if job is None or job.record.state in (JobState.SUCCEEDED, JobState.CANCELLED):
             expected = Result.NOT_WAITING
         if stored and command_id is not None and stored[0].cause_command_id == command_id:
             expected = Result.OK

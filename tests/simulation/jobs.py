@@ -63,7 +63,7 @@ async def _step(ctx: JobContext, name: str, seconds: float) -> int:
 async def _run_steps(ctx, seconds):
     await asyncio.gather(*(ctx.step(name, _step, ctx, name, 1 + seconds / 2) for name in "ab"))
     ctx.save_cursor(ctx.attempt)
-    await ctx.sleep("nap", 1)
+    await asyncio.gather(ctx.sleep("nap", 1), *([ctx.sleep("rest", 2)] if seconds else []))
     is_steered = f"/{Kind.STEERED}." in ctx.job_id
     with suppress(SignalTimeout):
         await ctx.wait_for(SIGNAL, timeout=4 if is_steered else NEVER)

@@ -43,7 +43,7 @@ def _in_engine(job):
         "purge_requested": job.purge_requested,
         "members": job.joined,
         "steps": [(name, step.kind, step.value) for name, step in journal.steps.items()],
-        "waits": (journal.cursor, journal.waits, journal.timeouts),
+        "waits": (journal.cursor, journal.waits, journal.timeouts, journal.sleeps),
     }
 
 
@@ -54,7 +54,7 @@ def _in_log(job):
         "purge_requested": job.purge_requested,
         "members": len(job.members),
         "steps": [(step.name, step.kind, step.value) for step in job.steps.steps],
-        "waits": (job.steps.cursor, job.steps.waits, job.steps.timeouts),
+        "waits": (job.steps.cursor, job.steps.waits, job.steps.timeouts, job.steps.sleeps),
     }
 
 

@@ -105,14 +105,13 @@ def requeue(decision: Decision, command: Requeue) -> None:
     job = _find(decision, command, REQUEUEABLE_STATES, Result.NOT_REQUEUEABLE)
     if job is None:
         return
-    steps = [] if job.journal is None else list(job.journal.steps)
+    kept_steps = 0 if command.fresh else None
+    if command.from_step is not None and job.journal is not None:
+        kept_steps = job.journal.position_of(command.from_step)
     is_key_taken = job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key)
-    if is_key_taken or command.from_step not in (None, *steps):
+    if is_key_taken or (command.from_step is not None and kept_steps is None):
         decision.reply(command, Result.NOT_REQUEUEABLE)
         return
-    kept_steps = 0 if command.fresh else None
-    if command.from_step is not None:
-        kept_steps = steps.index(command.from_step)
     position, is_waiting = job.order_position, SIGNAL.is_closed(job)
     if job.order_key is not None and position is None:  # it was skipped, and goes to the end
         position, is_waiting = decision.state.sequence, has_line(decision.state, job.queue, job.order_key)

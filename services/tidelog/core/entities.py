@@ -144,7 +144,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         if self.journal is None and (self.wait is not None or isinstance(event, StepRecorded | CursorSaved)):
             self.journal = Journal()
         if self.journal is not None:
-            self.journal.apply(event)
+            self.journal.apply(event, self.wait)
 
     def start_signal_timeout(self, now: Instant) -> None:
         """Set the deadline, if the job waits only for its signal."""

@@ -6,7 +6,7 @@ from typing import Any, assert_never
 
 from msgspec import UNSET
 
-from tidelog.core.deadlines import drop_if_overdue, is_too_late, skip_late_job
+from tidelog.core.deadlines import drop_if_overdue, skip_late_job
 from tidelog.core.decision import Decision
 from tidelog.core.dependencies import resolve_dependents
 from tidelog.core.entities import Job
@@ -28,7 +28,6 @@ from tidelog_events.commands import (
     Unroutable,
 )
 from tidelog_events.identity import JobId
-from tidelog_events.instants import Instant, later
 from tidelog_events.replies import ReportReply, Result, RowResult
 from tidelog_events.states import SUCCEEDED, JobState
 from tidelog_events.steps import JobWait
@@ -84,8 +83,11 @@ def _follow_outcome(decision: Decision, job: Job, row: Outcome) -> None:
     if not job.state.is_terminal:
         drop_if_overdue(decision, job)
         yield_to_newer(decision, job)
-    elif type(row) is Failure and _retry_at(decision, job, row) is not None:
-        skip_late_job(decision, job)
+    elif (
+        type(row) is Failure
+        and job.retry.next_attempt(job.charged, decision.now, None, row.next_due) is not None
+    ):
+        skip_late_job(decision, job)  # without its deadline, it would have been retried
     decision.wake_claims(job.queue)
     if job.state.is_terminal:
         resolve_dependents(decision, job)
@@ -109,8 +111,8 @@ def _event_of(
             event: JobTransition = Succeeded(**fields)
         case Failure():
             fields |= {"error": row.error, "failure_detail": row.failure_detail, "add_tags": row.add_tags}
-            due = _retry_at(decision, job, row)
-            if due is not None and not is_too_late(job, max(due, now)):
+            due = job.retry.next_attempt(job.charged, now, job.deadline, row.next_due)
+            if due is not None:
                 event = RetryScheduled(state=JobState.SCHEDULED, due_time=due, **fields)
             else:
                 fields |= {"terminal_at": now, "terminal_cause": row.error}
@@ -129,12 +131,3 @@ def _event_of(
         case _:
             assert_never(row)
     return event
-
-
-def _retry_at(decision: Decision, job: Job, row: Failure) -> Instant | None:
-    """When the next attempt is due; None if no attempt is left."""
-    if row.next_due is not UNSET:
-        return row.next_due
-    if job.retry.is_exhausted(job.charged):
-        return None
-    return later(decision.now, job.retry.delay_after(job.charged))

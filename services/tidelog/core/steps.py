@@ -5,7 +5,11 @@ A sleep, a signal and a timeout are steps too. A name gets one value for good, s
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any, Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.entities import Job
@@ -13,9 +17,18 @@ from tidelog.core.journal import Journal, sender_of
 from tidelog.core.lease import leased_job
 from tidelog_events.commands import RecordStep, Report, SignalJob
 from tidelog_events.instants import Instant
-from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Result, StepReply
-from tidelog_events.steps import JobWait, StepKind, StepValue, WaitKind, WaitSpec
+from tidelog_events.states import REQUEUEABLE_STATES
+from tidelog_events.steps import (
+    MAX_WAIT_NAMES_BYTES,
+    JobWait,
+    NamedWait,
+    StepKind,
+    StepValue,
+    WaitKind,
+    WaitSpec,
+)
 from tidelog_events.transitions import JobSignalled, StepRecorded
 from tidelog_events.wire import encode
 
@@ -29,17 +42,19 @@ def record_step(decision: Decision, command: RecordStep) -> None:
     journal, name = job.journal or Journal(), command.name
     if (stored := journal.steps.get(name)) is not None:
         step = StepValue(name=name, kind=stored.kind, value=stored.value)
-        decision.reply(command, Result.DUPLICATE, StepReply, step=step)
-    elif (message := journal.exceeded_bound(name, command.value)) is not None:
+        missed = journal.missed_before(name, job.attempt)
+        decision.reply(command, Result.DUPLICATE, StepReply, step=step, missed=missed)
+    elif (message := journal.exceeded_bound({name: command.value})) is not None:
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
     else:
-        fields = _step_fields(decision, job, name, StepKind.STEP, command.value, command.actor)
+        fields = _step_fields(decision, job, name, command.kind, command.value, command.actor)
         decision.emit(StepRecorded(**fields, worker_id=command.worker_id))
-        decision.reply(command, Result.OK, StepReply)
+        missed = journal.missed_before(name, job.attempt) if journal.steps else ()
+        decision.reply(command, Result.OK, StepReply, missed=missed)
 
 
 def signal_job(decision: Decision, command: SignalJob) -> None:
-    """Store a signal with a job that has not ended. If the job waits for it, it is due now."""
+    """Store a signal with a job that may still run. If the job waits for it, it is due now."""
     state, name = decision.state, command.name
     if state.hold(command.job_id, command):
         return
@@ -53,11 +68,11 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
     stored = journal.steps.get(name)
     if stored is not None and stored.sender is not None and stored.sender == sender_of(command.command_id):
         decision.reply(command, Result.OK, StepReply)
-    elif job.state.is_terminal:
+    elif job.state.is_terminal and job.state not in REQUEUEABLE_STATES:
         decision.reply(command, Result.NOT_WAITING, StepReply)
     elif stored is not None:
         decision.reply(command, Result.DUPLICATE, StepReply)
-    elif (message := journal.exceeded_bound(name, command.payload)) is not None:
+    elif (message := journal.exceeded_bound({name: command.payload})) is not None:
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
     else:
         due_time = min(job.due_time, decision.now) if _waits_for(job, name) else None
@@ -68,34 +83,43 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
 
 
 def time_out_signals(decision: Decision, job: Job) -> None:
-    """Record the timeouts of a job that are due. A job that waits for one is due at that time anyway."""
-    timeouts = {} if job.journal is None else job.journal.timeouts
-    for name in [name for name, at in timeouts.items() if at <= decision.now]:
-        decision.emit(StepRecorded(**_step_fields(decision, job, name, StepKind.TIMEOUT, NULL)))
+    """Record the ends of a job's waits that are due. A job that waits for one is due at that time anyway."""
+    for wait in () if job.journal is None else job.journal.open_waits():
+        if wait.until <= decision.now:
+            decision.emit(StepRecorded(**_step_fields(decision, job, wait.name, *wait.ending())))
 
 
 def begin_wait(
     decision: Decision, report: Report, job: Job, wait: WaitSpec, end: Instant | None
 ) -> JobWait | None:
-    """The wait of a job that is about to be returned. Records a sleep. None if its step does not fit."""
-    journal, kind, name = job.journal or Journal(), wait.kind, wait.name
+    """The wait of a job that is about to be returned. None if its steps do not fit.
+
+    A sleep alone is recorded now, since only its end makes the job due. Beside other waits it is recorded
+    when it ends, so that the order of the steps tells which wait came first.
+    """
     until = decision.now if end is None else end
-    if name in journal.steps:
-        until = decision.now
-    elif name is not None:
-        value = JsonBytes(encode(until)) if kind is WaitKind.SLEEP else NULL
-        if journal.exceeded_bound(name, value) is not None:
+    if wait.name is None:
+        return JobWait(kind=wait.kind, name=None, until=until)
+    if sum(len(encode(each.name)) for each in wait.others or ()) > MAX_WAIT_NAMES_BYTES:
+        return None
+    journal = job.journal or Journal()
+    ends = journal.timeouts | journal.sleeps | dict.fromkeys(journal.steps, decision.now)
+    asked = NamedWait(kind=wait.kind, name=wait.name, until=until), *(wait.others or ())
+    first, *others = waits = sorted(
+        (replace(each, until=ends.get(each.name, each.until)) for each in asked), key=attrgetter("until")
+    )
+    if new := [each for each in waits if each.name not in journal.steps]:
+        if journal.exceeded_bound({each.name: each.ending()[1] for each in new}) is not None:
             return None
-        if kind is WaitKind.SLEEP:
-            fields = _step_fields(decision, job, name, StepKind.SLEEP, value, report.actor)
+        if not others and first.kind is WaitKind.SLEEP:
+            fields = _step_fields(decision, job, first.name, *first.ending(), report.actor)
             decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
-        else:
-            until = journal.timeouts.get(name, until)
-    return JobWait(kind=kind, name=name, until=until)
+    return JobWait(kind=first.kind, name=first.name, until=first.until, others=tuple(others) or UNSET)
 
 
 def _waits_for(job: Job, name: str) -> bool:
-    return job.wait is not None and job.wait.kind is WaitKind.SIGNAL and job.wait.name == name
+    waits = () if job.wait is None else job.wait.named
+    return any(each.kind is WaitKind.SIGNAL and each.name == name for each in waits)
 
 
 def _step_fields(
