@@ -49,11 +49,12 @@ if TYPE_CHECKING:
     from tidelog.client.newjob import NewJob, Signal
     from tidelog.client.schedule import Schedule
     from tidelog.client.sync import SyncClient
+    from tidelog.client.values import returning
     from tidelog.client.workflow import Repair, Workflow
     from tidelog.handler.context import JobContext
     from tidelog.handler.failure import GiveUp, TryAgain
     from tidelog.handler.signature import DefinitionError, InvalidArguments
-    from tidelog.handler.steps import InvalidStep
+    from tidelog.handler.step_gate import InvalidStep
     from tidelog.handler.waits import SignalTimeout, Snooze
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
@@ -158,6 +159,7 @@ __all__ = [
     "daily",
     "every",
     "monthly",
+    "returning",
     "weekly",
 ]
 
@@ -183,9 +185,10 @@ _PUBLIC_MODULES = (
     "tidelog.handler.context",
     "tidelog.handler.signature",
     "tidelog.handler.failure",
-    "tidelog.handler.steps",
+    "tidelog.handler.step_gate",
     "tidelog.handler.waits",
     "tidelog.worker.registry",
+    "tidelog.client.values",
     "tidelog_events.errors",
     "tidelog_events.record",
     "tidelog_events.replies",

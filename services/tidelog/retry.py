@@ -82,6 +82,12 @@ class Retry:
         return later(now, Micros(round(delay * (1 + self.jitter * share))))
 
 
+def is_last(grant: Grant, now: Instant, due: NextDue = BY_POLICY) -> bool:
+    """Whether no attempt follows this one if it fails now, and asks for `due`."""
+    asked = UNSET if due is BY_POLICY else due
+    return grant.retry.next_attempt(grant.charged, now, grant.deadline or None, asked) is None
+
+
 def policy_of(retry: object, otherwise: RetryPolicy) -> RetryPolicy:
     """The policy of a `retry=` argument, or `otherwise` if it is None.
 

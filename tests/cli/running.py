@@ -30,7 +30,7 @@ import asyncio
 import os
 import time
 
-from tidelog import App, GiveUp, JobContext, ObserverContext, Snooze
+from tidelog import App, GiveUp, JobContext, ObserverContext, Retry, Snooze
 
 app = App()
 not_an_app = 1
@@ -93,6 +93,12 @@ async def order(ctx: JobContext) -> None:
     await ctx.sleep("nap", 3600)
     if not await ctx.wait_for("<ok>", bool, timeout=3600):
         raise GiveUp("refused")
+
+
+@app.job("review", queue="greetings", retry=Retry(max_attempts=1))
+async def review(ctx: JobContext) -> None:
+    await asyncio.gather(ctx.wait_for("legal", timeout=3600), ctx.wait_for("finance", timeout=3600))
+    await ctx.wait_for("board", timeout=0 if ctx.attempt > 1 else 3600)
 
 
 @app.observer("watch", states=["Succeeded", "DeadLettered"], queue="watched", timeout=5)

@@ -17,8 +17,9 @@ from mcp import Client
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 from tests.cli.running import SECONDS
 from tests.monitor.test_assistants import call
+from tests.testing.test_steps import unknown
 
-from tidelog import App, JobContext, NewJob, Schedule
+from tidelog import App, JobContext, NewJob, Schedule, returning
 from tidelog.check import deploy, sample
 from tidelog.clock import wall_clock
 from tidelog.encryption import Encryption, Keys
@@ -332,4 +333,30 @@ def test_signals_and_steps_in_branches_are_found_in_the_source(check, tmp_path) 
     assert [(each["waiting"], each["outcome"], each["cause"]) for each in findings] == [
         (1, "quarantined", "in the step `answer`, `*.client_number` is missing"),
         (1, "dead-lettered", "in the step `rest`, a step is recorded, not a sleep"),
+    ]
+
+
+def test_a_step_whose_type_a_worker_cannot_read_is_a_finding(check, tmp_path) -> None:
+    app = App()
+
+    @app.job("fulfil")
+    async def fulfil(ctx: JobContext) -> None:
+        await ctx.step("price", unknown)
+
+    @app.job("typed")
+    async def typed(ctx: JobContext) -> None:
+        await ctx.step("price", returning(int, lambda: 7))
+
+    job = {"source": "waiting", "queue": "default", "payload": None}
+    price = [{"name": "price", "kind": "Step", "value": "string"}]
+    jobs = [job | {"wire_name": "fulfil", "steps": steps} for steps in ([], price)]
+    jobs.append(job | {"wire_name": "typed", "steps": [price[0] | {"value": {}}]})
+    shapes = {"tidelog_shapes": 1, "saved_at": "", "is_complete": True, "not_checked": [], "jobs": jobs}
+    (tmp_path / "shapes.json").write_bytes(orjson.dumps(shapes))
+    findings = check(app, "--against", tmp_path / "shapes.json").findings
+    unreadable = "the type of the step `price` is not imported at run time, or cannot be stored"
+    assert [(each["outcome"], each["cause"]) for each in findings] == [
+        ("dead-lettered", unreadable),
+        ("quarantined", unreadable),
+        ("quarantined", "in the step `price`, the value does not fit its type (int_type)"),
     ]

@@ -43,8 +43,11 @@ def test_an_order_waits_fails_and_runs_again_from_a_step(site: Site) -> None:
         assert phrases >= {"running 4 attempts", "in 1 snooze", "waiting for the signal '<ok>'"}
         bar = browser.get(f"/jobs/{JOB}/why-late").text
         assert ("&lt;ok&gt;" in bar, '<rect class="sleeping"' in bar) == (True, True)
-        late = api.post(f"{API}/signal", json={"name": "other"})
+        late = api.post("/api/v1/jobs/greetings/none/signal", json={"name": "other"})
         assert (late.status_code, late.json()["result"]) == (409, "NotWaiting")
+        assert api.post(f"{API}/signal", json={"name": "other"}).status_code == 200
+        wait_until(lambda: recorded()[-1] == ("other", None))
+        assert tidelog.job(JOB)["state"] == "DeadLettered"
         submit(browser, browser.get(f"/jobs/{JOB}"), "requeue", 'value="nap"')
         until("snoozed", 1)
         assert tidelog.run("reschedule", JOB).exit_code == 0
@@ -64,3 +67,26 @@ def test_an_order_waits_fails_and_runs_again_from_a_step(site: Site) -> None:
     until("snoozed", 1)
     assert recorded() == [("charge", "card-1")]
     assert tidelog.run("steps", "greetings/none").exit_code == 1
+
+
+def test_each_wait_side_by_side_is_shown_and_the_advice_after_a_timeout_works(site: Site) -> None:
+    tidelog, job = site.installation, "greetings/review"
+
+    def awaited() -> list[str]:
+        reasons = tidelog.json("why", job)["reasons"]
+        return [each["details"]["name"] for each in reasons if each["code"] == "awaiting_signal"]
+
+    tidelog.enqueue("review", job, {})
+    wait_until(lambda: awaited() == ["legal", "finance"])
+    with site.browser() as browser:
+        page = browser.get(f"/jobs/{job}")
+        assert page.text.count("Waiting for the signal <bdi>") == 2
+        assert "Done." in submit(browser, page, "signal_job", 'value="finance"').text
+    wait_until(lambda: awaited() == ["legal"])
+    assert tidelog.run("signal-job", job, "legal").exit_code == 0
+    wait_until(lambda: tidelog.job(job)["state"] == "DeadLettered")
+    assert f"`tidelog requeue {job} --from-step board`" in tidelog.run("why", job).stdout
+    assert tidelog.run("requeue", job, "--from-step", "board").exit_code == 0
+    wait_until(lambda: awaited() == ["board"])
+    assert tidelog.run("signal-job", job, "board").exit_code == 0
+    wait_until(lambda: tidelog.job(job)["state"] == "Succeeded")

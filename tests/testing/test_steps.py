@@ -103,7 +103,7 @@ async def test_plain_functions_run_in_threads_within_the_hooks() -> None:
         assert (h.job(JOB).output_value, calls) == ([[7, True], "charge"], ["charge"])
 
 
-async def test_a_step_that_raises_records_nothing_and_its_name_is_free() -> None:
+async def test_the_name_of_a_step_that_raises_is_free_and_only_a_caught_failure_is_recorded() -> None:
     async def handler(ctx: JobContext) -> None:
         with suppress(RuntimeError):
             await ctx.step("call", next, iter(()))
@@ -111,7 +111,8 @@ async def test_a_step_that_raises_records_nothing_and_its_name_is_free() -> None
         await ctx.step("later", int, "seven")
 
     async with await started(handler) as h:
-        assert (h.job(JOB).state, await recorded(h)) == ("Scheduled", [("call", 7)])
+        (failure, _), value = await recorded(h)
+        assert (h.job(JOB).state, failure, value) == ("Scheduled", "failed#1:call", ("call", 7))
         assert [type(failure.error) for failure in h.failures] == [ValueError]
 
 

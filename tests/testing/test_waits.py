@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, SecretStr
 from tests.testing.test_steps import JOB, recorded, started
 
-from tidelog import App, InvalidCommand, JobContext, PayloadTooLarge, Result, SignalTimeout, Snooze
+from tidelog import App, GiveUp, InvalidCommand, JobContext, PayloadTooLarge, Result, SignalTimeout, Snooze
 from tidelog.testing import Harness
 
 
@@ -113,23 +113,6 @@ async def in_a_task_group(*steps) -> None:
             group.create_task(step)
 
 
-@pytest.mark.parametrize("together", [asyncio.gather, in_a_task_group])
-async def test_the_first_wait_counts_and_running_steps_finish_before_it(together) -> None:
-    async def handler(ctx: JobContext) -> None:
-        await together(
-            ctx.step("running", asyncio.sleep, 5, "done"),
-            ctx.sleep("first", 60),
-            ctx.step("later", str),
-            ctx.sleep("second", 1),
-        )
-
-    async with await started(handler) as h:
-        await h.advance(5)
-        assert await recorded(h) == [("running", "done"), ("first", "2026-01-01T00:01:05Z")]
-        await h.run_until_idle()
-        assert (h.job(JOB).state, seconds_of_leases(h), h.failures) == ("Succeeded", [0, 65, 66], [])
-
-
 async def test_a_step_that_outlasts_the_timeout_is_a_failure_even_beside_a_wait() -> None:
     async def handler(ctx: JobContext) -> None:
         await asyncio.gather(ctx.step("hangs", asyncio.sleep, 100), ctx.sleep("nap", 1))
@@ -225,3 +208,18 @@ async def test_a_wait_in_a_loop_needs_a_new_name_each_time() -> None:
     async with await started(handler) as h:
         await h.run_until_idle()
         assert "'approval' is used twice" in h.job(JOB).terminal_cause
+
+
+async def test_a_signal_to_a_dead_lettered_job_is_there_after_the_requeue() -> None:
+    async def handler(ctx: JobContext) -> object:
+        if not is_repaired:
+            raise GiveUp
+        return await ctx.wait_for("approval", timeout=60)
+
+    is_repaired = False
+    async with await started(handler) as h:
+        assert await h.signal_job(JOB, "approval", "ann") is Result.OK
+        is_repaired = True
+        await h.requeue(JOB)
+        await h.run_due()
+        assert h.job(JOB).output_value == "ann"

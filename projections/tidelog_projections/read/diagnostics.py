@@ -97,6 +97,7 @@ class JobDiagnostics:
         line: the jobs with its order key. None if it has none, or is resolved.
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
         hanging: those of the queue, if the job is scheduled.
+        timed_out: if the job is dead-lettered, the last signal that its handler has waited for in vain.
     """
 
     job: JobRecord | None
@@ -116,6 +117,7 @@ class JobDiagnostics:
     line: OrderLine | None = None
     ahead: int = 0
     hanging: tuple[HangingHandler, ...] = ()
+    timed_out: str | None = None
 
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
@@ -135,6 +137,9 @@ _LAST_ERROR: Final = (
     " nullif(failure_detail, error) AS traceback"
     " FROM tidelog.job_transitions WHERE job_id = $1 AND (error IS NOT NULL OR type IN"
     " ('lease_expired', 'quarantined')) ORDER BY ordinal DESC LIMIT 1"
+)
+_TIMED_OUT: Final = (
+    "SELECT name FROM tidelog.job_steps WHERE job_id = $1 AND kind = 'Timeout' ORDER BY position DESC LIMIT 1"
 )
 _LEASED_AT: Final = "SELECT leased_at FROM tidelog.jobs WHERE job_id = $1"
 QUEUE_QUERY: Final = f"SELECT {names(QUEUE_COLUMNS)} FROM tidelog.queues WHERE queue = $1"
@@ -216,4 +221,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagn
         line=await order_line(connection, job),
         ahead=ahead,
         hanging=hanging,
+        timed_out=await connection.fetchval(_TIMED_OUT, job.job_id)
+        if job.state is JobState.DEAD_LETTERED
+        else None,
     )

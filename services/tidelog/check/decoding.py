@@ -69,6 +69,12 @@ class Decoder:
         signature = self._definition.task_signature
         return None if signature is None else self._check_task(signature, arguments)
 
+    def check_types(self, *, has_steps: bool) -> Misfit | None:
+        """What is wrong with the types of the handler's steps, whatever a job has recorded."""
+        name = next((call.name for call in self._calls if call.is_unfit), None)
+        cause = f"the type of the step `{name}` is not imported at run time, or cannot be stored"
+        return None if name is None else Misfit(cause, "quarantined" if has_steps else "dead-lettered")
+
     def calls_of(self, step: StepValue) -> list[StepCall]:
         """The calls that may read a step. Empty unless all their types are known."""
         calls = [call for call in self._calls if call.matches(step.name)]

@@ -16,7 +16,7 @@ from tidelog.formatting import first_few, plural
 from tidelog.scheduling.declared import ScheduleRegistry
 from tidelog.worker.registry import JobRegistry, UnroutableJob
 from tidelog_events.jsontext import loads
-from tidelog_events.steps import StepValue
+from tidelog_events.steps import FAILURE_NAME, StepValue
 
 NO_ENCRYPTION: Final = Misfit("they are encrypted, and the application has no encryption")
 _MAX_SHAPES: Final = 500
@@ -146,11 +146,12 @@ class CheckTally:
         if decoder is None:
             return Misfit("the application has no handler for this job type")
         problems = [decoder.check_payload(payload, is_encrypted=job.is_encrypted)]
+        problems.append(decoder.check_types(has_steps=bool(steps)))
         for step in steps:
             if calls := decoder.calls_of(step):
                 self._counts["steps"] += job.count
                 problems.append(decoder.check_step(step, calls))
-            else:
+            elif not FAILURE_NAME.fullmatch(step.name):
                 self.skip("Steps whose type only a running handler knows", job.wire_name, job)
         return max(filter(None, problems), key=lambda each: each.is_certain, default=None)
 

@@ -10,10 +10,9 @@ import ast
 import inspect
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from tidelog.client.values import ValueType, return_hint, value_type
+from tidelog.client.values import UnfitValue, ValueType, return_hint, returning, value_type
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog_events.steps import StepKind
 
@@ -25,11 +24,13 @@ class StepCall(NamedTuple):
     """A call of `ctx.step`, `ctx.sleep` or `ctx.wait_for`. `returns` is None if its type is not known.
 
     `name` has `{…}` for the variable parts of an f-string. Stored names may have values of the payload there.
+    `is_unfit` says that a worker cannot read the type, or cannot convert such values.
     """
 
     name: str
     kind: StepKind
     returns: ValueType | None
+    is_unfit: bool = False
 
     def matches(self, stored_name: str) -> bool:
         """Whether the call may use this name."""
@@ -59,7 +60,10 @@ def step_calls(definition: AnyJobDefinition) -> list[StepCall]:
                 and (name := _name(first))
             ):
                 others += [each.value for each in keywords if each.arg == "payload_type"]
-                calls.append(StepCall(name, kind, _returns(kind, others, variables)))
+                try:
+                    calls.append(StepCall(name, kind, _returns(kind, others, variables)))
+                except UnfitValue:
+                    calls.append(StepCall(name, kind, None, is_unfit=True))
     return calls
 
 
@@ -82,10 +86,18 @@ def _name(node: ast.expr) -> str:
 def _returns(kind: StepKind, arguments: list[ast.expr], variables: Mapping[str, Any]) -> ValueType | None:
     if kind is StepKind.SLEEP or not arguments:
         return value_type(Any)
-    with suppress(AttributeError, LookupError, TypeError, ValueError):
-        found = _resolve(arguments[0], variables)
-        return value_type(return_hint(found) if kind is StepKind.STEP else found)
-    return None
+    try:
+        match arguments[0]:
+            case ast.Call(function, [hint, _]) if _resolve(function, variables) is returning:
+                found = _resolve(hint, variables)
+            case node:
+                found = _resolve(node, variables)
+                found = return_hint(found) if kind is StepKind.STEP else found
+    except UnfitValue:
+        raise
+    except (AttributeError, LookupError, TypeError, ValueError):
+        return None
+    return value_type(found)
 
 
 def _resolve(node: ast.expr, variables: Mapping[str, Any]) -> Any:

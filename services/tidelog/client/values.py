@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator
+from contextlib import suppress
 from functools import lru_cache, partial
-from types import SimpleNamespace
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from types import SimpleNamespace, UnionType
+from typing import Annotated, Any, Final, ParamSpec, TypeVar, Union, get_args, get_origin, get_type_hints
+from weakref import WeakKeyDictionary
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
-from tidelog.client.roundtrip import NOT_ENCRYPTED, first_error, is_json, omission
+from tidelog.client.roundtrip import NOT_ENCRYPTED, Loss, difference, first_error, is_json, omission
 from tidelog_events.jsontext import JsonBytes, NotStorable, from_python, loads
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
+NO_HINT: Final = inspect.Signature.empty
 _MASKED: Final = (
     "is a secret, which a step or a signal cannot hold. Use its name or id, and look it up where it is needed"
 )
@@ -27,7 +33,8 @@ class ValueType:
     """The type of a value that is stored as JSON. Get one from `value_type`."""
 
     def __init__(self, hint: Any) -> None:
-        self._adapter: TypeAdapter[Any] = TypeAdapter(hint)
+        self.hint = hint
+        self._adapter: TypeAdapter[Any] = TypeAdapter(Any if hint is NO_HINT else hint)
 
     @property
     def schema(self) -> object:
@@ -45,9 +52,43 @@ class ValueType:
         except Exception as error:  # noqa: BLE001  serializers may be the application's
             raise UnfitValue(f"is not valid JSON: {error}") from None
         if loss is not None:
-            reason = _MASKED if loss.reason == NOT_ENCRYPTED else loss.reason
-            raise UnfitValue(f"at {loss.path} {reason}" if loss.path else reason)
+            raise _unfit(loss)
         return text
+
+    def encode_equal(self, value: object) -> JsonBytes:
+        """As `encode`, but `decode` must give an equal value. As for an argument, the type may convert it."""
+        value = _listed(value)
+        text = self.encode(value)
+        received = _listed(self.decode(text))
+        if (loss := difference(value, received)) is not None:
+            with suppress(ValidationError):
+                loss = difference(_listed(self._adapter.validate_python(value)), received)
+        if loss is not None:
+            raise _unfit(loss)
+        return text
+
+    def change_of(self, value: object, text: bytes) -> str | None:
+        """How the JSON of a value differs from it, as a phrase that continues "the value". None if not."""
+        received = self.decode(text)
+        if is_json(value, received):
+            return None
+        if type(value) is not type(received):
+            return f"has the type {type(value).__name__}, but the handler gets {type(received).__name__}"
+        return "has keys or items that the handler gets with other types"
+
+    def is_ambiguous(self, text: bytes) -> bool:
+        """Whether this is a union that reads the JSON as one class, although another may have written it."""
+        hint = get_args(self.hint)[0] if get_origin(self.hint) is Annotated else self.hint
+        if get_origin(hint) not in (Union, UnionType) or not isinstance(sent := loads(text), dict):
+            return False
+        chosen = self.decode(text)
+        for member in map(value_type, get_args(hint)):
+            with suppress(UnfitValue):
+                other = member.decode(text)
+                is_rival = type(other) not in (type(chosen), dict) and not isinstance(chosen, dict)
+                if is_rival and loads(member.encode(other)) == sent:
+                    return True
+        return False
 
     def decode(self, text: bytes) -> Any:
         """The value in JSON. Raises `UnfitValue`."""
@@ -55,6 +96,16 @@ class ValueType:
             return self._adapter.validate_json(text)
         except ValidationError as error:
             raise UnfitValue(f"does not fit its type: {first_error(error)}") from None
+
+
+def _unfit(loss: Loss) -> UnfitValue:
+    reason = _MASKED if loss.reason == NOT_ENCRYPTED else loss.reason
+    return UnfitValue(f"at {loss.path} {reason}" if loss.path else reason)
+
+
+def _listed(value: object) -> object:
+    """An iterator can be read only once."""
+    return list(value) if isinstance(value, Iterator) else value
 
 
 class PlainJson(ValueType):
@@ -76,6 +127,7 @@ class PlainJson(ValueType):
         return loads(text)
 
 
+_return_types: Final[WeakKeyDictionary[Callable[..., Any], ValueType]] = WeakKeyDictionary()
 _cached_type = lru_cache(maxsize=1_024)(ValueType)
 
 
@@ -95,17 +147,43 @@ def _is_hashable(hint: Hashable) -> bool:
     return True
 
 
+class _Returning(partial[Any]):
+    """As a `partial`, it is a coroutine function if its function is one."""
+
+    hint: Any
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:  # without this, an outer `partial` drops it
+        return super().__call__(*args, **kwargs)
+
+
+def returning(value_type: Any, function: Callable[P, T], /) -> Callable[P, T]:
+    """Give the function of a step a return type, if it cannot have an annotation.
+
+        price = await ctx.step("price", returning(Decimal, lambda: Decimal("19.99")))
+        token = await ctx.step("token", returning(UUID, uuid4))
+
+    Args:
+        value_type: what the function returns, after `await` if it needs one.
+        function: a lambda, or a function of a library.
+    """
+    typed = _Returning(function)
+    typed.hint = value_type
+    return typed
+
+
 def return_hint(function: Callable[..., object]) -> Any:
-    """What a function returns, after `await` if it needs one. Raises `UnfitValue`.
+    """What a function returns, after `await` if it needs one, or `NO_HINT`. Raises `UnfitValue`.
 
     The hints of its parameters are not read, since they may be imported only for type checkers.
     """
     while isinstance(function := inspect.unwrap(function), partial):
+        if isinstance(function, _Returning):
+            return function.hint
         function = function.func
     if inspect.isclass(function):
         return function
     routine = function if inspect.isroutine(function) else type(function).__call__
-    hint = getattr(routine, "__annotations__", {}).get("return", Any)
+    hint = getattr(routine, "__annotations__", {}).get("return", NO_HINT)
     try:
         only_result = SimpleNamespace(__annotations__={"return": hint})
         hint = get_type_hints(only_result, getattr(routine, "__globals__", {}), include_extras=True)["return"]
@@ -114,3 +192,13 @@ def return_hint(function: Callable[..., object]) -> Any:
             f"has a type hint that cannot be read: {error}. Import the type at the top of the module"
         ) from None
     return get_args(hint)[-1] if get_origin(hint) in (Awaitable, Coroutine) else hint
+
+
+def return_type(function: Callable[..., Any]) -> ValueType:
+    """The type of a step's value. It is cached for functions and methods, since hints are slow to read."""
+    key = getattr(function, "__func__", function)
+    if not inspect.isfunction(key):
+        return value_type(return_hint(function))
+    if (returns := _return_types.get(key)) is None:
+        returns = _return_types[key] = value_type(return_hint(function))
+    return returns

@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial, wraps
 from inspect import Signature, iscoroutinefunction, signature
 from traceback import format_exception
@@ -26,12 +27,11 @@ from tidelog.django.task_api import (
 )
 from tidelog.django.task_results import django_time, new_result
 from tidelog.handler.context import JobContext
-from tidelog.handler.failure import next_due
 from tidelog.handler.signature import DefinitionError
 from tidelog.handler.tracebacks import attach_error
 from tidelog.handler.waits import wait_in
 from tidelog.redaction import WithoutMessages
-from tidelog.retry import BY_POLICY, Retry
+from tidelog.retry import Retry
 from tidelog_events.identity import queue_name
 
 
@@ -94,6 +94,22 @@ def _handler(task: Any, sender: type, retry: Retry) -> Callable[..., object]:
     return run_async
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Context(TaskContext):
+    """The `context` of a task. Django's `attempt` also counts snoozes and shutdowns."""
+
+    task_result: Any
+    _job: JobContext[Any]
+
+    @property
+    def counted_attempt(self) -> int:
+        return self._job.counted_attempt
+
+    @property
+    def is_last_attempt(self) -> bool:
+        return self._job.is_last_attempt
+
+
 class _Attempt:
     """Calls a task between Django's signals. A receiver that raises is logged, and does not fail the task."""
 
@@ -104,7 +120,7 @@ class _Attempt:
         self._ctx = ctx
         self._result = result = new_result(task, ctx.job_id, payload)
         self._signal = {"sender": sender, "task_result": result}
-        context = [TaskContext(task_result=result)] if task.takes_context else []
+        context = [_Context(task_result=result, _job=ctx)] if task.takes_context else []
         self._call = partial(task.func, *context, *result.args, **result.kwargs)
         started_at = django_time(now())
         update(
@@ -152,13 +168,7 @@ class _Attempt:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         traceback = "".join(format_exception(error))
         self._result.errors.append(TaskError(exception_class_path=path, traceback=traceback))
-        due = next_due(error, now())
-        if due is BY_POLICY:
-            grant = self._ctx._grant  # noqa: SLF001  attempts that were returned do not count
-            is_last = isinstance(error, self._retry.give_up_on) or grant.retry.is_exhausted(grant.charged)
-        else:
-            is_last = due is None
-        if is_last:
+        if self._ctx._is_final(error, self._retry.give_up_on):  # noqa: SLF001
             update(self._result, status=TaskResultStatus.FAILED, finished_at=django_time(now()))
         else:
             update(self._result, status=TaskResultStatus.READY)

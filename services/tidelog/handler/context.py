@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Type
 
 from typing_extensions import TypeVar
 
+from tidelog.clock import wall_clock
 from tidelog.compat import context_attribute
 from tidelog.encryption import DataKeyErased, KeyStoreUnavailable, Undecryptable
 from tidelog.encryption.rows import raise_error
-from tidelog.handler.failure import MAX_SCANNED_CHARS
+from tidelog.handler.failure import MAX_SCANNED_CHARS, verdict_on
 from tidelog.redaction import DEFAULT_REDACTOR, Redact, redacted
+from tidelog.retry import is_last
 from tidelog_events.bounds import (
     MAX_EXACT_INTEGER,
     MAX_FOLLOW_UPS,
@@ -145,6 +147,7 @@ class JobContext(Generic[StateT_co]):
         cancelled: CancelSignal | None = None,
         state: StateT_co | None = None,
         redact: Redact = DEFAULT_REDACTOR,
+        now: Callable[[], Instant] = wall_clock,
     ) -> None:
         self._client = client
         self._missing_key: Undecryptable | KeyStoreUnavailable | None = None
@@ -159,6 +162,7 @@ class JobContext(Generic[StateT_co]):
         self._follow_ups: dict[str, JsonBytes] = {}
         self._on_progress = on_progress
         self._redact = redact
+        self._now = now
         self._progress: tuple[int, int | None, str | None] = (0, None, None)
         self._has_announced_progress = False
 
@@ -182,7 +186,7 @@ class JobContext(Generic[StateT_co]):
         if isinstance(error, DataKeyErased):
             raise_error(error)
         self._missing_key = self._missing_key or error
-        self._steps.end_with(self._missing_key)
+        self._steps.gate.end_with(self._missing_key)
 
     @property
     def job_id(self) -> str:
@@ -203,6 +207,21 @@ class JobContext(Generic[StateT_co]):
     def attempt(self) -> int:
         """The number of this attempt, from 1. Each wait ends an attempt, and a requeue resets the number."""
         return self._grant.attempt
+
+    @property
+    def counted_attempt(self) -> int:
+        """The number of this attempt among those that count towards `max_attempts`. Waits do not raise it."""
+        return self._grant.charged
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether a failure now would be final: no attempt is left, or none before the job's deadline."""
+        return is_last(self._grant, self._now())
+
+    def _is_final(self, error: BaseException, give_up_on: tuple[type[Exception], ...]) -> bool:
+        """Whether the job is dead-lettered if the handler raises this now."""
+        now = self._now()
+        return is_last(self._grant, now, verdict_on(error, self._grant, now, give_up_on).due)
 
     @property
     def max_attempts(self) -> int:
@@ -319,7 +338,7 @@ class JobContext(Generic[StateT_co]):
             InvalidCommand, PayloadTooLarge, WireNameTooLong: the job is malformed.
         """
         if self.used_steps is not None:
-            self.used_steps.refuse_in_step("ctx.follow_up")
+            self.used_steps.gate.refuse_in_step("ctx.follow_up")
         if same_batch:
             if self.member_of is None:
                 raise InvalidFollowUp(f"same_batch needs a batch, and {self.job_id} is not a member of one.")
@@ -373,16 +392,20 @@ class JobContext(Generic[StateT_co]):
         """Call a function and record what it returns. Later attempts get that value without the call.
 
         If the worker dies between the call and the record, the function runs again. So give other systems
-        the job's id and the step's name as an idempotency key. If the function raises, nothing is recorded.
+        the job's id and the step's name as an idempotency key.
+
+        If its exception ends the attempt, the next attempt calls it again. If the handler catches that and
+        goes on to another step or a wait, later attempts get the exception without the call.
 
         Args:
             name: 1 to 200 printable characters, used once in an attempt.
             function: async, or plain, which runs in a thread. The value is stored as JSON of up to 64 KiB,
-                and read back by the function's return annotation, also in the first attempt.
+                and read back by the function's return annotation, also in the first attempt. For a
+                lambda, use `returning`. Without a type, you get plain JSON values.
             args, kwargs: passed to the function. They are not stored.
 
         Raises:
-            InvalidStep: the name is in use, the value cannot be stored, or this is within another step.
+            InvalidStep: the name is in use, the value would not come back equal, or this is within a step.
         """
         return await self._steps.step(name, function, _bound_call(name, function, *args, **kwargs))
 
@@ -401,12 +424,13 @@ class JobContext(Generic[StateT_co]):
     @property
     def cursor(self) -> Any:
         """What `save_cursor` saved last, in this attempt or an earlier one. None before that."""
-        return self._steps.cursor
+        return self._steps.cursor.value
 
     def save_cursor(self, value: object) -> None:
         """Remember how far a loop is, for the next attempt. Call it as often as you like.
 
         The cursor is sent with heartbeats and when the attempt ends. After a crash it is some seconds old.
+        Within Django's `atomic`, it counts from the commit.
 
         Raises:
             ValueError: the value is not plain JSON or has more than 8 KiB, or this is within a step.
@@ -417,12 +441,13 @@ class JobContext(Generic[StateT_co]):
         """End this attempt, and run the handler again after a duration or at a time. Then this returns.
 
         The job needs no worker meanwhile, and the attempt is not charged. `name` is as for `step`.
+        In `asyncio.gather` or `asyncio.wait`, the attempt ends once no other task can go on.
         """
-        await self._steps.waiting(partial(self._steps.sleep, name, duration))
+        await self._steps.wait(self._steps.new_sleep(name, duration))
 
     def sleep_blocking(self, name: str, duration: float | timedelta | datetime) -> None:
         """As `sleep`, for handlers in threads."""
-        self._steps.sleep(name, duration)
+        self._steps.wait_blocking(self._steps.new_sleep(name, duration))
 
     @overload
     async def wait_for(self, name: str, payload_type: type[T], *, timeout: float | timedelta) -> T: ...
@@ -439,7 +464,7 @@ class JobContext(Generic[StateT_co]):
         Raises:
             SignalTimeout: the signal did not come in time.
         """
-        return await self._steps.waiting(partial(self._steps.wait_for, name, payload_type, timeout))
+        return await self._steps.wait(self._steps.new_signal(name, timeout), payload_type)
 
     @overload
     def wait_for_blocking(self, name: str, payload_type: type[T], *, timeout: float | timedelta) -> T: ...
@@ -447,7 +472,7 @@ class JobContext(Generic[StateT_co]):
     def wait_for_blocking(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any: ...
     def wait_for_blocking(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any:
         """As `wait_for`, for handlers in threads."""
-        return self._steps.wait_for(name, payload_type, timeout)
+        return self._steps.wait_blocking(self._steps.new_signal(name, timeout), payload_type)
 
     @property
     def _steps(self) -> Steps:

@@ -15,6 +15,8 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final
 
+from tidelog.transactions import atomic_blocks
+
 _logger: Final = logging.getLogger(__name__)
 
 
@@ -26,6 +28,12 @@ def uses_django() -> bool:
 def close_old_connections() -> None:
     """Close the connections of this thread that are broken or older than `CONN_MAX_AGE`."""
     _for_each_connection(lambda connection: connection.close_if_unusable_or_obsolete())
+
+
+def connections_in_atomic() -> list[Any]:
+    """The connections of this thread that are within an `atomic` block of the application."""
+    connections = _connections()
+    return [] if connections is None else list(filter(atomic_blocks, connections.all(initialized_only=True)))
 
 
 def _close_broken_connections() -> None:

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import math
 import traceback
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from operator import attrgetter
 from types import FrameType, TracebackType
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply, apply_to_message
 from tidelog.retry import BY_POLICY, NextDue
@@ -26,6 +28,7 @@ from tidelog_events.instants import (
     from_seconds,
     later,
 )
+from tidelog_events.replies import Grant
 from tidelog_events.spellings import in_seconds
 
 
@@ -61,7 +64,7 @@ class GiveUp(Exception):
 
         raise GiveUp("the card was stolen") from error
 
-    Subclasses work too.
+    Subclasses work too, and so does a member of an exception group.
     """
 
     __module__ = "tidelog"  # shown in stored errors
@@ -72,7 +75,7 @@ class TryAgain(Exception):
 
         raise TryAgain("rate limit exceeded", delay=60)
 
-    The `max_attempts` of the retry policy does not apply. Check `ctx.attempt` to stop at some point.
+    The `max_attempts` of the retry policy does not apply. Check `ctx.is_last_attempt` to stop at some point.
 
     Args:
         message: stored as the job's error.
@@ -90,23 +93,54 @@ class TryAgain(Exception):
         self, message: str = "", *, delay: float | timedelta | None = None, at: datetime | None = None
     ) -> None:
         super().__init__(message)
-        self._due_time = DueTime.of("TryAgain", delay, at)
+        due_time = DueTime.of("TryAgain", delay, at)
+        # Plain numbers, so that they are recorded with the failure of a step.
+        self._at, self._delay = None if due_time.at is None else int(due_time.at), int(due_time.delay)
 
     def due(self, now: Instant) -> Instant:
         """When the next attempt is due."""
-        return self._due_time.from_now(now)
+        return later(now, Micros(self._delay)) if self._at is None else Instant(self._at)
 
 
-def next_due(error: BaseException, now: Instant) -> NextDue:
-    """When a job runs again after this exception. Never raises, whatever a subclass does."""
+class Verdict(NamedTuple):
+    """When a job runs again after an exception, and the exception or member of its group that says so."""
+
+    due: NextDue
+    reason: BaseException
+
+
+def verdict_on(
+    error: BaseException, grant: Grant, now: Instant, give_up_on: tuple[type[Exception], ...] = ()
+) -> Verdict:
+    """What an exception asks for. Never raises, whatever a subclass does.
+
+    In a group, giving up comes first, and then the latest `TryAgain`. That gives no attempt beyond the
+    policy to a member that has failed in another way.
+    """
+    verdicts, seen, errors = list[Verdict](), set[int](), [error]
+    for each in errors:
+        due = next_due(each, now, give_up_on)
+        if due is None:
+            return Verdict(None, each)
+        if due is not BY_POLICY or not issubclass(type(each), BaseExceptionGroup):
+            verdicts.append(Verdict(due, each))
+        elif id(each) not in seen:
+            seen.add(id(each))
+            errors += vars(BaseExceptionGroup)["exceptions"].__get__(each)
+    asking = [each for each in verdicts if each.due is not BY_POLICY]
+    if not asking or (len(asking) < len(verdicts) and grant.retry.is_exhausted(grant.charged)):
+        return Verdict(BY_POLICY, error)
+    return max(asking, key=attrgetter("due"))
+
+
+def next_due(error: BaseException, now: Instant, give_up_on: tuple[type[Exception], ...] = ()) -> NextDue:
+    """When a job runs again after this exception, by its own class. Never raises."""
     if issubclass(type(error), GiveUp):
         return None
-    if not issubclass(type(error), TryAgain):
-        return BY_POLICY
-    try:
-        return TryAgain.due(error, now)  # type: ignore[arg-type]  # the exception may lie about its class
-    except BaseException:  # noqa: BLE001  every attribute may be the handler's code
-        return BY_POLICY
+    if issubclass(type(error), TryAgain):
+        with suppress(BaseException):  # every attribute may be the handler's code
+            return TryAgain.due(error, now)  # type: ignore[arg-type]  # the exception may lie about its class
+    return None if issubclass(type(error), give_up_on) else BY_POLICY
 
 
 MAX_ERROR_BYTES: Final = 1_024

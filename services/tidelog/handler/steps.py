@@ -1,92 +1,48 @@
-"""The steps, the waits and the cursor of one attempt (contract section 8, Steps and waits).
+"""Runs the steps and the waits of one attempt (contract section 8, Steps and waits).
 
 Guarantees:
 
-- A function that has returned is recorded before its step ends, also if the handler is cancelled meanwhile.
-- A wait or a broken rule sets the attempt's *ending*, which the worker reports whatever the handler catches.
-  From then on no step starts, and the attempt ends when the running ones have.
+- A function that has returned is recorded before its step ends, even if the handler is cancelled meanwhile.
+  Only one that wrote in Django's `atomic` is recorded later, at the commit.
+- A failure that the handler has caught is recorded before the function of another step runs.
 
-Steps may run in several tasks and threads at once. Values are plain here, and encrypted as they leave.
+Steps may run in several tasks and threads at once. `step_gate.py` says whether they may, `sequencer.py` in
+which order they end, and `step_failures.py` which failures are kept.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, NoReturn, Protocol, Self, TypeAlias, TypeVar
-from weakref import WeakKeyDictionary
+from itertools import takewhile
+from typing import Any, Final, NoReturn, Self, TypeVar
 
-from tidelog.client.invalid import shown
-from tidelog.client.values import PlainJson, UnfitValue, ValueType, return_hint, value_type
-from tidelog.handler.failure import DueTime, GiveUp
-from tidelog.handler.waits import SignalTimeout, Waiting
-from tidelog_events.bounds import MAX_CURSOR_BYTES, MAX_STEP_BYTES, MAX_STEPS
-from tidelog_events.errors import TidelogError
-from tidelog_events.fields import InvalidValue
+from tidelog.client.values import ValueType, return_type, value_type
+from tidelog.handler.atomic import AtCommit, watch_writes
+from tidelog.handler.awaiting import expire_timeout, expired_timeout
+from tidelog.handler.cursor import Cursor
+from tidelog.handler.failure import DueTime
+from tidelog.handler.sequencer import PATIENCE
+from tidelog.handler.step_failures import StepFailure, StepFailures
+from tidelog.handler.step_gate import InvalidStep, StepGate
+from tidelog.handler.step_port import StepCipher, StepHost
+from tidelog.handler.step_records import StepRecords
+from tidelog.handler.waits import Waiting
+from tidelog_events.bounds import MAX_CURSOR_BYTES
+from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import NULL, JsonBytes
-from tidelog_events.replies import Grant, Result, StepReply
+from tidelog_events.replies import Grant
 from tidelog_events.spellings import in_seconds
-from tidelog_events.steps import STEP_NAME, StepKind, StepValue, WaitKind, WaitSpec
+from tidelog_events.steps import NamedWait, StepKind, WaitKind
 
 T = TypeVar("T")
 
-ReadCursor: TypeAlias = Callable[[], JsonBytes]
-"""Returns the newest cursor of an attempt."""
-
-FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
-_PLAIN: Final = PlainJson()
-_enclosing_step: Final[ContextVar[tuple[Steps, str] | None]] = ContextVar("tidelog_step", default=None)
-_return_types: Final[WeakKeyDictionary[Callable[..., Any], ValueType]] = WeakKeyDictionary()
-
-
-class InvalidStep(GiveUp):
-    """A handler has broken a rule of steps. The job is dead-lettered, even if this is caught."""
-
-    __module__ = "tidelog"
-
-
-class StepChanged(TidelogError):
-    """A recorded value does not fit the handler's type. The job is returned, even if this is caught."""
-
-
-class StepHost(Protocol):
-    """What the worker does for the steps of an attempt."""
-
-    def raise_if_cancelled(self) -> None:
-        """As `JobContext.raise_if_cancelled`."""
-
-    async def record(self, name: str, value: JsonBytes) -> StepReply:
-        """Send `record_step` until an engine replies. Raises `CancelledError` if the attempt is over."""
-
-    def call_in_thread(self, function: Callable[[], T]) -> asyncio.Future[T | None]:
-        """Start a plain function in a thread, with the caller's context variables."""
-
-    def wait_in_thread(self, awaitable: Awaitable[T]) -> T:
-        """Run an awaitable on the event loop of the async handlers, from a handler's thread."""
-
-    @property
-    def cursor_saved(self) -> Callable[[ReadCursor], None]:
-        """Announces a new cursor. No other call follows until its argument is called."""
-
-
-class StepCipher(Protocol):
-    """The encryption of an attempt. It has decrypted the grant."""
-
-    def encrypt(self, field: str, plain: bytes) -> JsonBytes:
-        """The envelope of a value of the job."""
-
-    def capacity(self, envelope_bytes: int) -> int:
-        """The size of the largest value whose envelope has at most so many bytes."""
-
-    async def decrypt_step(self, step: StepValue) -> StepValue:
-        """A step with its plain value. Raises `TidelogError`."""
+_METHODS: Final = {WaitKind.SLEEP: "ctx.sleep", WaitKind.SIGNAL: "ctx.wait_for"}
+_KINDS: Final = {WaitKind.SLEEP: StepKind.SLEEP, WaitKind.SIGNAL: StepKind.SIGNAL}
 
 
 class _DeferredCancellation:
@@ -126,275 +82,231 @@ class Steps:
 
     def __init__(self, grant: Grant, host: StepHost, cipher: StepCipher | None = None) -> None:
         self._host = host
-        self._cipher = cipher
-        self._stored = {step.name: step for step in grant.steps or ()}
-        self._cursor = grant.cursor or NULL
-        self._has_announced_cursor = False
-        self._lock = threading.Lock()
-        """Guards the fields below, so that no step starts after the ending is set."""
-        self._used: set[str] = set()
-        """The names that run or have completed in this attempt."""
-        self._running: dict[str, asyncio.Task[Any] | None] = {}
-        """The task of each running step."""
-        self._idle: Future[None] | None = None
-        """Done when no step runs. It exists only while something waits for that."""
-        self._ending: BaseException | None = None
-        self._is_over = False
+        self.gate = StepGate(host)
+        self._records = records = StepRecords(grant, host, self.gate, cipher)
+        self._failures = StepFailures(records, self.gate, host.redact)
+        self._uncommitted: dict[str, AtCommit] = {}
+        encrypt = partial(records.encrypted, "cursor")
+        self.cursor = Cursor(
+            grant.cursor or NULL, records.bound(MAX_CURSOR_BYTES), encrypt, host.cursor_saved
+        )
 
     # Steps
 
     async def step(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         """The recorded value of a step. If there is none, `call` calls the function, and it is recorded."""
+        await self._let_loser_leave(name)
         try:
-            with self._step(name, function, asyncio.current_task()) as returns:
-                if name not in self._stored:
+            with self.gate.using(name, "ctx.step", asyncio.current_task()):
+                returns = self._records.type_of(name, return_type, function)
+                if (failure := self._failures.begin(name)) is not None:
+                    await self._fail_again(failure)
+                if name in self._records.steps:
+                    await self._failures.record()
+                    await self._turn(name, self._records.positions[name])
+                else:
                     await self._run(name, returns, function, call)
-                return self._value_of(name, StepKind.STEP, returns)
+                return self._records.value_of(name, StepKind.STEP, returns)
         except Waiting as waiting:
-            await self._leave(waiting)
+            await self.gate.leave(waiting)
 
     def step_blocking(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         """As `step`, in the handler's thread."""
         _refuse_event_loop()
-        with self._step(name, function, None) as returns:
-            if name not in self._stored:
-                value = call()
-                if inspect.isawaitable(value):
-                    value = self._host.wait_in_thread(value)
-                self._host.wait_in_thread(self._record(name, returns, value))
-            return self._value_of(name, StepKind.STEP, returns)
+        self._settle_commits()
+        if name in self._uncommitted and self._uncommitted[name].is_rolled_back:
+            del self._uncommitted[name]
+            self.gate.free(name)
+        with self.gate.using(name, "ctx.step", None):
+            returns = self._records.type_of(name, return_type, function)
+            failure = self._failures.begin(name)
+            if self._failures.has_records:
+                self._host.wait_in_thread(self._failures.record())
+            if failure is not None:
+                raise self._failures.restore(failure)
+            if name not in self._records.steps:
+                self._records.check_room(name)
+                try:
+                    with watch_writes() as written:
+                        value = call()
+                    if inspect.isawaitable(value):
+                        value = self._host.wait_in_thread(value)
+                except BaseException as error:
+                    self._failed(name, error)
+                    raise
+                text = self._records.encode(name, returns, function, value)
+                if written:
+                    self._uncommitted[name] = AtCommit(written, partial(self._record_committed, name, text))
+                    return returns.decode(text)
+                self._host.wait_in_thread(self._record(name, text))
+            return self._records.value_of(name, StepKind.STEP, returns)
 
     async def _run(
         self, name: str, returns: ValueType, function: Callable[..., Any], call: Callable[[], Any]
     ) -> None:
-        with _DeferredCancellation() as cancellation:
-            if inspect.iscoroutinefunction(function):
-                value = call()
-            else:  # a thread cannot be interrupted
-                value = await cancellation.outlast(self._host.call_in_thread(call))
-            if inspect.iscoroutine(value) and cancellation.error is not None:
-                value.close()
-                return
-            if inspect.isawaitable(value):
-                value = await value
-            await cancellation.complete(partial(self._record, name, returns, value))
-
-    @contextmanager
-    def _step(
-        self, name: str, function: Callable[..., Any], task: asyncio.Task[Any] | None
-    ) -> Iterator[ValueType]:
-        """Surrounds a step. Everything that can be checked is checked before its function costs anything."""
-        with self._lock:
-            self._use(name, "ctx.step")
-            self._running[name] = task
-        token, has_completed = _enclosing_step.set((self, name)), False
+        self._records.check_room(name)
+        began, failure = self._host.now(), None
         try:
-            if name not in self._stored and len(self._stored) >= MAX_STEPS:
-                self._refuse_size(name, f"the job has {MAX_STEPS} steps already, which is the limit")
-            try:
-                returns = _return_type(function)
-            except UnfitValue as error:
-                self._refuse_unfit(name, error)
-            yield returns
-            has_completed = True
-        finally:
-            _enclosing_step.reset(token)
-            with self._lock:
-                del self._running[name]
-                if not has_completed:
-                    self._used.discard(name)
-                if self._idle is not None and not self._running:
-                    self._idle.set_result(None)
-                    self._idle = None
+            await self._failures.record()
+            with _DeferredCancellation() as cancellation:
+                try:
+                    if inspect.iscoroutinefunction(function):
+                        value = call()
+                    else:  # a thread cannot be interrupted
+                        value = await cancellation.outlast(self._host.call_in_thread(call))
+                    if inspect.iscoroutine(value) and cancellation.error is not None:
+                        value.close()
+                        return
+                    if inspect.isawaitable(value):
+                        value = await value
+                except BaseException as error:
+                    if cancellation.error is None and not _is_cancellation(error):
+                        failure = self._failed(name, error)
+                        await self._turn(name, failure.position, is_failure=True)
+                    raise
+                text = self._records.encode(name, returns, function, value)
+                await cancellation.complete(partial(self._record, name, text))
+            await self._turn(name, self._records.positions[name])
+        except asyncio.CancelledError as error:
+            if failure is None:
+                seconds = (self._host.now() - began) / SECOND
+                self._failed(
+                    name, error, {"seconds": seconds, "timeout": await expired_timeout(self._host.task)}
+                )
+            raise
 
-    async def _record(self, name: str, returns: ValueType, value: object) -> None:
-        try:
-            text = returns.encode(value)
-            returns.decode(text)  # a value that no attempt can read must not be recorded
-        except UnfitValue as error:
-            self._refuse_unfit(name, error)
-        if len(text) > (bound := self._bound(MAX_STEP_BYTES)):
-            self._refuse_size(name, f"it has {len(text)} bytes of JSON; at most {bound} are allowed")
-        reply = await self._host.record(name, self._encrypted(f"step:{name}", text))
-        if reply.result is Result.PAYLOAD_TOO_LARGE:
-            self._refuse_size(name, reply.message)
-        first = reply.step
-        if first is not None and self._cipher is not None:
-            first = await self._cipher.decrypt_step(first)
-        self._stored[name] = first or StepValue(name=name, kind=StepKind.STEP, value=text)
+    async def _record(self, name: str, text: JsonBytes) -> None:
+        """Record the value of a step, after the failures that the handler has retried it for."""
+        self._failures.keep(name)
+        await self._failures.record()
+        await self._records.record(name, text)
 
-    def _value_of(self, name: str, kind: StepKind, expected: ValueType) -> Any:
-        step = self._stored[name]
-        if step.kind is StepKind.TIMEOUT and kind is StepKind.SIGNAL:
-            raise SignalTimeout(name)
-        if step.kind is not kind:
-            self._refuse(f"The name {name!r} is that of a {step.kind.lower()}, not of a {kind.lower()}.")
+    def _failed(
+        self, name: str, error: BaseException, cancelled: dict[str, Any] | None = None
+    ) -> StepFailure:
+        failure = StepFailure(step=name, after=len(self._records.steps), error=error, cancelled=cancelled)
+        with suppress(asyncio.CancelledError):
+            self._host.raise_if_cancelled()  # the worker has interrupted the step, and the handler ends
+            if self.gate.ending is None:
+                self._failures.add(failure)
+        return failure
+
+    async def _fail_again(self, failure: StepFailure) -> NoReturn:
+        """Raise a recorded failure. For a cancellation, wait until its cause cancels the step again."""
         try:
-            return expected.decode(step.value)
-        except UnfitValue as error:
-            reason = error if self._cipher is None else "does not fit its type"  # a validator may quote it
-            self.end_with(StepChanged(f"the recorded value of {name!r} {reason}"))
+            await self._failures.record()
+            await self._turn(failure.step, failure.position, is_failure=True)
+            if failure.cancelled is not None:
+                expire_timeout(self._host.task, failure.cancelled["timeout"])
+                await asyncio.sleep(failure.cancelled["seconds"] + PATIENCE)
+        except asyncio.CancelledError as error:
+            failure.error = error
+            raise
+        raise self._failures.restore(failure)
+
+    def _record_committed(self, name: str, text: JsonBytes) -> None:
+        # Either error ends the attempt anyway. Raising it would keep Django from calling later callbacks.
+        with suppress(InvalidStep, asyncio.CancelledError):
+            self._host.wait_in_thread(self._record(name, text))
+
+    def _settle_commits(self) -> None:
+        """Record what was committed without Django's callbacks, as in a `TestCase`."""
+        for commit in takewhile(lambda each: not each.is_open, list(self._uncommitted.values())):
+            commit.settle()
 
     # Waits
 
-    def sleep(self, name: str, duration: float | timedelta | datetime) -> None:
-        """Return if the sleep is over. Otherwise raise `Waiting`."""
+    def new_sleep(self, name: str, duration: float | timedelta | datetime) -> NamedWait:
+        """The wait for `ctx.sleep`. Raises `TypeError` or `ValueError`."""
         if isinstance(duration, datetime):
             end = DueTime.of("ctx.sleep", None, duration)
         else:  # the time until some date is negative when the handler runs again after it
             end = DueTime.of("ctx.sleep", _seconds(duration, "duration of ctx.sleep"), None)
-        self._wait(WaitKind.SLEEP, name, "ctx.sleep", end)
-        self._value_of(name, StepKind.SLEEP, _PLAIN)
+        return NamedWait(kind=WaitKind.SLEEP, name=name, until=end.from_now(self._host.now()))
 
-    def wait_for(self, name: str, hint: Any, timeout: float | timedelta) -> Any:
-        """The payload of a signal. Raises `SignalTimeout`, or `Waiting` if neither is recorded."""
+    def new_signal(self, name: str, timeout: float | timedelta) -> NamedWait:
+        """The wait for `ctx.wait_for`. Raises `TypeError` or `ValueError`."""
         end = DueTime.of("ctx.wait_for", _seconds(timeout, "timeout of ctx.wait_for"), None)
-        try:
-            expected = value_type(hint)
-        except UnfitValue as error:
-            self._refuse_unfit(name, error)
-        self._wait(WaitKind.SIGNAL, name, "ctx.wait_for", end)
-        return self._value_of(name, StepKind.SIGNAL, expected)
+        return NamedWait(kind=WaitKind.SIGNAL, name=name, until=end.from_now(self._host.now()))
 
-    async def waiting(self, call: Callable[[], T]) -> T:
-        """Call `sleep` or `wait_for` for an async handler."""
+    async def wait(self, wait: NamedWait, hint: Any = Any) -> Any:
+        """The result of a wait. Raises `SignalTimeout`, or `Waiting` if the job must wait for it."""
+        name, records = wait.name, self._records
+        await self._let_loser_leave(name)
         try:
-            return call()
+            with self.gate.using(name, _METHODS[wait.kind], asyncio.current_task()):
+                expected = records.type_of(name, value_type, hint)
+                self._failures.begin(name)
+                await self._failures.record()
+                while (sequencer := self.gate.sequencer) is not None:
+                    if await sequencer.wait(wait, records.steps.get(name), records.positions.get(name)):
+                        break
+                    kind, value = wait.ending()
+                    await records.record(name, value, kind)
+                if name not in records.steps:
+                    self.gate.suspend_for(wait)
         except Waiting as waiting:
-            await self._leave(waiting)
+            await self.gate.leave(waiting)
+        return records.value_of(name, _KINDS[wait.kind], expected)
 
-    def _wait(self, kind: WaitKind, name: str, what: str, end: DueTime) -> None:
-        with self._lock:
-            self._use(name, what)
-            if name not in self._stored:
-                self.end_with(Waiting(WaitSpec(kind=kind, name=name), end))
+    def wait_blocking(self, wait: NamedWait, hint: Any = Any) -> Any:
+        """As `wait`, in a thread. What other threads do is unknown, so the first wait ends the attempt."""
+        with self.gate.using(wait.name, _METHODS[wait.kind], None):
+            expected = self._records.type_of(wait.name, value_type, hint)
+            self._failures.begin(wait.name)
+            if wait.name not in self._records.steps:
+                self.gate.suspend_for(wait)
+        return self._records.value_of(wait.name, _KINDS[wait.kind], expected)
 
-    async def _leave(self, waiting: Waiting) -> NoReturn:
-        """Raise a wait once the running steps have ended. Before that, a `TaskGroup` would cancel them."""
-        if waiting is self._ending and (idle := self._until_idle()) is not None:
-            await asyncio.wait([asyncio.wrap_future(idle)])
-        raise waiting
+    async def _turn(self, name: str, position: float, *, is_failure: bool = False) -> None:
+        if (sequencer := self.gate.sequencer) is not None:
+            await sequencer.turn(name, position, is_failure=is_failure)
+
+    async def _let_loser_leave(self, name: str) -> None:
+        """A handler may cancel the loser of a race and use its name again, before that task has run."""
+        if (sequencer := self.gate.sequencer) is not None and sequencer.is_cancelled(name):
+            await asyncio.sleep(0)
 
     # The cursor
 
-    @property
-    def cursor(self) -> Any:
-        """The newest cursor; None if there is none."""
-        return _PLAIN.decode(self._cursor)
-
     def save_cursor(self, value: object) -> None:
         """Replace the cursor. Raises `ValueError`."""
-        if (step := self._enclosing()) is not None:
+        if (step := self.gate.enclosing_step) is not None:
             raise ValueError(
                 f"save_cursor cannot be used in the step {step!r}. Move the loop out of the step."
             )
-        try:
-            text = _PLAIN.encode(value)
-        except UnfitValue as error:
-            raise ValueError(f"The cursor {error}. Only plain JSON values can be saved.") from None
-        if len(text) > (bound := self._bound(MAX_CURSOR_BYTES)):
-            raise ValueError(f"The cursor has {len(text)} bytes of JSON; the limit is {bound}.")
-        self._cursor = text
-        if not self._has_announced_cursor:
-            self._has_announced_cursor = True
-            self._host.cursor_saved(self._read_cursor)
-
-    def _read_cursor(self) -> JsonBytes:
-        """Called on another thread. The next change is announced again."""
-        self._has_announced_cursor = False  # first, or a change could be missed
-        return self._encrypted("cursor", self._cursor)
-
-    # Encryption
-
-    def _encrypted(self, field: str, text: JsonBytes) -> JsonBytes:
-        return text if self._cipher is None else self._cipher.encrypt(field, text)
-
-    def _bound(self, stored_bytes: int) -> int:
-        return stored_bytes if self._cipher is None else self._cipher.capacity(stored_bytes)
-
-    # Rules
-
-    def refuse_in_step(self, what: str) -> None:
-        """Dead-letter the job if the caller is within a step."""
-        if (step := self._enclosing()) is not None:
-            self._refuse(f"{what} cannot be used in the step {step!r}, since a later attempt would skip it.")
-
-    def _enclosing(self) -> str | None:
-        found = _enclosing_step.get()
-        return found[1] if found is not None and found[0] is self else None
-
-    def _use(self, name: str, what: str) -> None:
-        """Take a name for this attempt, if the attempt may go on. The caller holds the lock."""
-        self.refuse_in_step(what)
-        if self._ending is not None:
-            raise self._ending
-        self._host.raise_if_cancelled()
-        if self._is_over:
-            raise asyncio.CancelledError("the handler has ended")
-        try:
-            STEP_NAME.read(name)
-        except InvalidValue as error:
-            self._refuse(f"The name {shown(str(name))} of {what} {error.message}.")
-        if name in self._used:
-            self._refuse(f"The name {name!r} is used twice in one attempt. In a loop, add a number to it.")
-        self._used.add(name)
-
-    def _refuse_unfit(self, name: str, error: UnfitValue) -> NoReturn:
-        self._refuse(f"The value of {name!r} cannot be stored: it {error}.")
-
-    def _refuse_size(self, name: str, reason: str | None) -> NoReturn:
-        self._refuse(f"The step {name!r} cannot be stored: {reason}. {FEWER_STEPS}")
-
-    def _refuse(self, message: str) -> NoReturn:
-        self.end_with(InvalidStep(message))
-
-    def end_with(self, ending: BaseException) -> NoReturn:
-        """The first ending counts, except that an error of a running step replaces a wait."""
-        if self._ending is None or isinstance(self._ending, Waiting):
-            self._ending = ending
-        raise self._ending from None
+        self.cursor.save(value)
 
     # The end of the attempt
 
-    async def finish(self) -> None:
-        """The handler has ended: wait for its running steps, and raise the ending if there is one."""
-        with self._lock:
-            self._is_over = True
-        while (idle := self._until_idle()) is not None:
-            try:
-                await asyncio.wait([asyncio.wrap_future(idle)])
-            except asyncio.CancelledError:  # only the steps are left to stop
-                for task in filter(None, list(self._running.values())):
-                    task.cancel()
-        if self._ending is not None:
-            raise self._ending
+    async def finish(self, error: BaseException | None) -> None:
+        """The handler has returned or raised `error`: wait for its steps, and raise the ending, if any."""
+        await self.gate.close()
+        self.cursor.settle()
+        with _DeferredCancellation() as cancellation:
+            if any(commit.action is not None for commit in self._uncommitted.values()):
+                await cancellation.outlast(self._host.call_in_thread(self._settle_commits))
+            if self._failures.end_attempt(error):
+                await cancellation.complete(self._failures.record)
+            cancellation.error = None  # the handler has ended, so its outcome counts
+        if self.gate.ending is not None:
+            raise self.gate.ending
 
-    def finish_blocking(self) -> None:
+    def finish_blocking(self, error: BaseException | None) -> None:
         """As `finish`, in the handler's thread."""
-        with self._lock:
-            self._is_over = True
-        if (idle := self._until_idle()) is not None:
-            idle.result()
-        if self._ending is not None:
-            raise self._ending
-
-    def _until_idle(self) -> Future[None] | None:
-        """A future that is done when the running steps have ended; None if there are none."""
-        with self._lock:
-            if self._running and self._idle is None:
-                self._idle = Future()
-                self._idle.set_running_or_notify_cancel()  # so that no waiter can cancel it
-            return self._idle
+        self.gate.close_blocking()
+        self.cursor.settle()
+        self._settle_commits()
+        if self._failures.end_attempt(error):
+            self._host.wait_in_thread(self._failures.record())
+        if self.gate.ending is not None:
+            raise self.gate.ending
 
 
-def _return_type(function: Callable[..., Any]) -> ValueType:
-    """The type of a step's value. It is cached for functions and methods, since hints are slow to read."""
-    key = getattr(function, "__func__", function)
-    if not inspect.isfunction(key):
-        return value_type(return_hint(function))
-    if (returns := _return_types.get(key)) is None:
-        returns = _return_types[key] = value_type(return_hint(function))
-    return returns
+def _is_cancellation(error: BaseException) -> bool:
+    """Whether the current task was cancelled, rather than something that a step's function has awaited."""
+    task = asyncio.current_task()
+    return isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling() > 0
 
 
 def _seconds(duration: float | timedelta, what: str) -> float:

@@ -8,9 +8,11 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import cast
 
+from msgspec import UNSET
+
 from tidelog.handler.failure import DueTime
 from tidelog_events.errors import TidelogError
-from tidelog_events.steps import WaitKind, WaitSpec
+from tidelog_events.steps import NamedWait, WaitKind, WaitSpec
 
 
 class Waiting(BaseException):
@@ -21,6 +23,13 @@ class Waiting(BaseException):
         self.wait = wait
         self.end = end
         self.pause_queue = pause_queue
+
+    @classmethod
+    def for_all(cls, waits: list[NamedWait]) -> Waiting:
+        """The job waits until any of these sleeps and waits for signals ends."""
+        first, *others = waits
+        spec = WaitSpec(kind=first.kind, name=first.name, others=tuple(others) or UNSET)
+        return cls(spec, DueTime(at=first.until))
 
 
 class Snooze(Waiting):

@@ -7,7 +7,7 @@ from typing import Final
 from tidelog.formatting import at, optional, when
 from tidelog.shell import plain, suggest
 from tidelog.why.answer import Reason, ReasonCode
-from tidelog_events.causes import CancelCause, CancelKind, is_erasure
+from tidelog_events.causes import CancelCause, CancelKind, exception_class, is_erasure
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
@@ -77,7 +77,14 @@ def _next_step(diagnostics: JobDiagnostics, job: JobRecord) -> str:
     if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
         return f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
     next_step = ""
-    if job.state is JobState.DEAD_LETTERED:
+    if (
+        diagnostics.timed_out is not None
+        and exception_class(job.terminal_cause or "") == "tidelog.SignalTimeout"
+    ):
+        # A plain requeue would keep the recorded timeout.
+        command = suggest("requeue", job.job_id, from_step=diagnostics.timed_out)
+        next_step = f" To wait for the signal again: {command}."
+    elif job.state is JobState.DEAD_LETTERED:
         next_step = f"{traceback_hint(diagnostics, job)} To run it again: {suggest('requeue', job.job_id)}."
     elif job.state is JobState.QUARANTINED:
         next_step = (

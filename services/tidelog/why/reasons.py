@@ -19,7 +19,7 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
-from tidelog_events.steps import JobWait, WaitKind
+from tidelog_events.steps import JobWait, NamedWait, WaitKind
 from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 
 if TYPE_CHECKING:
@@ -37,6 +37,10 @@ class EngineState(Enum):
     REBALANCING = auto()
     UNKNOWN = auto()
     """The consumer groups cannot be read, or it does not matter."""
+
+
+_MAX_WAITS: Final = 10
+"""Of the waits that a handler has side by side, only those that end first are listed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +102,7 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     diagnostics, queue = snapshot.diagnostics, snapshot.diagnostics.queue
     is_due = job.due_time <= snapshot.now
     if not is_due and job.wait is not None and job.wait.until > snapshot.now:
-        yield _waiting(snapshot, job, job.wait)
+        yield from (_waiting(snapshot, job, wait) for wait in job.wait.named[:_MAX_WAITS] or [job.wait])
     elif not is_due:
         yield _not_due(snapshot, job)
     limit = None if queue is None else queue.concurrency_limit
@@ -118,9 +122,9 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         yield _cancel_requested(snapshot, "It will end without running when a worker claims it.")
 
 
-def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait) -> Reason:
+def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait | NamedWait) -> Reason:
     name = plain(wait.name or "")
-    end = wait.until if wait.kind is WaitKind.SIGNAL else job.due_time
+    end = wait.until if wait.kind is WaitKind.SIGNAL or (job.wait and job.wait.others) else job.due_time
     until = f"until {at(end)}, in {span(snapshot.now, end)}{_deadline_before(job, end)}"
     if wait.kind is WaitKind.SIGNAL:
         return Reason(

@@ -12,8 +12,9 @@ from typing import assert_never
 from tidelog.formatting import first_few
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
+from tidelog.handler.cursor import ReadCursor
 from tidelog.handler.failure import FailureText
-from tidelog.handler.steps import FEWER_STEPS, ReadCursor
+from tidelog.handler.step_records import FEWER_STEPS
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.worker import outcomes
 from tidelog.worker.driver_port import Action, Extend, LeaseKey, Outgoing, Start, Stop, StopReason
@@ -25,6 +26,7 @@ from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEPS
 from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import CommandId, JobId, Sequence, partition_of
 from tidelog_events.replies import Grant, HeartbeatReply, RowResult
+from tidelog_events.steps import MAX_WAIT_NAMES_BYTES
 
 CANCEL_SECONDS = 5.0
 """How long a handler may take to stop after its timeout, before the attempt fails without it."""
@@ -252,7 +254,8 @@ class Attempts:
                 self._report_failure(
                     lease,
                     f"WaitRefused: a sleep or a signal needs a step, and the job has reached the limit of "
-                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes. {FEWER_STEPS} To wait in a loop, "
+                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes, or its waits side by side "
+                    f"have over {MAX_WAIT_NAMES_BYTES} bytes of names. {FEWER_STEPS} To wait in a loop, "
                     "raise `Snooze`.",
                     due=None,
                 )

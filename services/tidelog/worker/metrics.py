@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 
+from tidelog.client.ids import now
 from tidelog.metrics import definitions
 from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES
 from tidelog.metrics.serving import Limited, counter, gauge, histogram
-from tidelog.retry import BY_POLICY
-from tidelog.worker.outcomes import is_last
+from tidelog.retry import BY_POLICY, is_last
 from tidelog_events.causes import exception_class
 from tidelog_events.commands import Failure
 from tidelog_projections.tables.statistics import OTHER
@@ -48,5 +48,5 @@ class WorkerMetrics:
             name = exception_class(outcome.error)
             label = name if name and name.isascii() and len(name) <= _MAX_CLASS_CHARS else OTHER
             due = BY_POLICY if outcome.next_due is UNSET else outcome.next_due
-            final = "yes" if is_last(grant, due) else "no"
+            final = "yes" if is_last(grant, now(), due) else "no"
             self._failures.labels(grant.queue, grant.wire_name, label, final).inc()

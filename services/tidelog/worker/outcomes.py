@@ -16,7 +16,7 @@ from tidelog.handler.failure import FailureText
 from tidelog.handler.tracebacks import attach_error
 from tidelog.handler.waits import Waiting
 from tidelog.redaction import DEFAULT_REDACTOR, Redact
-from tidelog.retry import BY_POLICY, NextDue
+from tidelog.retry import BY_POLICY, NextDue, is_last
 from tidelog.shell import suggest
 from tidelog_events.bounds import MAX_OUTPUT_BYTES, cut_text
 from tidelog_events.causes import attempt_timed_out
@@ -50,16 +50,6 @@ def job_fields(job: Grant | Outcome) -> dict[str, object]:
     return fields
 
 
-def is_last(grant: Grant, due: NextDue) -> bool:
-    """Whether a job that has failed is not retried. For a deadline, this goes by the worker's clock."""
-    if due is None or (due is BY_POLICY and grant.charged >= grant.retry.max_attempts):
-        return True
-    if not grant.deadline:
-        return False
-    start = now() + grant.retry.delay_after(grant.charged) if due is BY_POLICY else max(due, now())
-    return start >= grant.deadline
-
-
 def log_failure(
     grant: Grant,
     error: str,
@@ -72,7 +62,7 @@ def log_failure(
 
     With debug logging, warnings have their traceback too. `error` is redacted already, `exception` is not.
     """
-    level = logging.ERROR if is_last(grant, due) else logging.WARNING
+    level = logging.ERROR if is_last(grant, now(), due) else logging.WARNING
     if not logger.isEnabledFor(level):
         return
     arguments: tuple[object, ...] = (grant.job_id, escape(grant.wire_name), grant.attempt)

@@ -9,9 +9,10 @@ import asyncio
 import inspect
 import logging
 import random
+import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,10 +28,11 @@ from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.django_connections import around_async_handler, uses_django
-from tidelog.handler.failure import FailureText, failure_text, next_due
+from tidelog.handler.failure import FailureText, failure_text, verdict_on
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.signature import OutputNotJson, PayloadUndecodable
-from tidelog.handler.steps import StepChanged, Steps
+from tidelog.handler.step_gate import StepChanged
+from tidelog.handler.steps import Steps
 from tidelog.handler.waits import wait_in
 from tidelog.redaction import Redact, WithoutMessages, redacted
 from tidelog.retry import BY_POLICY
@@ -173,6 +175,7 @@ class Runner:
         self._executor = executor or HandlerExecutor()
         self._quarantine_after = quarantine_after
         self._metrics = metrics
+        self._warned: set[Hashable] = set()
         self._runs: dict[LeaseKey, _Run] = {}
 
     def perform(self, action: Action) -> None:
@@ -205,6 +208,7 @@ class Runner:
             cancelled=self._executor.cancel_signal(grant),
             state=self._state,
             redact=self._registry.redact,
+            now=self._executor.now,
         )
         redact, now = self._registry.redact, self._executor.now
         log = AttemptLog(redact, now) if cipher is None else EncryptedAttemptLog(redact, now, cipher)
@@ -257,6 +261,10 @@ class Runner:
             stop_reason=lambda: StopReason.LEASE_LOST if run is None else run.stop,
             abandon=lambda: self.stop(key, StopReason.LEASE_LOST),
             cursor_saved=lambda read: self._on_event(CursorChanged(key, read)),
+            task=None if run is None else run.task,
+            now=self._executor.now,
+            redact=self._registry.redact,
+            warned=self._warned,
         )
         return Steps(grant, host, cipher)
 
@@ -332,7 +340,7 @@ class Runner:
                     value = await run.definition.function(**arguments)
             finally:
                 if run.context.used_steps is not None:
-                    await run.context.used_steps.finish()
+                    await run.context.used_steps.finish(sys.exception())
             if run.cipher is not None:
                 await run.cipher.fetch_keys_of_follow_ups()
             return self._returned(run, value)
@@ -347,7 +355,7 @@ class Runner:
                 value = _call(run.definition, _arguments(run), self._registry.thread_hooks)
             finally:
                 if run.context.used_steps is not None:
-                    run.context.used_steps.finish_blocking()
+                    run.context.used_steps.finish_blocking(sys.exception())
             return self._returned(run, value)
         except (UnroutableJob, StepChanged) as error:
             return self._unroutable(run.grant, error)
@@ -473,11 +481,13 @@ class Runner:
         if (wait := wait_in(error)) is not None:
             is_late = run.stop is StopReason.TIMED_OUT
             return _stopped_outcome(run) if is_late else outcomes.waiting(run.grant, wait, now)
-        due = next_due(error, now)
+        rules = run.definition.rules
+        due, reason = verdict_on(error, run.grant, now, rules.give_up_on if run.stop is None else ())
         if due is BY_POLICY and run.stop is None:
-            due = run.definition.rules.due_after(error, run.grant, now)
-        text = failure_text(error, run.redact)
-        if run.cipher is not None:  # the traceback will be encrypted, so it has the messages
+            due = rules.due_after(error, run.grant, now)
+        text = failure_text(reason, run.redact)
+        # The traceback has the whole group. If it will be encrypted, it also has the messages.
+        if run.cipher is not None or reason is not error:
             text = FailureText(text.error, failure_text(error, self._registry.redact).detail)
         # Client libraries turn a cancellation into errors of their own, such as "connection interrupted".
         # `GiveUp` and `TryAgain` are deliberate: the handler knows what another attempt would do.

@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout, unexpected_reply
+from tidelog.formatting import escape
+from tidelog.handler.cursor import ReadCursor
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
-from tidelog.handler.steps import ReadCursor
 from tidelog.log.port import LogUnavailable
+from tidelog.redaction import Redact
 from tidelog.threads import Work
 from tidelog.worker.driver_port import StopReason
-from tidelog.worker.outcomes import log_lost_lease
+from tidelog.worker.outcomes import job_fields, log_lost_lease, logger
 from tidelog_events.commands import RecordStep
 from tidelog_events.identity import WorkerId
+from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant, Result, StepReply
+from tidelog_events.steps import StepKind
 
 T = TypeVar("T")
 
@@ -37,6 +41,7 @@ class WorkerStepHost:
         submit: runs work in a thread.
         stop_reason: why the handler was asked to stop; None if it was not.
         abandon: stops the handler, because the lease is lost.
+        warned: the keys of the warnings that the worker has logged.
     """
 
     grant: Grant
@@ -47,12 +52,24 @@ class WorkerStepHost:
     stop_reason: Callable[[], StopReason | None]
     abandon: Callable[[], None]
     cursor_saved: Callable[[ReadCursor], None]
+    task: asyncio.Task[Any] | None
+    now: Callable[[], Instant]
+    redact: Redact
+    warned: set[Hashable]
+
+    def warn_once(self, key: Hashable, message: str) -> None:
+        if key not in self.warned:
+            self.warned.add(key)
+            job = self.grant
+            logger.warning(
+                "Job %s (%s): %s.", job.job_id, job.wire_name, escape(message), extra=job_fields(job)
+            )
 
     def raise_if_cancelled(self) -> None:
         if self.stop_reason() is not None:
             raise self._cancellation()
 
-    async def record(self, name: str, value: JsonBytes) -> StepReply:
+    async def record(self, name: str, kind: StepKind, value: JsonBytes) -> StepReply:
         """It is repeated for as long as the lease may hold, since the step's work would be lost otherwise."""
         command = RecordStep(
             job_id=self.grant.job_id,
@@ -61,6 +78,7 @@ class WorkerStepHost:
             lease=self.grant.lease,
             name=name,
             value=value,
+            kind=kind,
         )
         while True:
             with suppress(LogUnavailable, ReplyTimeout):

@@ -1,7 +1,10 @@
 import os
+from contextlib import suppress
+
+from django.db import connection, transaction
 
 from orders.models import Order
-from tidelog import App
+from tidelog import App, JobContext, Retry, outbox
 from tidelog.encryption import Encryption, Keys
 
 app = App(encryption=Encryption(Keys({"1": bytes(32)})) if os.environ.get("SHOP_ENCRYPTS") else None)
@@ -10,3 +13,50 @@ app = App(encryption=Encryption(Keys({"1": bytes(32)})) if os.environ.get("SHOP_
 @app.job("ship", queue="shipping")
 def ship(order_id: int) -> str:
     return f"shipped {Order.objects.get(id=order_id).item}"
+
+
+calls = []
+
+
+def create(item: str) -> int:
+    return Order.objects.create(item=item).id
+
+
+def notify() -> None:
+    calls.append(f"notified of {Order.objects.count()}")
+
+
+@app.job("onboard", retry=Retry(delays=[1]))
+def onboard(ctx: JobContext) -> list[str]:
+    with transaction.atomic():
+        kept = ctx.step_blocking("committed", create, "kept")
+    with transaction.atomic():
+        for is_first in (True, False):
+            with suppress(KeyError), transaction.atomic():
+                order = ctx.step_blocking("create", create, "tea")
+                if is_first and ctx.attempt == 1:
+                    raise KeyError
+                break
+        ctx.step_blocking("only reads", notify)
+        ctx.step_blocking("at the commit", transaction.on_commit, lambda: None)
+        ctx.step_blocking("outbox", lambda: outbox.enqueue(connection, "elsewhere", queue="elsewhere"))
+        ctx.sleep_blocking("welcome", 1)
+    if ctx.attempt == 2:
+        raise ConnectionError
+    return [Order.objects.get(id=each).item for each in (kept, order)]
+
+
+@app.job("import", retry=Retry(delays=[1]))
+def import_rows(ctx: JobContext) -> None:
+    while (first := ctx.cursor or 0) < 6:
+        with transaction.atomic():
+            for row in range(first, first + 3):
+                with suppress(KeyError), transaction.atomic():
+                    ctx.save_cursor(99)
+                    raise KeyError
+                assert (ctx.cursor or 0) == row
+                Order.objects.create(item=str(row))
+                ctx.save_cursor(-1)
+                ctx.save_cursor(row + 1)
+                if row == 4 and ctx.attempt == 1:
+                    raise ConnectionError

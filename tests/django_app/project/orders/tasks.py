@@ -56,3 +56,12 @@ def leak(context):
 @task
 def not_json():
     return object()
+
+
+@task(takes_context=True, backend="twice")
+def last_chance(context):
+    if context.attempt == 1:
+        raise Snooze(delay=1)
+    if not context.is_last_attempt:
+        raise ConnectionError
+    return [context.attempt, context.counted_attempt]

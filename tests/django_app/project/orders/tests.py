@@ -25,7 +25,7 @@ from django.utils import timezone
 from orders import tasks
 from orders.api import InvalidTask, exceptions, signals, task
 from orders.api import tasks as api
-from orders.jobs import app, ship
+from orders.jobs import app, calls, import_rows, onboard, ship
 from orders.models import Order, Receipt
 from tidelog import App, Retry, SettingsError, TidelogError, outbox
 from tidelog.django import harness, project
@@ -68,6 +68,20 @@ class Transactions:
             raise KeyError
         assert [job.payload_value["args"] for job in h.jobs()] == [["kept"]]
         self.assertRaises(exceptions.TaskResultDoesNotExist, gone.refresh)
+
+    def test_steps_and_cursors_count_from_the_commit(self):
+        h = self.enterContext(harness())
+        calls.clear()
+        job_id = h.enqueue(onboard.job())
+        h.run_due()
+        assert [step.name for step in h.steps(job_id)] == ["committed", "only reads", "welcome"]
+        h.run_until_idle()
+        h.assert_output(job_id, ["kept", "tea"])
+        assert (calls, Order.objects.count(), len(h.jobs(queue="elsewhere"))) == (["notified of 2"], 2, 1)
+        Order.objects.all().delete()
+        h.enqueue(import_rows.job())
+        h.run_until_idle()
+        assert sorted(Order.objects.values_list("item", flat=True)) == [*"012345"]
 
     def test_requests_are_atomic(self):
         h = self.enterContext(harness())
@@ -161,6 +175,10 @@ class Tasks(SimpleTestCase):
         assert result.return_value == [2, result.id, "RUNNING"]
         assert [error.exception_class for error in result.errors] == [ValueError]
         assert [status for name, status in self.signals if name == "finished"] == ["READY", "SUCCESSFUL"]
+
+    def test_a_task_can_tell_its_last_attempt_after_a_snooze(self):
+        result = self.run_task(tasks.last_chance)
+        assert result.return_value == [3, 2]
 
     def test_the_options_of_a_backend(self):
         result = self.run_task(tasks.slow)

@@ -1,0 +1,90 @@
+"""The cursor of one attempt: a value that it saves without a round trip (contract section 3, Steps)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from tidelog.client.values import PlainJson, UnfitValue
+from tidelog.handler.atomic import AtCommit
+from tidelog.handler.django_connections import connections_in_atomic
+from tidelog_events.jsontext import JsonBytes
+
+ReadCursor: TypeAlias = Callable[[], JsonBytes]
+"""Returns the newest cursor of an attempt."""
+
+_PLAIN: Final = PlainJson()
+
+
+class Cursor:
+    """What a handler saves in Django's `atomic` is sent only after the commit.
+
+    Args:
+        text: the cursor of the grant.
+        max_bytes: of its JSON.
+        encrypt: gives the form that is stored.
+        announce: tells the worker of a new cursor. No other call follows until its argument is called.
+    """
+
+    def __init__(
+        self,
+        text: JsonBytes,
+        max_bytes: int,
+        encrypt: Callable[[JsonBytes], JsonBytes],
+        announce: Callable[[ReadCursor], None],
+    ) -> None:
+        self._text = text
+        self._max_bytes = max_bytes
+        self._encrypt = encrypt
+        self._announce = announce
+        self._is_announced = False
+        self._saves = self._newest = 0
+        self._uncommitted: list[tuple[AtCommit, int, JsonBytes]] = []
+
+    @property
+    def value(self) -> Any:
+        """The newest cursor that was not rolled back; None if there is none."""
+        for commit, number, text in reversed(self._uncommitted):
+            if number > self._newest and not commit.is_rolled_back:
+                return _PLAIN.decode(text)
+        return _PLAIN.decode(self._text)
+
+    def save(self, value: object) -> None:
+        """Replace the cursor. Raises `ValueError`."""
+        try:
+            text = _PLAIN.encode(value)
+        except UnfitValue as error:
+            raise ValueError(f"The cursor {error}. Only plain JSON values can be saved.") from None
+        if len(text) > self._max_bytes:
+            raise ValueError(f"The cursor has {len(text)} bytes of JSON; the limit is {self._max_bytes}.")
+        self._saves += 1
+        if not (connections := connections_in_atomic()):
+            self._set(self._saves, text)
+            return
+        action = partial(self._set, self._saves, text)
+        if self._uncommitted and self._uncommitted[-1][0].shares_fate(connections):
+            commit = self._uncommitted.pop()[0]  # a loop may save a million cursors in one transaction
+            commit.action = action
+        else:
+            commit = AtCommit(connections, action)
+        self._uncommitted.append((commit, self._saves, text))
+
+    def settle(self) -> None:
+        """The handler has ended. Use what was committed without Django's callbacks."""
+        for commit, _, _ in self._uncommitted[::-1]:
+            commit.settle()
+
+    def _set(self, number: int, text: JsonBytes) -> None:
+        if number > self._newest:
+            self._newest, self._text = number, text
+            if number == self._saves:
+                self._uncommitted = []
+            if not self._is_announced:
+                self._is_announced = True
+                self._announce(self._read)
+
+    def _read(self) -> JsonBytes:
+        """Called on another thread. The next change is announced again."""
+        self._is_announced = False  # first, or a change could be missed
+        return self._encrypt(self._text)

@@ -1,0 +1,220 @@
+"""Orders the steps and waits that an async handler runs side by side, and finds the moment to suspend it.
+
+Guarantees:
+
+- The handler gets results in the order in which the job has recorded them, in every attempt. Before the next
+  one, it runs until it awaits something. So "whichever comes first" has the same winner each time.
+- A wait without a result blocks only its own task. The attempt ends when no task can go on, and the job then
+  waits for all of these waits.
+
+Other code that a task awaits, such as a query, holds up a wait's result and the suspension for at most
+`PATIENCE` seconds, since it may be a loop that never ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Final
+
+from tidelog.handler.awaiting import AnyFuture, AnyTask, AwaitGraph, is_awaited
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.steps import NamedWait, StepKind, StepValue
+
+PATIENCE: Final = 5.0
+_MAX_ITERATIONS: Final = 100
+"""Tasks that still run after so many iterations of the event loop count as busy."""
+_OPEN: Final = float("inf")
+
+
+@dataclass(slots=True, eq=False)
+class _Turn:
+    """A task that is blocked in a step or a wait. `position` is `_OPEN` while the wait has no result."""
+
+    task: AnyTask
+    future: asyncio.Future[bool]
+    position: float
+    wait: NamedWait | None
+    is_failure: bool
+    was_awaited: bool = False
+
+
+class Sequencer:
+    """Lets the tasks of one attempt take turns. It is used on the event loop of the handler's task only.
+
+    Args:
+        root: the handler's task.
+        running: the task of each step and wait that has begun and not ended, by name. None for a thread.
+        now: the current time.
+        suspend: ends the attempt with these waits, and returns its ending.
+    """
+
+    def __init__(
+        self,
+        root: AnyTask,
+        running: Mapping[str, AnyTask | None],
+        now: Callable[[], Instant],
+        suspend: Callable[[list[NamedWait]], BaseException],
+    ) -> None:
+        self.root = root
+        self._loop = root.get_loop()
+        self._running = running
+        self._now = now
+        self._suspend = suspend
+        self._turns: dict[str, _Turn] = {}
+        self._tasks: dict[AnyTask, None] = {}
+        self._watched: set[AnyFuture] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_looking = False
+        self._last_progress = self._loop.time()
+        self._patience = PATIENCE
+        """For how much longer results may be held up. It is used up once in an attempt."""
+        self._held_since: float | None = None
+
+    @property
+    def has_turns(self) -> bool:
+        """Whether a task is blocked here. Any thread may ask."""
+        return bool(self._turns)
+
+    async def turn(self, name: str, position: float, *, is_failure: bool = False) -> None:
+        """Return when the handler may have the result of a step."""
+        if not self._turns and asyncio.current_task() is self.root:
+            await asyncio.sleep(0)  # for tasks that it has just created
+            if not self._turns:
+                return
+        await self._block(name, position, None, is_failure=is_failure)
+
+    async def wait(self, wait: NamedWait, result: StepValue | None, position: int | None) -> bool:
+        """Return True when the handler may have the result of a wait. Pass it if it is recorded.
+
+        Returns False if the wait's time is up while steps keep the attempt running.
+        """
+        is_failure = result is not None and result.kind is StepKind.TIMEOUT
+        return await self._block(
+            wait.name, _OPEN if position is None else position, wait, is_failure=is_failure
+        )
+
+    def recorded(self, name: str, position: float) -> None:
+        """A wait has got its result."""
+        if (turn := self._turns.get(name)) is not None and turn.position == _OPEN:
+            turn.position, turn.is_failure = position, True  # it may be a timeout
+
+    def is_cancelled(self, name: str) -> bool:
+        """Whether the task with this name was cancelled, and has not noticed yet."""
+        return name in self._turns and self._turns[name].future.cancelled()
+
+    def progressed(self) -> None:
+        """A step or a wait has begun or ended."""
+        self._last_progress = self._loop.time()
+        self._look_soon()
+
+    def interrupt(self, ending: BaseException | None) -> None:
+        """Raise the attempt's ending in all blocked tasks. Without one, cancel them."""
+        turns = self._blocked()
+        if ending is None:
+            for turn in turns:
+                turn.future.cancel()
+        elif turns:
+            graph = AwaitGraph({turn.task for turn in turns}, self._tasks)
+            for task in (self.root, *self._tasks):
+                graph.add(task)
+            # `wait` would report an interrupted task as done, and the code after it would run.
+            for future in (*graph.collectors, *(turn.future for turn in turns)):
+                future.set_exception(ending)
+            for future in graph.awaiter:
+                future.add_done_callback(_retrieve)
+        self._look_in(None)
+
+    async def _block(self, name: str, position: float, wait: NamedWait | None, *, is_failure: bool) -> bool:
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101  coroutines run in tasks
+        self._tasks[task] = None
+        turn = self._turns[name] = _Turn(task, self._loop.create_future(), position, wait, is_failure)
+        self.progressed()
+        try:
+            return await turn.future
+        finally:
+            del self._turns[name]
+
+    def _blocked(self) -> list[_Turn]:
+        return [turn for turn in self._turns.values() if not turn.future.done()]
+
+    def _look_soon(self, *_: object) -> None:
+        if self._turns and not self._is_looking:
+            self._is_looking = True
+            self._loop.call_soon(self._look, None, 0)
+
+    def _look_in(self, seconds: float | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if seconds is None else self._loop.call_later(seconds, self._look_soon)
+
+    def _look(self, before: set[AnyFuture] | None, iterations: int) -> None:
+        """Decide once nothing has changed for an iteration, which a result needs to get from task to task."""
+        turns = self._blocked()
+        working = [task for name, task in list(self._running.items()) if name not in self._turns]
+        self._tasks = {task: None for task in self._tasks if not task.done()}
+        graph = AwaitGraph({*filter(None, working), *(turn.task for turn in turns)}, self._tasks)
+        graph.add(self.root)
+        reached = set(graph.awaiter)
+        for task in self._tasks:
+            graph.add(task)
+        futures = set(graph.awaiter)
+        if turns and (graph.is_moving or futures != before) and iterations < _MAX_ITERATIONS:
+            self._loop.call_soon(self._look, None if graph.is_moving else futures, iterations + 1)
+            return
+        self._is_looking = False
+        self._look_in(None)
+        if not turns:
+            return
+        for future in futures - self._watched:
+            if not isinstance(future, asyncio.Task):
+                future.add_done_callback(self._look_soon)
+        self._watched = futures
+        is_wanted = False
+        for turn in turns:
+            is_awaited_now = turn.task in reached or is_awaited(turn.task)
+            is_wanted |= is_awaited_now or not turn.was_awaited  # otherwise it has lost a race
+            turn.was_awaited |= is_awaited_now
+        is_busy = graph.is_moving or bool(graph.busy)
+        if ready := sorted((turn for turn in turns if turn.position != _OPEN), key=attrgetter("position")):
+            is_race = graph.is_race or is_busy or any(turn.task not in reached for turn in turns)
+            self._release(ready, is_busy=is_busy, is_race=is_race)
+        elif working:
+            self._end_overdue(turns)
+        elif not is_busy or is_wanted:
+            left = self._last_progress + PATIENCE - self._loop.time() if is_busy else 0
+            if left > 0.001:
+                self._look_in(left)
+            else:
+                self.interrupt(self._suspend([turn.wait for turn in turns if turn.wait is not None]))
+
+    def _release(self, ready: list[_Turn], *, is_busy: bool, is_race: bool) -> None:
+        """In a race, give one task its result. Otherwise give it to all, up to one that may raise."""
+        now = self._loop.time()
+        if self._held_since is not None:
+            self._patience, self._held_since = self._patience - (now - self._held_since), None
+        if is_busy and ready[0].wait is not None and self._patience > 0.001:
+            self._held_since = now  # a busy task may be on its way to an earlier result, or from one
+            self._look_in(self._patience)
+            return
+        for turn in ready:
+            turn.future.set_result(True)
+            if is_race or turn.is_failure:
+                break
+
+    def _end_overdue(self, turns: list[_Turn]) -> None:
+        """Engines know a wait only once the attempt has ended. So a slow step would win against any sleep."""
+        until, first = min((turn.wait.until, n) for n, turn in enumerate(turns) if turn.wait is not None)
+        if (left := (until - self._now()) / SECOND) > 0:
+            self._look_in(left)
+        else:
+            turns[first].future.set_result(False)
+
+
+def _retrieve(future: AnyFuture) -> None:
+    """Keep asyncio from logging an exception that nobody awaits any more."""
+    if not future.cancelled():
+        future.exception()

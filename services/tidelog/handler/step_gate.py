@@ -1,0 +1,185 @@
+"""Decides whether a step or a wait may begin, and holds the *ending* of the attempt.
+
+A suspension or a broken rule sets the ending, which the worker reports whatever the handler catches. From
+then on no step starts, and the attempt ends when the running ones have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Final, NoReturn
+
+from tidelog.client.invalid import shown
+from tidelog.handler.awaiting import AnyTask
+from tidelog.handler.failure import GiveUp
+from tidelog.handler.sequencer import Sequencer
+from tidelog.handler.step_port import StepHost
+from tidelog.handler.waits import Waiting
+from tidelog_events.errors import TidelogError
+from tidelog_events.fields import InvalidValue
+from tidelog_events.steps import FAILURE_NAME, STEP_NAME, NamedWait
+
+_enclosing_step: Final[ContextVar[tuple[StepGate, str] | None]] = ContextVar("tidelog_step", default=None)
+
+
+class InvalidStep(GiveUp):
+    """A handler has broken a rule of steps. The job is dead-lettered, even if this is caught."""
+
+    __module__ = "tidelog"
+
+
+class StepChanged(TidelogError):
+    """What a job has recorded does not fit the handler. The job is returned, even if this is caught."""
+
+
+class StepGate:
+    """The names, the running steps and the ending of one attempt. Any task or thread may use it.
+
+    Attributes:
+        ending: what the attempt ends with. None while it goes on.
+    """
+
+    def __init__(self, host: StepHost) -> None:
+        self._host = host
+        self._lock = threading.Lock()
+        """Guards the fields below, so that no step starts after the ending is set."""
+        self._used: set[str] = set()
+        """The names that run or have completed in this attempt."""
+        self._running: dict[str, AnyTask | None] = {}
+        """The task of each running step and wait."""
+        self._idle: Future[None] | None = None
+        """Done when no step runs. It exists only while something waits for that."""
+        self._is_over = False
+        self.ending: BaseException | None = None
+        self._sequencer = (
+            None if host.task is None else Sequencer(host.task, self._running, host.now, self._suspend)
+        )
+
+    @property
+    def sequencer(self) -> Sequencer | None:
+        """None if the attempt is ending, or this is an event loop that a plain handler runs itself."""
+        if self._sequencer is None or self._is_over or self.ending is not None:
+            return None
+        return self._sequencer if self._sequencer.root.get_loop() is asyncio.get_running_loop() else None
+
+    @property
+    def enclosing_step(self) -> str | None:
+        """The step that the caller is within."""
+        found = _enclosing_step.get()
+        return found[1] if found is not None and found[0] is self else None
+
+    @contextmanager
+    def using(self, name: str, what: str, task: AnyTask | None) -> Iterator[None]:
+        """Surrounds a step or a wait, if the attempt may go on. If it raises, the name is free again."""
+        with self._lock:
+            self.refuse_in_step(what)
+            if self.ending is not None:
+                raise self.ending
+            self._host.raise_if_cancelled()
+            if self._is_over:
+                raise asyncio.CancelledError("the handler has ended")
+            self._check_name(name, what)
+            self._used.add(name)
+            self._running[name] = task
+        token = _enclosing_step.set((self, name))
+        try:
+            yield
+        except BaseException:
+            self.free(name)
+            raise
+        finally:
+            _enclosing_step.reset(token)
+            with self._lock:
+                del self._running[name]
+                if self._idle is not None and not self._running:
+                    self._idle.set_result(None)
+                    self._idle = None
+            self._tell_sequencer(Sequencer.progressed)
+
+    def free(self, name: str) -> None:
+        """Let a name be used again."""
+        self._used.discard(name)
+
+    def _check_name(self, name: str, what: str) -> None:
+        try:
+            STEP_NAME.read(name)
+        except InvalidValue as error:
+            self.refuse(f"The name {shown(str(name))} of {what} {error.message}.")
+        if FAILURE_NAME.fullmatch(name):
+            self.refuse(
+                f"The name {name!r} of {what} has the form of a recorded failure. Choose another one."
+            )
+        if name in self._used:
+            self.refuse(f"The name {name!r} is used twice in one attempt. In a loop, add a number to it.")
+
+    def refuse_in_step(self, what: str) -> None:
+        """Dead-letter the job if the caller is within a step."""
+        if (step := self.enclosing_step) is not None:
+            self.refuse(f"{what} cannot be used in the step {step!r}, since a later attempt would skip it.")
+
+    def refuse(self, message: str) -> NoReturn:
+        """Dead-letter the job."""
+        self.end_with(InvalidStep(message))
+
+    def end_with(self, ending: BaseException) -> NoReturn:
+        """The first ending counts, except that an error of a running step replaces a wait."""
+        if self.ending is None or (isinstance(self.ending, Waiting) and not isinstance(ending, Waiting)):
+            self.ending = ending
+        self._tell_sequencer(lambda sequencer: sequencer.interrupt(self.ending))
+        raise self.ending from None
+
+    def suspend_for(self, wait: NamedWait) -> NoReturn:
+        """End the attempt with one wait, without a sequencer."""
+        with self._lock:
+            if self._is_over and self.ending is None:
+                raise asyncio.CancelledError("the handler has ended")
+            self.end_with(Waiting.for_all([wait]))
+
+    def _suspend(self, waits: list[NamedWait]) -> BaseException:
+        with self._lock:
+            self.ending = self.ending or Waiting.for_all(waits)
+            return self.ending
+
+    def _tell_sequencer(self, call: Callable[[Sequencer], None]) -> None:
+        if self._sequencer is not None and self._sequencer.has_turns:
+            with suppress(RuntimeError):  # the loop is closed
+                self._sequencer.root.get_loop().call_soon_threadsafe(call, self._sequencer)
+
+    async def leave(self, waiting: Waiting) -> NoReturn:
+        """Raise a wait once the running steps have ended. Before that, a `TaskGroup` would cancel them."""
+        if waiting is self.ending and (idle := self._until_idle()) is not None:
+            await asyncio.wait([asyncio.wrap_future(idle)])
+        raise waiting
+
+    async def close(self) -> None:
+        """The handler has ended: cancel its waits, and wait for its running steps."""
+        with self._lock:
+            self._is_over = True
+        if self._sequencer is not None:
+            self._sequencer.interrupt(self.ending)
+        while (idle := self._until_idle()) is not None:
+            try:
+                await asyncio.wait([asyncio.wrap_future(idle)])
+            except asyncio.CancelledError:  # only the steps are left to stop
+                for task in filter(None, list(self._running.values())):
+                    task.cancel()
+
+    def close_blocking(self) -> None:
+        """As `close`, in the handler's thread."""
+        with self._lock:
+            self._is_over = True
+        if (idle := self._until_idle()) is not None:
+            idle.result()
+
+    def _until_idle(self) -> Future[None] | None:
+        """A future that is done when the running steps have ended; None if there are none."""
+        with self._lock:
+            if self._running and self._idle is None:
+                self._idle = Future()
+                self._idle.set_running_or_notify_cancel()  # so that no waiter can cancel it
+            return self._idle

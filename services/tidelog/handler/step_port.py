@@ -1,0 +1,64 @@
+"""What the steps of an attempt need from the worker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Any, Protocol, TypeVar
+
+from tidelog.handler.cursor import ReadCursor
+from tidelog.redaction import Redact
+from tidelog_events.instants import Instant
+from tidelog_events.jsontext import JsonBytes
+from tidelog_events.replies import StepReply
+from tidelog_events.steps import StepKind, StepValue
+
+T = TypeVar("T")
+
+
+class StepHost(Protocol):
+    """What the worker does for the steps of an attempt."""
+
+    def raise_if_cancelled(self) -> None:
+        """As `JobContext.raise_if_cancelled`."""
+
+    async def record(self, name: str, kind: StepKind, value: JsonBytes) -> StepReply:
+        """Send `record_step` until an engine replies. Raises `CancelledError` if the attempt is over."""
+
+    def call_in_thread(self, function: Callable[[], T]) -> asyncio.Future[T | None]:
+        """Start a plain function in a thread, with the caller's context variables."""
+
+    def wait_in_thread(self, awaitable: Awaitable[T]) -> T:
+        """Run an awaitable on the event loop of the async handlers, from a handler's thread."""
+
+    def warn_once(self, key: Hashable, message: str) -> None:
+        """Log a warning about the job, unless the worker has logged one with this key."""
+
+    @property
+    def task(self) -> asyncio.Task[Any] | None:
+        """The task of the handler. None if it has only a thread."""
+
+    @property
+    def now(self) -> Callable[[], Instant]:
+        """Returns the current time."""
+
+    @property
+    def redact(self) -> Redact:
+        """Removes secrets from a text."""
+
+    @property
+    def cursor_saved(self) -> Callable[[ReadCursor], None]:
+        """Announces a new cursor. No other call follows until its argument is called."""
+
+
+class StepCipher(Protocol):
+    """The encryption of an attempt. It has decrypted the grant."""
+
+    def encrypt(self, field: str, plain: bytes) -> JsonBytes:
+        """The envelope of a value of the job."""
+
+    def capacity(self, envelope_bytes: int) -> int:
+        """The size of the largest value whose envelope has at most so many bytes."""
+
+    async def decrypt_step(self, step: StepValue) -> StepValue:
+        """A step with its plain value. Raises `TidelogError`."""

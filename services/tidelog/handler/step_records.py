@@ -1,0 +1,121 @@
+"""What a job has recorded, as one attempt sees it. Values are plain here, and encrypted as they leave."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+from tidelog.client.values import NO_HINT, UnfitValue, ValueType
+from tidelog.handler.step_gate import StepChanged, StepGate
+from tidelog.handler.step_port import StepCipher, StepHost
+from tidelog.handler.waits import SignalTimeout
+from tidelog_events.bounds import MAX_STEP_BYTES, MAX_STEPS
+from tidelog_events.errors import TidelogError
+from tidelog_events.jsontext import JsonBytes
+from tidelog_events.replies import Grant, Result
+from tidelog_events.steps import StepKind, StepValue
+
+FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
+
+
+class StepRecords:
+    """Converts the values of steps, records them and reads them back. What does not fit ends the attempt.
+
+    Attributes:
+        steps: by name.
+        positions: of each name, in the order of recording.
+    """
+
+    def __init__(self, grant: Grant, host: StepHost, gate: StepGate, cipher: StepCipher | None) -> None:
+        self._host = host
+        self._gate = gate
+        self._cipher = cipher
+        self.steps = {step.name: step for step in grant.steps or ()}
+        self.positions = {name: position for position, name in enumerate(self.steps)}
+
+    def check_room(self, name: str) -> None:
+        """Refuse a new step before its function costs anything."""
+        if len(self.steps) >= MAX_STEPS:
+            self._refuse_size(name, f"the job has {MAX_STEPS} steps already, which is the limit")
+
+    def type_of(self, name: str, read: Callable[[Any], ValueType], source: object) -> ValueType:
+        """The type that `read` finds for a function or a hint."""
+        try:
+            return read(source)
+        except UnfitValue as error:
+            if self.steps:  # the job is under way, so another release may be able to finish it
+                self._gate.end_with(StepChanged(f"the value of {name!r} {error}"))
+            self._refuse_unfit(name, error)
+
+    def encode(self, name: str, returns: ValueType, function: Callable[..., Any], value: object) -> JsonBytes:
+        """The JSON of what a function has returned."""
+        try:
+            text = returns.encode(value) if returns.hint is NO_HINT else returns.encode_equal(value)
+        except UnfitValue as error:
+            self._refuse_unfit(name, error)
+        if returns.hint is NO_HINT and (change := returns.change_of(value, text)) is not None:
+            self._host.warn_once(
+                getattr(function, "__code__", getattr(function, "__qualname__", "")),
+                f"the value of the step {name!r} {change}, because its function has no return annotation. "
+                "Add one, or write ctx.step(name, returning(Type, function))",
+            )
+        self._check_size(name, text)
+        return text
+
+    async def record(self, name: str, text: JsonBytes, kind: StepKind = StepKind.STEP) -> None:
+        """Record a value, and learn what was recorded before it. If the name has a value, that one stays."""
+        self._check_size(name, text)
+        reply = await self._host.record(name, kind, self.encrypted(f"step:{name}", text))
+        if reply.result is Result.PAYLOAD_TOO_LARGE:
+            self._refuse_size(name, reply.message)
+        for step in reply.missed if reply.step is None else (*reply.missed, reply.step):
+            try:
+                self._add(step if self._cipher is None else await self._cipher.decrypt_step(step))
+            except TidelogError as error:  # the handler must not take this for a failure of its step
+                self._gate.end_with(
+                    StepChanged(f"the recorded value of {step.name!r} is unreadable: {error}")
+                )
+        self._add(StepValue(name=name, kind=kind, value=text))
+
+    def _add(self, step: StepValue) -> None:
+        position = self.positions.setdefault(step.name, len(self.positions))
+        self.steps.setdefault(step.name, step)
+        if (sequencer := self._gate.sequencer) is not None:
+            sequencer.recorded(step.name, position)
+
+    def value_of(self, name: str, kind: StepKind, expected: ValueType) -> Any:
+        """The recorded value of a name. Raises `SignalTimeout`."""
+        step = self.steps[name]
+        if step.kind is StepKind.TIMEOUT and kind is StepKind.SIGNAL:
+            raise SignalTimeout(name)
+        if step.kind is not kind:
+            self._gate.refuse(f"The name {name!r} is that of a {step.kind.lower()}, not of a {kind.lower()}.")
+        try:
+            value = expected.decode(step.value)
+        except UnfitValue as error:
+            reason = error if self._cipher is None else "does not fit its type"  # a validator may quote it
+            self._gate.end_with(StepChanged(f"the recorded value of {name!r} {reason}"))
+        if kind is StepKind.SIGNAL and expected.is_ambiguous(step.value):
+            self._gate.refuse(
+                f"The signal {name!r} fits several classes of its type. Give each class of the union a "
+                "Literal field that tells it from the others."
+            )
+        return value
+
+    def encrypted(self, field: str, text: JsonBytes) -> JsonBytes:
+        """A value of the job as it is stored."""
+        return text if self._cipher is None else self._cipher.encrypt(field, text)
+
+    def bound(self, stored_bytes: int) -> int:
+        """The size of the largest value that is stored in so many bytes."""
+        return stored_bytes if self._cipher is None else self._cipher.capacity(stored_bytes)
+
+    def _check_size(self, name: str, text: JsonBytes) -> None:
+        if len(text) > (bound := self.bound(MAX_STEP_BYTES)):
+            self._refuse_size(name, f"it has {len(text)} bytes of JSON; at most {bound} are allowed")
+
+    def _refuse_unfit(self, name: str, error: UnfitValue) -> NoReturn:
+        self._gate.refuse(f"The value of {name!r} cannot be stored: it {error}.")
+
+    def _refuse_size(self, name: str, reason: str | None) -> NoReturn:
+        self._gate.refuse(f"The step {name!r} cannot be stored: {reason}. {FEWER_STEPS}")

@@ -1,0 +1,327 @@
+"""A handler that has caught the failure of a step takes the same branch in later attempts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from contextlib import suppress
+from decimal import Decimal
+from types import ModuleType
+
+import anyio
+import asyncpg
+import httpx
+import pytest
+from pydantic import BaseModel, ValidationError
+from tests.testing.test_steps import JOB, recorded, started
+
+from tidelog import App, GiveUp, JobContext, Snooze, TryAgain
+from tidelog.encryption import Encryption, Keys
+
+
+class Declined(Exception):
+    __slots__ = ("code",)
+
+    def __init__(self, *, code: int, amount: Decimal = Decimal(1)) -> None:
+        super().__init__(f"declined with {code}")
+        self.code, self.amount = code, amount
+
+
+class Card:
+    """Fails so many times, and then works."""
+
+    def __init__(self, failures: int = 1, error=lambda: Declined(code=402)) -> None:
+        self.failures, self.error, self.calls = failures, error, 0
+
+    def charge(self) -> str:
+        self.calls += 1
+        if self.calls <= self.failures:
+            raise self.error()
+        return "card"
+
+    async def hang(self) -> str:
+        self.calls += 1
+        await asyncio.sleep(3_600 if self.calls <= self.failures else 0)
+        return "card"
+
+
+async def names(h) -> list[str]:
+    return [name for name, _ in await recorded(h)]
+
+
+@pytest.mark.parametrize("encryption", [None, Encryption(Keys({"1": bytes(32)}))], ids=["plain", "encrypted"])
+async def test_a_fallback_stays_the_branch_until_a_requeue_starts_at_the_step(encryption) -> None:
+    card, paid = Card(), []
+
+    def handler(ctx: JobContext) -> None:
+        try:
+            paid.append(ctx.step_blocking("card", card.charge))
+        except Declined as error:
+            paid.append(ctx.step_blocking("wallet", str, f"wallet after {error.code}"))
+        ctx.sleep_blocking("delivery", 60)
+        raise GiveUp
+
+    async with await started(handler, app=App(encryption=encryption)) as h:
+        await h.run_until_idle()
+        await h.requeue(JOB)
+        await h.run_until_idle()
+        assert (paid, card.calls) == (["wallet after 402"] * 3, 1)
+        assert await names(h) == ["failed#1:card", "wallet", "delivery"]
+        assert any(b"declined with" in line for line in h.script()) is (encryption is None)
+        await h.requeue(JOB, from_step="card")
+        await h.run_due()
+        assert (paid[-1], await names(h)) == ("card", ["card", "delivery"])
+
+
+async def with_timeout(call):
+    async with asyncio.timeout(7_200), asyncio.timeout(600):
+        with suppress(OSError):  # it would catch a `TimeoutError` that came from the step itself
+            return await call
+
+
+async def with_wait_for(call):
+    return await asyncio.wait_for(asyncio.gather(call), 600)
+
+
+async def with_wait(call):
+    _, late = await asyncio.wait([asyncio.create_task(call)], timeout=600)
+    if late and late.pop().cancel():
+        await asyncio.sleep(0.1)
+        raise TimeoutError
+
+
+async def with_anyio(call):
+    with anyio.move_on_after(600):
+        return await call
+    raise TimeoutError
+
+
+@pytest.mark.parametrize(
+    ("limited", "seconds"),
+    [(with_timeout, 660), (with_wait_for, 660), (with_wait, 1_261), (with_anyio, 1_260)],
+)
+async def test_a_timeout_around_a_step_expires_again(limited, seconds: int) -> None:
+    card = Card()
+
+    async def handler(ctx: JobContext) -> str:
+        try:
+            await limited(ctx.step("card", card.hang))
+        except TimeoutError:
+            await ctx.sleep("later", 60)
+            return "wallet"
+        return "card"
+
+    async with await started(handler) as h:
+        await h.advance(seconds)
+        assert (h.job(JOB).output_value, card.calls, h.failures) == ("wallet", 1, [])
+
+
+def again(error):
+    raise error
+
+
+def translated(error):
+    raise RuntimeError("no payment") from error
+
+
+def snoozed(_error):
+    raise Snooze(delay=10)
+
+
+def delayed(_error):
+    raise TryAgain(delay=10)
+
+
+@pytest.mark.parametrize("ending", [again, translated, snoozed, delayed, None])
+async def test_a_failure_that_ends_the_attempt_after_a_clean_up_is_tried_again(ending) -> None:
+    card = Card(failures=2)
+
+    async def handler(ctx: JobContext) -> str:
+        try:
+            return await ctx.step("card", card.charge)
+        except Declined as error:
+            await ctx.step("release", str)
+            if ending is None:
+                raise RuntimeError("no payment")  # noqa: B904
+            return ending(error)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, card.calls) == ("card", 3)
+        assert await names(h) == ["failed#1:card", "release", "retry#2:card", "card"]
+
+
+async def test_a_failure_in_a_task_group_is_tried_again_with_the_steps_that_it_has_cancelled() -> None:
+    first, second = Card(), Card()
+
+    async def charge() -> str:
+        return first.charge()
+
+    async def handler(ctx: JobContext) -> list[str]:
+        try:
+            async with asyncio.TaskGroup() as group:
+                slow = group.create_task(ctx.step("slow", second.hang))
+                fast = group.create_task(ctx.step("fails", charge))
+        finally:
+            await ctx.step("unlock", str)
+        return [slow.result(), fast.result()]
+
+    async with await started(handler) as h:
+        await h.advance(10)
+        assert (h.job(JOB).output_value, h.job(JOB).attempt) == (["card", "card"], 2)
+
+
+@pytest.mark.parametrize("accident", ["step", "snoozing step", "call", "lookup"])
+async def test_an_accident_in_the_fallback_does_not_bring_the_step_back(accident: str) -> None:
+    card = Card()
+    wallet = Card(error=lambda: Snooze(delay=1) if accident == "snoozing step" else ConnectionError())
+
+    async def handler(ctx: JobContext) -> str:
+        try:
+            return await ctx.step("card", card.charge)
+        except Declined:
+            await ctx.step("wallet", wallet.charge if accident.endswith("step") else str)
+            if accident == "call":
+                wallet.charge()
+            return {2: "wallet"}[ctx.attempt]
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, card.calls) == ("wallet", 1)
+
+
+@pytest.mark.parametrize(
+    ("failures", "pause", "expected"), [(2, True, 2), (30, False, 30), (99, False, None)]
+)
+async def test_a_loop_that_retries_a_step_goes_the_same_way(failures: int, pause: bool, expected) -> None:
+    card = Card(failures)
+
+    async def handler(ctx: JobContext) -> int | None:
+        paid_at = None
+        for number in range(40):
+            with suppress(Declined):
+                await ctx.step("card", card.charge)
+                paid_at = number
+                break
+            if pause:
+                await ctx.sleep(f"backoff-{number}", 60)
+        seen.append(paid_at)
+        await ctx.sleep("delivery", 60)
+
+    seen = []
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, seen, card.calls) == ("Succeeded", [expected] * 2, min(failures + 1, 40))
+        assert pause or [name for name in await names(h) if "#" in name] == ["failed#1:card"]
+
+
+class Order(BaseModel):
+    count: int
+
+
+def not_found():
+    request = httpx.Request("GET", "https://shop.example/a", headers={"X-Key": "hunter2"})
+    httpx.Response(404, request=request, text="gone").raise_for_status()
+
+
+def conflict():
+    try:
+        raise asyncpg.PostgresError.new({"C": "23505", "M": "duplicate key", "n": "orders_pkey"})
+    except asyncpg.PostgresError as error:
+        raise LookupError("taken") from error
+
+
+def local_class():
+    class Local(KeyError):
+        pass
+
+    raise Local(7)
+
+
+@pytest.mark.parametrize(
+    ("fail", "caught", "read"),
+    [
+        (
+            lambda: again(Declined(code=7, amount=Decimal("1.50"))),
+            Declined,
+            lambda e: (type(e), e.code, e.amount, e.args),
+        ),
+        (not_found, httpx.HTTPStatusError, lambda e: (type(e), e.response.status_code, str(e))),
+        (conflict, LookupError, lambda e: (type(e.__cause__), e.__cause__.constraint_name)),
+        (lambda: Order(count="x"), ValidationError, lambda e: [(x["type"], x["loc"]) for x in e.errors()]),
+        (lambda: json.loads("{"), json.JSONDecodeError, lambda e: (e.pos, e.msg, str(e))),
+        (b"\xff".decode, UnicodeDecodeError, lambda e: (e.start, e.reason, str(e))),
+        (local_class, KeyError, lambda e: (type(e).__name__, e.args)),
+        (lambda: again(TryAgain("busy", delay=5)), TryAgain, lambda e: e.due(0)),
+    ],
+)
+async def test_the_exception_comes_back_with_what_handlers_read(fail, caught, read) -> None:
+    seen = []
+
+    async def handler(ctx: JobContext) -> None:
+        try:
+            await ctx.step("call", fail)
+        except caught as error:
+            seen.append(read(error))
+        await ctx.sleep("later", 1)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, seen) == ("Succeeded", [seen[0]] * 2)
+        assert not any(b"hunter2" in line for line in h.script())
+
+
+@pytest.mark.parametrize(
+    ("read", "part"), [(lambda e: e.client.name, "client.name"), (lambda e: f"{e.token}", "token")]
+)
+async def test_a_part_that_could_not_be_recorded_is_refused_by_name(read, part: str) -> None:
+    def fail() -> None:
+        error = ConnectionError("no way to postgresql://ann:hunter2@db")
+        error.client, error.token = asyncio.current_task, "hunter2"
+        raise error
+
+    async def handler(ctx: JobContext) -> None:
+        try:
+            await ctx.step("call", fail)
+        except ConnectionError as error:
+            with suppress(Exception):
+                read(error)
+        await ctx.sleep("later", 1)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert f"InvalidStep: The handler uses error.{part} of the step 'call'" in h.job(JOB).terminal_cause
+        assert not any(b"hunter2" in line for line in h.script())
+
+
+@pytest.mark.parametrize(
+    ("change", "base", "cause"),
+    [
+        ("renamed", OSError, "the class bank.Refused is gone"),
+        ("not imported", KeyError, "bank.Refused, which is not imported"),
+        ("not imported", OSError, None),
+    ],
+)
+async def test_a_class_is_never_imported_and_never_mistaken(
+    change, base, cause, tmp_path, monkeypatch
+) -> None:
+    (tmp_path / "bank.py").write_text("raise SystemExit('imported')")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "bank", bank := ModuleType("bank"))
+    bank.Refused = type("Refused", (OSError,), {"__module__": "bank"})
+    card = Card(error=bank.Refused)
+
+    async def handler(ctx: JobContext) -> None:
+        with suppress(OSError if ctx.attempt == 1 else base):
+            await ctx.step("card", card.charge)
+        await ctx.sleep("later", 1)
+
+    async with await started(handler) as h:
+        bank.Refused.__qualname__ = "Old"  # as in a new process, which has never seen it
+        del bank.Refused
+        if change == "not imported":
+            del sys.modules["bank"]
+        await h.run_until_idle()
+        assert (h.job(JOB).state, card.calls) == ("Quarantined" if cause else "Succeeded", 1)
+        assert cause is None or cause in h.job(JOB).terminal_cause

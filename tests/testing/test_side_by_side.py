@@ -1,0 +1,141 @@
+"""Waits and steps that a handler runs side by side."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.testing.test_steps import JOB, recorded, started
+from tests.testing.test_waits import in_a_task_group, seconds_of_leases
+
+from tidelog import JobContext
+
+DAY = 86_400
+
+
+async def first_of(*calls, cancel: bool = True) -> int:
+    tasks = [asyncio.create_task(call) for call in calls]
+    done, others = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in others if cancel else ():
+        task.cancel()
+    (winner,) = done
+    return tasks.index(winner)
+
+
+async def hiding_exceptions(*calls) -> None:
+    await asyncio.gather(*calls, return_exceptions=True)
+
+
+@pytest.mark.parametrize("together", [asyncio.gather, in_a_task_group, hiding_exceptions])
+async def test_sleeps_overlap_with_each_other_and_with_steps(together) -> None:
+    after = []
+
+    async def handler(ctx: JobContext) -> None:
+        async def after_a_query() -> None:
+            await asyncio.sleep(0.5)
+            await ctx.sleep("third", 29.5)
+
+        await together(
+            ctx.step("running", asyncio.sleep, 5, "done"),
+            ctx.sleep("first", 60),
+            ctx.step("later", asyncio.sleep, 0),
+            ctx.sleep("second", 1),
+            after_a_query(),
+        )
+        after.append(ctx.attempt)
+
+    async with await started(handler) as h:
+        await h.advance(5)
+        assert [name for name, _ in await recorded(h)] == ["later", "second", "running"]
+        assert [wait.name for wait in h.job(JOB).wait.named] == ["third", "first"]
+        await h.run_until_idle()
+        assert (h.job(JOB).state, seconds_of_leases(h), after, h.failures) == (
+            "Succeeded",
+            [0, 30, 60],
+            [3],
+            [],
+        )
+
+
+@pytest.mark.parametrize("cancel", [True, False], ids=["cancelled", "abandoned"])
+@pytest.mark.parametrize("gap", [0, 60])
+async def test_the_first_signal_wins_in_every_attempt(cancel: bool, gap: int) -> None:
+    winners = []
+
+    async def handler(ctx: JobContext) -> None:
+        waits = (ctx.wait_for(name, timeout=DAY) for name in ("approve", "reject"))
+        winners.append(await first_of(*waits, cancel=cancel))
+        await asyncio.sleep(10)  # a loser does not suspend the job
+        await ctx.sleep("archive", 600)
+
+    async with await started(handler) as h:
+        assert (h.job(JOB).state, winners) == ("Scheduled", [])
+        await h.signal_job(JOB, "reject")
+        if gap:
+            await h.advance(gap)
+        await h.signal_job(JOB, "approve")
+        await h.advance(630)
+        assert (h.job(JOB).state, set(winners)) == ("Succeeded", {1})
+
+
+async def test_a_loop_reminds_until_the_signal_that_it_waits_for_again_and_again() -> None:
+    reminded = []
+
+    async def handler(ctx: JobContext) -> int:
+        for day in range(7):
+            if await first_of(ctx.wait_for("paid", timeout=30 * DAY), ctx.sleep(f"day-{day}", DAY)) == 0:
+                break
+            await ctx.step(f"remind-{day}", reminded.append, day)
+        return day
+
+    async with await started(handler) as h:
+        await h.reschedule(JOB)  # ends the sleep of the first day
+        await h.advance(2.5 * DAY)
+        await h.signal_job(JOB, "paid")
+        await h.run_due()
+        assert (h.job(JOB).output_value, reminded) == (3, [0, 1, 2])
+
+
+@pytest.mark.parametrize(
+    ("seconds", "signal_at", "winner"), [(5, None, 0), (50, None, 1), (5, 2, 2), (5, 7, 0)]
+)
+async def test_a_step_races_a_sleep_and_a_signal(seconds: int, signal_at: int | None, winner: int) -> None:
+    winners = []
+
+    async def handler(ctx: JobContext) -> None:
+        work = ctx.step("work", asyncio.sleep, seconds)
+        winners.append(await first_of(work, ctx.sleep("limit", 10), ctx.wait_for("abort", timeout=DAY)))
+        await ctx.sleep("archive", 600)
+
+    async with await started(handler) as h:
+        if signal_at is not None:
+            await h.advance(signal_at)
+            await h.signal_job(JOB, "abort")
+        await h.advance(611)
+        assert (h.job(JOB).state, winners) == ("Succeeded", [winner] * 2)
+
+
+async def test_a_task_that_never_ends_holds_up_a_wait_only_briefly() -> None:
+    async def handler(ctx: JobContext) -> None:
+        async def beat() -> None:
+            while True:  # noqa: ASYNC110
+                await asyncio.sleep(1)
+
+        await first_of(beat(), ctx.sleep("nap", 60))
+
+    async with await started(handler) as h:
+        await h.advance(5)
+        assert h.job(JOB).state == "Scheduled"
+        await h.advance(60)
+        assert (h.job(JOB).state, seconds_of_leases(h)) == ("Succeeded", [0, 60])
+
+
+@pytest.mark.parametrize(("width", "state"), [(20, "Succeeded"), (200, "DeadLettered")])
+async def test_hundreds_of_sleeps_wake_the_job_once_or_are_refused(width: int, state: str) -> None:
+    async def handler(ctx: JobContext) -> None:
+        await asyncio.gather(*(ctx.sleep(f"{number:0{width}}", 60) for number in range(500)))
+
+    async with await started(handler) as h:
+        await h.advance(60)
+        assert (h.job(JOB).state, h.job(JOB).attempt) == (state, 2 if state == "Succeeded" else 1)
+        assert state == "Succeeded" or "32768 bytes of names" in h.job(JOB).terminal_cause

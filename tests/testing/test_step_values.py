@@ -1,0 +1,122 @@
+"""The value of a step comes back equal, or the step says so."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from decimal import Decimal
+from functools import partial
+from typing import Any, Literal
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import BaseModel
+from tests.testing.test_steps import JOB, started, unknown
+
+from tidelog import JobContext, Snooze, returning
+
+
+class Approved(BaseModel):
+    reference: str
+
+
+class Declined(BaseModel):
+    reference: str
+
+
+class Refunded(Approved):
+    pass
+
+
+class Tagged(BaseModel):
+    kind: Literal["tagged"] = "tagged"
+    reference: str
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "cause"),
+    [
+        (
+            Approved | Declined,
+            Declined(reference="1"),
+            "would arrive as Approved. Give each class of the union",
+        ),
+        (Approved, Refunded(reference="1"), "has the type Refunded, but would arrive as Approved"),
+        (dict, {"at": datetime(2026, 1, 1, tzinfo=UTC)}, "has the type datetime, but would arrive as str"),
+        (Any, {7: "in stock"}, "other keys"),
+    ],
+)
+async def test_a_typed_value_that_would_change_is_refused(hint, value, cause: str) -> None:
+    async def handler(ctx: JobContext) -> None:
+        await ctx.step("charge", returning(hint, lambda: value))
+
+    async with await started(handler) as h:
+        assert h.job(JOB).terminal_cause.startswith("tidelog.InvalidStep: The value of 'charge'")
+        assert cause in h.job(JOB).terminal_cause
+
+
+async def test_types_convert_as_for_arguments_and_lambdas_can_have_one(caplog) -> None:
+    seen = []
+
+    async def handler(ctx: JobContext) -> None:
+        values = [
+            await ctx.step("price", returning(Decimal, lambda: Decimal("19.99"))) * 2,
+            await ctx.step("async", returning(Decimal, asyncio.sleep), 0, Decimal(1)),
+            await ctx.step("partial", partial(returning(Decimal, Decimal.sqrt), Decimal(4))),
+            await ctx.step("dict", returning(Approved, lambda: {"reference": "1"})),
+            list(await ctx.step("iterator", returning(Iterable[int], lambda: iter([1, 2])))),
+            await ctx.step("plain", lambda: {"a": [1, None]}),
+            await ctx.step("token", returning(UUID, uuid4)),
+        ]
+        seen.append(values)
+        await ctx.sleep("later", 1)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        first, second = seen
+        assert first == second
+        assert first[:-1] == [Decimal("39.98"), 1, 2, Approved(reference="1"), [1, 2], {"a": [1, None]}]
+        assert (type(first[-1]), caplog.messages) == (UUID, [])
+
+
+async def test_an_untyped_value_that_changes_is_json_and_is_warned_of_once(caplog) -> None:
+    async def handler(ctx: JobContext) -> object:
+        prices = [await ctx.step(f"price-{n}", lambda: Decimal("19.99")) for n in range(2)]
+        return [*prices, await ctx.step("stock", lambda: {7: 1})]
+
+    async with await started(handler) as h:
+        assert h.job(JOB).output_value == ["19.99", "19.99", {"7": 1}]
+    price, stock = caplog.messages
+    assert "'price-0' has the type Decimal, but the handler gets str" in price
+    assert "'stock' has keys or items" in stock
+    assert "returning(Type, function)" in stock
+
+
+@pytest.mark.parametrize(
+    ("hint", "sent", "outcome"),
+    [
+        (Approved | Declined, Declined(reference="1"), "fits several classes"),
+        (Approved | Tagged | None, Tagged(reference="1"), "Tagged"),
+        (Approved | Tagged, Approved(reference="1"), "Approved"),
+    ],
+)
+async def test_a_signal_is_not_taken_for_another_class_of_its_union(hint, sent, outcome: str) -> None:
+    async def handler(ctx: JobContext) -> str:
+        return type(await ctx.wait_for("answer", hint, timeout=60)).__name__
+
+    async with await started(handler) as h:
+        await h.signal_job(JOB, "answer", sent)
+        await h.run_due()
+        assert outcome in (h.job(JOB).output_value or h.job(JOB).terminal_cause)
+
+
+async def test_a_job_with_steps_is_left_to_another_release_if_a_type_cannot_be_read() -> None:
+    async def handler(ctx: JobContext) -> None:
+        await ctx.step("price", int if ctx.attempt == 1 else unknown)
+        raise Snooze(delay=1)
+
+    async with await started(handler) as h:
+        await h.advance(1)
+        assert h.job(JOB).state == "Quarantined"
+        assert "'Missing' is not defined" in h.job(JOB).terminal_cause
