@@ -125,6 +125,9 @@ class FaultyLog(Log):
     async def partitions(self, topic: str) -> int:
         return await self._log.partitions(topic)
 
+    async def topic_ids(self, names: Sequence[str]) -> dict[str, str]:
+        return await self._log.topic_ids(names)
+
     async def describe(self) -> LogDescription:
         return await self._log.describe()
 

@@ -43,6 +43,8 @@ async def hung_producer(address: str, transactional_id: str, tp: TopicPartition)
 
 async def commit_positions(log: Log, topics: Topics, transactional_id: str) -> None:
     """Append input positions, as an engine does, each in a transaction."""
+    producer = await log.producer()
+    await producer.append([NewRecord(topics.commands, 0, b"mail", b"{}")] * _COMMITTED, timeout=SECONDS)
     writer = await log.writer(transactional_id)
     for number in range(1, _COMMITTED + 1):
         change = position_change(PartitionState(Partition(0), 1, Retention()), InputPositions(number, 0))

@@ -13,10 +13,7 @@ from tests.providers.packages import CommandFailed, can_install, install, run
 
 VERSION = "4.1.1"
 JAVA_AT_LEAST = 17
-_POM = Path(__file__).with_name("kafka-pom.xml")
-_POM_DIGEST = hashlib.sha256(_POM.read_bytes()).hexdigest()[:8]
-CACHE = Path(__file__).parents[2] / ".cache" / "kafka" / f"{VERSION}-{_POM_DIGEST}"
-"""The name has a digest of the POM, so that changed dependencies are downloaded again."""
+_CACHE = Path(__file__).parents[2] / ".cache" / "kafka"
 _MAVEN_SECONDS = 600
 _JAVA_PACKAGES = ("openjdk-17-jre-headless", "openjdk-21-jre-headless", "default-jre-headless")
 
@@ -31,21 +28,32 @@ class NoBroker(Exception):
 
 
 def jars() -> Path:
-    """The folder with the jars. Maven downloads them once (43 MB). Raises `NoBroker`."""
-    if not CACHE.is_dir():
+    """The folder with the jars of the broker. Maven downloads them once (43 MB). Raises `NoBroker`."""
+    return _resolve(Path(__file__).with_name("kafka-pom.xml"))
+
+
+def mirror_jars() -> Path:
+    """The same for MirrorMaker 2, which only long tests need."""
+    return _resolve(Path(__file__).with_name("mirror-pom.xml"))
+
+
+def _resolve(pom: Path) -> Path:
+    # The name has a digest of the POM, so that changed dependencies are downloaded again.
+    folder = _CACHE / f"{VERSION}-{hashlib.sha256(pom.read_bytes()).hexdigest()[:8]}"
+    if not folder.is_dir():
         if shutil.which("mvn") is None:
             _install("maven")
-        CACHE.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=CACHE.parent) as unfinished:
+        _CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=_CACHE) as unfinished:
             libs = Path(unfinished) / "libs"
             options = [f"-DoutputDirectory={libs}", f"-Dkafka.version={VERSION}"]
-            fetch = ["mvn", "-q", "-B", "-f", str(_POM), "dependency:copy-dependencies", *options]
+            fetch = ["mvn", "-q", "-B", "-f", str(pom), "dependency:copy-dependencies", *options]
             try:
                 run(fetch, _MAVEN_SECONDS)
             except CommandFailed as error:
                 raise NoBroker(f"{error}\n{WAYS}") from error
-            _move_into_place(libs)
-    return CACHE
+            _move_into_place(libs, folder)
+    return folder
 
 
 def java() -> str:
@@ -82,10 +90,10 @@ def _apt_knows(package: str) -> bool:
     return bool(policy.stdout.strip())
 
 
-def _move_into_place(libs: Path) -> None:
+def _move_into_place(libs: Path, folder: Path) -> None:
     """Move the finished download into place, so that an interrupted one is never used."""
     try:
-        libs.rename(CACHE)
+        libs.rename(folder)
     except OSError:
-        if not CACHE.is_dir():  # otherwise another process has done it
+        if not folder.is_dir():  # otherwise another process has done it
             raise

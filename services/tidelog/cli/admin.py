@@ -132,7 +132,7 @@ async def check_topics(
 ) -> list[str]:
     """The weaker settings that still work. Raises `TopicMismatch` for those that do not."""
     from tidelog.log.port import TopicMismatch
-    from tidelog.log.topics import FIXED_SETTINGS, TopicSetting, compare_topic
+    from tidelog.log.topics import FIXED_SETTINGS, PARTITIONS_ADVICE, TopicSetting, compare_topic
 
     demanded = {
         TopicSetting.REPLICATION: settings.kafka_replication_factor,
@@ -149,10 +149,12 @@ async def check_topics(
                 else:
                     weaker.append(str(difference))
     if wrong:
+        has_partitions = any(difference.setting is TopicSetting.PARTITIONS for difference in wrong)
+        advice = f"{PARTITIONS_ADVICE} " if has_partitions else ""
         raise TopicMismatch(
             f"Existing topics at {log.address} have incompatible settings: {'; '.join(map(str, wrong))}. "
-            "Partitions and cleanup policy cannot be changed: correct TIDELOG_PARTITIONS, or choose another "
-            "TIDELOG_PREFIX. Replication can be changed with Kafka's tools. Nothing was created."
+            f"{advice}For a new installation, choose another TIDELOG_PREFIX. Replication can be changed with "
+            "Kafka's tools. Nothing was created."
         )
     return weaker
 

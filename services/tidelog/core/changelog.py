@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
+from zlib import crc32
 
 import msgspec
 
@@ -32,16 +33,50 @@ class UnreadableState(TidelogError):
     """This release cannot read an entry of the changelog."""
 
 
+class Origin(msgspec.Struct, frozen=True):
+    """The topics that a state is written for: their partition count, and the id of each, or "" if unknown."""
+
+    partitions: int
+    commands: str
+    links: str
+    transitions: str
+    state: str
+
+
+class InputMark(NamedTuple):
+    """Identifies a record without its offset, which a mirror does not keep.
+
+    Attributes:
+        written_at: in milliseconds since 1970.
+        checksum: of its value.
+    """
+
+    written_at: int
+    checksum: int
+
+
+def input_mark(written_at: int | None, value: bytes | None) -> InputMark | None:
+    """The mark of a record. None in a log that stores no times, and so has no mirrors."""
+    return None if written_at is None else InputMark(written_at, crc32(value or b""))
+
+
 @dataclass(slots=True)
 class InputPositions:
     """The offsets of the next records to be read from the inputs of a partition.
 
     If the next record of `commands` is an array, its first `decided` commands are already decided.
+
+    Attributes:
+        origin: the topics that the offsets belong to. None in Postgres, and in state from before 0.4.
+        last_command, last_link: the last record of each input that is completely decided.
     """
 
     commands: int
     links: int
     decided: int = 0
+    origin: Origin | None = None
+    last_command: InputMark | None = None
+    last_link: InputMark | None = None
 
 
 class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
@@ -49,7 +84,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
 
     Attributes:
         sequence, now, next_pending_number, terms: as in `PartitionState`.
-        commands, links, decided: as in `InputPositions`.
+        commands, links, decided, origin, last_command, last_link: as in `InputPositions`.
         zones: the release of the time zone database that the next ticks were computed with.
         first_dirty: the entries of jobs may lack events from this one on. None if they have all.
     """
@@ -63,6 +98,16 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
     terms: tuple[tuple[str, Sequence], ...] = ()
     decided: int = 0
     first_dirty: Sequence | None = msgspec.field(default=None, name="first_delayed")
+    origin: Origin | None = None
+    last_command: InputMark | None = None
+    last_link: InputMark | None = None
+
+    @property
+    def inputs(self) -> InputPositions:
+        """What the partition reads next."""
+        return InputPositions(
+            self.commands, self.links, self.decided, self.origin, self.last_command, self.last_link
+        )
 
 
 class JobIndex(Message, tag_field="version", tag=Job.__struct_config__.tag):
@@ -112,6 +157,9 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
         terms=state.terms,
         decided=positions.decided,
         first_dirty=state.dirty.first_event,
+        origin=positions.origin,
+        last_command=positions.last_command,
+        last_link=positions.last_link,
     )
     return Change(POSITION_KEY, encode(position))
 
@@ -126,6 +174,11 @@ def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
         return None
     position = _decode(_Position, "the position", raw)
     return InputPositions(position.commands, position.links)
+
+
+def origin_in(raw: bytes) -> Origin | None:
+    """The origin in the entry of a position. Raises `UnreadableState`."""
+    return _decode(_Position, "the position", raw).origin
 
 
 def dirty_range(raw: bytes) -> range:
@@ -179,6 +232,7 @@ def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_e
     else:
         position = _Position(sequence=Sequence(0), now=Instant(0), commands=0, links=0, next_pending_number=0)
     position.commands, position.links = positions.commands, positions.links
+    position.origin, position.last_command, position.last_link = positions.origin, None, None
     position.terms = ()  # stores of the old log must not be used with the new one
     return {**entries, **changed, POSITION_KEY: encode(position)}
 
@@ -186,6 +240,12 @@ def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_e
 def is_job_key(key: str) -> bool:
     """Whether the entry with this key is a job."""
     return "/" in key and (key[0].isalnum() or key[0] in "._-")
+
+
+def queue_in(key: str) -> str | None:
+    """The queue that the key of a job, a schedule or a queue's settings names. None for other entries."""
+    key = key.removeprefix("%")
+    return key.partition("/")[0] if key and (key[0].isalnum() or key[0] in "._-") else None
 
 
 def decode_job(raw: bytes) -> Job:
@@ -249,7 +309,7 @@ def _restore_position(state: PartitionState, raw: bytes) -> InputPositions:
     state.next_pending_number = position.next_pending_number
     state.terms = position.terms
     state.schedule_index.release = position.zones
-    return InputPositions(position.commands, position.links, position.decided)
+    return position.inputs
 
 
 def _decode(cls: type[MessageT], what: str, raw: bytes) -> MessageT:

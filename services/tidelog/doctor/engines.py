@@ -14,8 +14,10 @@ from tidelog.core.retention import Retention
 from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.formatting import listed, plural
 from tidelog.inspection.lag import LOG_TIMEOUT
+from tidelog.inspection.origin import ids_by_topic
 from tidelog.log.port import GroupDescription, TopicPartition
 from tidelog.log.tail import newest_records
+from tidelog.log.watch import is_another
 from tidelog.shell import suggest
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
@@ -118,6 +120,7 @@ async def engine_progress(context: CheckContext, partitions: Collection[int]) ->
     count = await log.partitions(topics.commands)
     states = [TopicPartition(topics.state, partition) for partition in partitions]
     newest = await newest_records(log, states, timeout=LOG_TIMEOUT, key=POSITION_KEY.encode())
+    ids = await log.topic_ids([topics.commands, topics.links])
     found: dict[int, EngineProgress] = {}
     for state in states:
         partition = state.partition
@@ -127,6 +130,10 @@ async def engine_progress(context: CheckContext, partitions: Collection[int]) ->
             restored = restore([(POSITION_KEY, record.value)], Partition(partition), count, Retention())
             if restored.positions is not None:
                 offsets = {commands: restored.positions.commands, links: restored.positions.links}
+                known = ids_by_topic(restored.positions.origin, topics)
+                for tp in offsets:
+                    if is_another(known.get(tp.topic), ids.get(tp.topic)):
+                        offsets[tp] = await log.start_offset(tp)
                 found[partition] = EngineProgress(offsets, restored.state.now)
                 continue
         starts = {tp: await log.start_offset(tp) for tp in (commands, links)}

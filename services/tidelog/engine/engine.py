@@ -17,8 +17,9 @@ from tidelog.core.state import PartitionState
 from tidelog.engine.counters import EngineCounters
 from tidelog.engine.processor import Processor, ProcessorSettings
 from tidelog.formatting import listed
+from tidelog.inspection.origin import ForeignState, check_origins
 from tidelog.log.port import Fenced, Log, LogError, LogMoved, Member, OutcomeUnknown, TopicPartition
-from tidelog.log.topics import Topics
+from tidelog.log.topics import PARTITIONS_ADVICE, Topics
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
 
@@ -127,6 +128,7 @@ class Engine:
 
         Raises:
             EngineError: the topics have different partition counts.
+            ForeignState: the state was written for other topics, or partitions were added.
             LogMoved: the log has moved to another address.
             LogError: the log cannot be reached at the start.
 
@@ -147,14 +149,14 @@ class Engine:
             await member.close()
 
     async def _check_topics(self) -> None:
-        names = (self.topics.commands, self.topics.links, self.topics.transitions, self.topics.state)
-        counts = {name: await self.log.partitions(name) for name in names}
+        counts = {name: await self.log.partitions(name) for name in self.topics.partitioned}
         if len(set(counts.values())) > 1:
             found = ", ".join(f"{name} has {count}" for name, count in counts.items())
             raise EngineError(
-                f"These topics must have the same number of partitions: {found}. A topic keeps its partition"
-                " count, so set another TIDELOG_PREFIX and run `tidelog init`."
+                f"These topics must have the same number of partitions: {found}. {PARTITIONS_ADVICE}"
+                " For a new installation, set another TIDELOG_PREFIX and run `tidelog init`."
             )
+        await check_origins(self.log, self.topics)
         self._partitions = counts[self.topics.commands]
         self._reply_partitions = await self.log.partitions(self.topics.replies)
 
@@ -246,7 +248,7 @@ class Engine:
             except OutcomeUnknown as error:
                 self.counters.outcome_unknown += 1
                 self._log_failure(partition, error)
-            except LogMoved:
+            except (LogMoved, ForeignState):
                 raise
             except TidelogError as error:
                 self.counters.failures += 1

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tidelog.clock import Backoff, Clock, PartitionClock, unless_stopped, wall_clock
-from tidelog.core.changelog import InputPositions
+from tidelog.core.changelog import input_mark
 from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
@@ -216,6 +216,7 @@ class Processor:
         if not records:
             room = self._settings.max_commands - pipeline.batch.inputs
             records = await pipeline.wait_while_committing(self._read(state, room, reader))
+        await term.watch.check()
         now = self._clock()
         self._check_clock(now)
         self._fire_timers(state, pipeline.batch, now)
@@ -282,8 +283,10 @@ class Processor:
                 await asyncio.sleep(0)
         if is_from_clients:
             term.positions.commands, term.positions.decided = record.offset + 1, 0
+            term.positions.last_command = input_mark(record.written_at, record.value)
         else:
             term.positions.links = record.offset + 1
+            term.positions.last_link = input_mark(record.written_at, record.value)
 
     async def _save_changes(self, term: Term) -> None:
         """Start to save what was committed, once the last save has ended."""
@@ -305,11 +308,9 @@ class Processor:
         Retention may delete them before the next record arrives. A takeover would then report them as
         commands that were never read.
         """
-        read_to = InputPositions(
-            reader.position(self._commands), reader.position(self._links), term.positions.decided
-        )
-        if read_to != term.positions:
-            term.positions = read_to
+        read_to = reader.position(self._commands), reader.position(self._links)
+        if read_to != (term.positions.commands, term.positions.links):
+            term.positions.commands, term.positions.links = read_to
             batch.has_changes = True
 
     def _exempt_jobs_from_gc(self, state: PartitionState) -> None:

@@ -12,19 +12,35 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Lock
 from typing import ParamSpec, TypeVar
 from uuid import uuid4
 
-from tidelog.core.changelog import POSITION_KEY, InputPositions, Restored, continues, restore
+from tidelog.core.changelog import (
+    POSITION_KEY,
+    InputPositions,
+    Origin,
+    Restored,
+    continues,
+    origin_in,
+    restore,
+)
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
 from tidelog.engine.store import MAX_AGE, Store, StoreCheckpoint, StoreFailed, checkpoint_at_end, is_usable
-from tidelog.log.port import Log, TopicPartition, Writer
+from tidelog.inspection.origin import (
+    check_origin,
+    check_partition_count,
+    current_origin,
+    ids_by_topic,
+    state_lost,
+)
+from tidelog.log.port import Isolation, Log, TopicPartition, Writer
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
+from tidelog.log.watch import TopicWatch, is_another
 from tidelog.state_reader import StateReader
 from tidelog_events.identity import Partition
 from tidelog_events.transitions import JobEvent
@@ -35,15 +51,24 @@ _LOST_COMMANDS = (
     "Up to %d commands are lost: enqueue missing jobs again. If engines may be down for so long, raise the"
     " topic's retention.ms."
 )
-_LOST_LINKS = (
-    "Up to %d messages between partitions are lost: jobs may wait forever for a parent in another partition."
-    " Look through `tidelog jobs --state AwaitingParent`, cancel jobs whose parents have ended, and enqueue"
-    " them again."
+_AFTER_LINKS = (
+    "Jobs may wait forever for a parent in another partition. Look through `tidelog jobs --state"
+    " AwaitingParent`, cancel jobs whose parents have ended, and enqueue them again."
 )
+_LOST_LINKS = f"Up to %d messages between partitions are lost. {_AFTER_LINKS}"
 _LOST_EVENTS = (
     "%s[%d]: %d events are missing that an engine wrote before it was killed. Jobs that were enqueued then"
     " may be lost: enqueue them again. If retention has deleted these events while no engine was running,"
     " raise the topic's retention.ms."
+)
+_REPLACED_INPUT = (
+    "%s[%d] was deleted and created again, so the engine reads it from its start. What the old topic had from"
+    " offset %d on is lost. %s"
+)
+_AFTER_COMMANDS = "Enqueue missing jobs again."
+_REPLACED_EVENTS = (
+    "%s[%d] was deleted and created again. Jobs continue, but their history is lost. Run `tidelog rebuild`,"
+    " and `tidelog observers seek NAME beginning` for each observer."
 )
 
 _KNOWN_TERMS = 4
@@ -68,6 +93,7 @@ class Term:
     store: Store
     state: PartitionState
     positions: InputPositions
+    watch: TopicWatch
 
     async def close(self) -> None:
         """Close the writer and the store."""
@@ -100,6 +126,7 @@ async def take_over(
 
     Raises:
         LogError: the log failed, or the state could not be read to its end.
+        ForeignState: the state was written for other topics, or was deleted.
         StoreFailed: the store on the local disk failed.
         UnreadableState, UnknownVersion: a later release wrote the state or an event.
     """
@@ -112,23 +139,23 @@ async def take_over(
         return store
 
     try:
+        # Before any offset is read: if a topic is replaced after this, the watch notices.
+        origin = await current_origin(log, topics, partitions)
+        if origin is not None:
+            await check_partition_count(log, topics, partitions)
         reader = StateReader(log, topics, partition)
         end = await checkpoint_at_end(log, reader.state)
         store = await _in_thread(open_store)
-        await _update(store, log, reader, end)
-        events, lost = await reader.deferred_events(store.position())
+        await _update(store, log, reader, end, origin)
+        position = store.position()
+        if origin is not None:
+            await _check_state(log, topics, reader, position, origin)
+        events, lost = await reader.deferred_events(position)
         if lost:
             logger.error(_LOST_EVENTS, *reader.transitions, lost)
         # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
         restored = await _in_thread(_restore, store, events, partition, partitions, retention)
-        saved = restored.positions
-        commands, links = (TopicPartition(topic, partition) for topic in (topics.commands, topics.links))
-        positions = InputPositions(
-            await _next_offset(log, commands, None if saved is None else saved.commands, _LOST_COMMANDS),
-            await _next_offset(log, links, None if saved is None else saved.links, _LOST_LINKS),
-        )
-        if saved is not None and positions.commands == saved.commands:
-            positions.decided = saved.decided
+        positions = await _next_positions(log, topics, restored, origin)
     except BaseException:
         try:
             await writer.close()
@@ -138,7 +165,7 @@ async def take_over(
         raise
     state = restored.state
     state.terms = (*state.terms[-_KNOWN_TERMS:], (uuid4().hex[:8], state.sequence))
-    return Term(writer, store, state, positions)
+    return Term(writer, store, state, positions, TopicWatch(log, ids_by_topic(origin, topics)))
 
 
 async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -153,14 +180,18 @@ async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
         raise
 
 
-async def _update(store: Store, log: Log, reader: StateReader, end: StoreCheckpoint) -> None:
+async def _update(
+    store: Store, log: Log, reader: StateReader, end: StoreCheckpoint, origin: Origin | None
+) -> None:
     """Read what the store lacks from the log: the newest entries, or all if it belongs to another log."""
     source, begin = reader.state, None
     if store.checkpoint is not None and is_usable(store.checkpoint, end):
         newest = await newest_records(log, [source], timeout=_SEARCH_SECONDS, key=POSITION_KEY.encode())
         position, saved = newest.get(source), store.position()
         if position is not None and saved is not None and continues(position.value or b"", saved):
-            begin = store.checkpoint.offset
+            known = origin_in(saved)
+            if known is None or origin is None or not is_another(known.state, origin.state):
+                begin = store.checkpoint.offset
     if begin is None:
         await _in_thread(store.clear)
     newest_values: dict[str, bytes | None] = {}
@@ -211,15 +242,60 @@ def release_free_memory() -> None:
         trim(0)
 
 
-async def _next_offset(log: Log, source: TopicPartition, saved: int | None, advice: str) -> int:
+async def _check_state(
+    log: Log, topics: Topics, reader: StateReader, position: bytes | None, origin: Origin
+) -> None:
+    """Raise `ForeignState` unless the partition is new, or its state was written for these topics."""
+    if position is None:
+        if await newest_records(log, [reader.transitions], timeout=_SEARCH_SECONDS):
+            raise state_lost(topics, reader.state.partition)
+        return
+    saved = origin_in(position)
+    check_origin(saved, origin, topics)
+    if saved is not None and is_another(saved.transitions, origin.transitions):
+        logger.error(_REPLACED_EVENTS, *reader.transitions)
+
+
+async def _next_positions(
+    log: Log, topics: Topics, restored: Restored, origin: Origin | None
+) -> InputPositions:
+    """Where to continue: at the saved offsets, or at the start of an input that is another topic now."""
+    state, saved = restored.state, restored.positions
+    commands, links = (TopicPartition(topic, state.partition) for topic in (topics.commands, topics.links))
+    if saved is None:
+        return InputPositions(await log.start_offset(commands), await log.start_offset(links), origin=origin)
+    known, found = ids_by_topic(saved.origin, topics), ids_by_topic(origin, topics)
+
+    async def is_replaced(source: TopicPartition, offset: int) -> bool:
+        if known.get(source.topic) or not found:
+            return is_another(known.get(source.topic), found.get(source.topic))
+        return offset > await log.end_offset(source, Isolation.UNCOMMITTED)  # all that old state can tell
+
+    positions = replace(saved, origin=origin)
+    if await is_replaced(commands, saved.commands):
+        logger.error(_REPLACED_INPUT, *commands, saved.commands, _AFTER_COMMANDS)
+        positions.commands, positions.decided, positions.last_command = 0, 0, None
+        end = await log.end_offset(commands, Isolation.UNCOMMITTED)
+        for key, dependent in state.deferred.items():  # they wait for an offset of the old topic
+            dependent.until = end
+            state.remote_dependents.changed[key] = None
+    if await is_replaced(links, saved.links):
+        logger.error(_REPLACED_INPUT, *links, saved.links, _AFTER_LINKS)
+        positions.links, positions.last_link = 0, None
+    next_command = await _next_offset(log, commands, positions.commands, _LOST_COMMANDS)
+    if next_command != positions.commands:
+        positions.commands, positions.decided = next_command, 0
+    positions.links = await _next_offset(log, links, positions.links, _LOST_LINKS)
+    return positions
+
+
+async def _next_offset(log: Log, source: TopicPartition, saved: int, advice: str) -> int:
     """The offset to continue at: the saved one, or the start of the log if that is higher.
 
     If it is higher, retention has deleted records that no engine has read. Some may be of aborted
     transactions, so the error says "up to".
     """
     start = await log.start_offset(source)
-    if saved is None:
-        return start
     if saved >= start:
         return saved
     logger.error(

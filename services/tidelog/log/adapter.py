@@ -99,7 +99,8 @@ def topic_mismatch(spec: TopicSpec, partitions: int, cleanup: str) -> TopicMisma
     return TopicMismatch(
         f"The topic {spec.name!r} exists with {partitions} partitions and cleanup {cleanup!r}. Tidelog is"
         f" configured for {spec.partitions} partitions and needs cleanup {spec.cleanup.value!r}. Neither can"
-        " be changed later: correct TIDELOG_PARTITIONS, or use another TIDELOG_PREFIX."
+        " be changed later: set TIDELOG_PARTITIONS to the number that the installation was created with, or"
+        " use another TIDELOG_PREFIX."
     )
 
 

@@ -435,6 +435,13 @@ class Log(ABC):
     async def partitions(self, topic: str) -> int:
         """The partition count of a topic. Raises `UnknownTopic`, and must not create it."""
 
+    async def topic_ids(self, names: Sequence[str]) -> dict[str, str]:  # noqa: ARG002
+        """The id of each topic that exists. One that is created again, or copied, has another id.
+
+        An id is empty if the brokers have none. A log whose topics only Tidelog can change returns nothing.
+        """
+        return {}
+
     @abstractmethod
     async def describe(self) -> LogDescription:
         """What the log runs on."""

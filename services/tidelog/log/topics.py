@@ -56,6 +56,11 @@ class Topics:
         return f"{self.prefix}.observer-dead-letters"
 
     @property
+    def partitioned(self) -> tuple[str, str, str, str]:
+        """The topics in which a queue has its partition. They need the same partition count."""
+        return self.commands, self.links, self.transitions, self.state
+
+    @property
     def history(self) -> tuple[str, str]:
         """The topics whose retention the operator chooses. Without a choice they keep everything."""
         return self.transitions, self.observer_dead_letters
@@ -126,6 +131,12 @@ class TopicSetting(Enum):
 
 FIXED_SETTINGS = frozenset({TopicSetting.PARTITIONS, TopicSetting.CLEANUP})
 """With other values for these, Tidelog would lose or misplace records."""
+
+PARTITIONS_ADVICE = (
+    "TIDELOG_PARTITIONS must stay the number that the installation was created with. If partitions were added"
+    " to commands, links, transitions or state, copy the installation to new topics with `tidelog restore`"
+    " (docs/how-to/restoring-kafka.md). If they were added to another topic, see the same page."
+)
 
 
 @dataclass(frozen=True, slots=True)

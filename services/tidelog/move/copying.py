@@ -8,6 +8,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from tidelog.core.changelog import InputPositions, positions_in, relocate
+from tidelog.inspection.origin import current_origin
 from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size
 from tidelog.log.postgres.moving import Forwarded
 from tidelog.log.scan import newest_values, scan
@@ -91,7 +92,9 @@ async def copy_state(source: Log, target: Log, topics: Topics, partition: Partit
         links, _ = await _copy_input(source, target, TopicPartition(topics.links, partition), saved.links)
         tp_commands = TopicPartition(topics.commands, partition)
         commands, copied_to = await _copy_input(source, target, tp_commands, saved.commands)
-        wanted = relocate(entries, InputPositions(commands, links), await target.end_offset(tp_commands))
+        origin = await current_origin(target, topics, await source.partitions(topics.commands))
+        positions = InputPositions(commands, links, origin=origin)
+        wanted = relocate(entries, positions, await target.end_offset(tp_commands))
         found = await newest_values(target, tp, await target.end_offset(tp, Isolation.UNCOMMITTED))
         changes = [
             NewRecord(*tp, key.encode(), wanted.get(key))

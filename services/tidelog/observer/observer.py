@@ -19,10 +19,12 @@ from tidelog.encryption.cipher import Cipher
 from tidelog.formatting import listed
 from tidelog.log.port import Log, LogUnavailable, Member, OffsetOutOfRange, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog.log.watch import TopicReplaced, TopicWatch
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.delivery import Deliveries, ObserverCounters
 from tidelog.observer.errors import OffsetNotInLog
 from tidelog.observer.handlers import Handlers
+from tidelog.observer.offsets import followed_topic
 from tidelog.observer.partition import PartitionConsumer
 from tidelog.observer.redrive import Redriver
 from tidelog.shell import suggest
@@ -116,6 +118,7 @@ class Observer:
         self._redriving: asyncio.Task[None] | None = None
         self._reader: Reader | None = None
         self._reading: set[int] = set()
+        self._watch: TopicWatch | None = None
         self._backoff = Backoff()
         self._commit_due = 0.0
         self._alarm_due = 0.0
@@ -219,7 +222,7 @@ class Observer:
         for partition in sorted(assigned - self._consumers.keys() - self._revoked.keys()):
             offset = await member.committed(partition)
             if offset is None:
-                offset = self._starts[partition]
+                offset = self._starts.get(partition, 0)  # it may have been added since
                 first_starts.setdefault(offset, []).append(partition)
             await self._close_reader()
             consumer = self._consumers[partition] = PartitionConsumer(self._deliveries, partition, offset)
@@ -243,9 +246,29 @@ class Observer:
                 )
             )
 
+    async def _halt_if_replaced(self) -> bool:
+        """Stop all partitions if the topic is not the one that their offsets belong to. False if it is."""
+        if self._watch is None:
+            known, present = await followed_topic(self._log, self._topics, self._observer_id)
+            followed = known or present
+            self._watch = TopicWatch(self._log, {self._topics.transitions: followed} if followed else {})
+        try:
+            await self._watch.check()
+        except TopicReplaced as replaced:
+            error = OffsetNotInLog(
+                f"{replaced} Events that were not delivered by then are lost. Stop the observer, and let it"
+                f" read the new topic with {suggest('observers seek', self._observer_id, 'beginning')}"
+            )
+            for consumer in self._consumers.values():
+                if consumer.stopped is None:
+                    consumer.halt(error)
+            return True
+        return False
+
     async def _halt_out_of_range(self) -> bool:
         """Stop the partitions whose next offset is not in the log. False if there are none."""
         before = len(self.stopped)
+        await self._halt_if_replaced()
         for consumer in self._consumers.values():
             if consumer.stopped is None:
                 await self._check_range(consumer)
@@ -255,6 +278,7 @@ class Observer:
         """Read once, pass the records to their consumers, and commit if it is time."""
         self._repeat_alarms()
         self._raise_failures()
+        await self._halt_if_replaced()
         active = [consumer for consumer in self._consumers.values() if consumer.stopped is None]
         if time.monotonic() >= self._commit_due:
             await self._commit(member)
@@ -271,6 +295,8 @@ class Observer:
             max_records=self._settings.read_records,
             timeout=self._settings.paused_read_seconds if is_paused else self._settings.read_seconds,
         )
+        if await self._halt_if_replaced():
+            return
         by_partition: dict[int, list[Record]] = {}
         for record in records:
             by_partition.setdefault(record.partition, []).append(record)

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog.log.port import GroupInUse, Log, LogUnavailable, Member, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog.log.watch import is_another
+from tidelog.observer.dead_letters import letters_partition
 from tidelog.observer.errors import ObserverRunning
 from tidelog.observer.status import stopped_group
 from tidelog_events.instants import SECOND, from_datetime
@@ -32,6 +34,37 @@ async def start_offsets(log: Log, topic: str, start: Start) -> dict[int, int]:
     return {tp.partition: await log.offset_at(tp, from_datetime(start) / SECOND) for tp in tps}
 
 
+async def followed_topic(log: Log, topics: Topics, observer_id: str) -> tuple[str | None, str | None]:
+    """The id of the topic of events that an observer's offsets belong to, and that of the present one.
+
+    Kafka deletes a group's offsets with their topic, and the observer would then start anew and miss events.
+    So the id is the note of the redrive group's offset, which is on another topic. None if it is unknown.
+
+    Raises:
+        LogUnavailable: the log does not respond.
+    """
+    present = (await log.topic_ids([topics.transitions])).get(topics.transitions)
+    if not present:
+        return None, None
+    name = topics.redrive_group(observer_id)
+    notes = next((group.notes for group in await log.groups(name) if group.name == name), {})
+    return notes.get(letters_partition(topics)), present
+
+
+async def _follow_present_topic(log: Log, topics: Topics, observer_id: str) -> None:
+    known, present = await followed_topic(log, topics, observer_id)
+    if present is None or not is_another(known, present):
+        return
+    letters = letters_partition(topics)
+    member = await log.join(topics.redrive_group(observer_id), letters.topic)
+    try:
+        await _own_all_partitions(member, observer_id, 1)
+        offsets = {letters.partition: await member.committed(letters.partition) or 0}
+        await member.commit(offsets, timeout=_COMMIT_SECONDS, notes={letters.partition: present})
+    finally:
+        await member.close()
+
+
 async def reset_offsets(log: Log, topics: Topics, observer_id: str, start: Start) -> dict[int, int]:
     """Set where a stopped observer resumes. Returns the new offsets by partition.
 
@@ -54,6 +87,7 @@ async def reset_offsets(log: Log, topics: Topics, observer_id: str, start: Start
             )
     finally:
         await member.close()
+    await _follow_present_topic(log, topics, observer_id)
     return offsets
 
 
@@ -74,6 +108,7 @@ async def delete_offsets(log: Log, topics: Topics, observer_id: str) -> None:
         raise ObserverRunning(
             f"The observer {observer_id!r} has just been started, so nothing was deleted. Stop it first."
         ) from None
+    await _follow_present_topic(log, topics, observer_id)
 
 
 async def _own_all_partitions(member: Member, observer_id: str, count: int) -> None:

@@ -15,9 +15,11 @@ from typing import Final
 from tidelog.clock import Backoff
 from tidelog.log.port import LogUnavailable, Member, OffsetOutOfRange, OutcomeUnknown, Record, TopicPartition
 from tidelog.log.scan import scan
+from tidelog.log.watch import TopicWatch
 from tidelog.observer.dead_letters import DeadLetter, RedriveProgress, RedriveRequest, letters_partition
 from tidelog.observer.delivery import Deliveries
 from tidelog.observer.job_lookup import rebuild_job
+from tidelog.observer.offsets import followed_topic
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 
 _logger: Final = logging.getLogger("tidelog.observer")
@@ -40,6 +42,7 @@ class Redriver:
         self._letters = letters_partition(deliveries.topics)
         self._read_seconds = read_seconds
         self._backoff = Backoff()
+        self._notes: dict[int, str] = {}
 
     async def run(self, stop: asyncio.Event) -> None:
         """Carry out requests until `stop` is set. Retries while the log is unavailable."""
@@ -70,11 +73,14 @@ class Redriver:
 
     async def _read_requests(self, member: Member, stop: asyncio.Event) -> None:
         """Read from the first open letter on, as long as this process owns the partition."""
+        watch = TopicWatch(self._log, await self._log.topic_ids([self._letters.topic]))
+        await self._note_topic(member)
         position = max(await self._log.start_offset(self._letters), await self._restore_position(member))
         reader = await self._log.reader({self._letters: position})
         try:
             while not stop.is_set() and self._is_owner(member):
                 records = await reader.read(max_records=_READ_RECORDS, timeout=self._read_seconds)
+                await watch.check()
                 self._backoff.reset()
                 for record in records:
                     request = RedriveRequest.read(record)
@@ -89,6 +95,16 @@ class Redriver:
                 await member.changed(timeout=0)
         finally:
             await reader.close()
+
+    async def _note_topic(self, member: Member) -> None:
+        """Store which topic of events the observer follows, unless that is known. See `followed_topic`."""
+        known, present = await followed_topic(self._log, self._deliveries.topics, self._observer_id)
+        partition = self._letters.partition
+        if followed := known or present:
+            self._notes = {partition: followed}
+        if present and not known:
+            offsets = {partition: await member.committed(partition) or 0}
+            await member.commit(offsets, timeout=_COMMIT_SECONDS, notes=self._notes)
 
     async def _restore_position(self, member: Member) -> int:
         """The later of the group's offset and the progress among the letters. Brings the other up to date."""
@@ -132,7 +148,7 @@ class Redriver:
         return end
 
     async def _commit(self, member: Member, position: int) -> None:
-        await member.commit({self._letters.partition: position}, timeout=_COMMIT_SECONDS)
+        await member.commit({self._letters.partition: position}, timeout=_COMMIT_SECONDS, notes=self._notes)
         await self._deliveries.append(RedriveProgress(self._observer_id, position).record(self._letters))
 
     async def _deliver(self, letter: DeadLetter, record: Record, stop: asyncio.Event) -> bool:

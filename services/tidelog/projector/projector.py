@@ -19,6 +19,7 @@ from tidelog.clock import Backoff, Clock, unless_stopped, wall_clock
 from tidelog.formatting import listed
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
+from tidelog.log.watch import TopicWatch
 from tidelog.projector.batching import READ_SECONDS, Batcher
 from tidelog.projector.records import entry_of, store
 from tidelog_events.codec import UnknownVersion
@@ -119,6 +120,7 @@ class Projector:
         self._clock = clock
         self._assigned: frozenset[Partition] = frozenset()
         self._positions: dict[Partition, ProjectionPosition] = {}
+        self._watch = TopicWatch(log, {})
         self._backoff = Backoff()
         self._deleted_old_at = -inf
         self._checked_at = -inf
@@ -262,6 +264,7 @@ class Projector:
         """A reader of the partitions that have not stopped, from their positions in Postgres."""
         positions = await self._projection.positions()
         await self._log.check_not_moved()  # otherwise the positions may be those of the new log
+        self._watch = TopicWatch(self._log, await self._log.topic_ids([self._topics.transitions]))
         marks = {
             self._source(partition): last
             for partition in sorted(assigned)
@@ -288,6 +291,7 @@ class Projector:
 
     async def _write(self, reader: Reader, records: list[Record], assigned: frozenset[Partition]) -> bool:
         """Write records, all partitions at the same time. Returns whether a partition was stopped."""
+        await self._watch.check()
         by_partition: defaultdict[Partition, list[Record]] = defaultdict(list)
         for record in records:
             by_partition[Partition(record.partition)].append(record)

@@ -48,7 +48,12 @@ from tidelog.log.adapter import (
 from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.kafka.connection import REQUEST_SECONDS, Connection, logger
 from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaReplication
-from tidelog.log.kafka.requests import DescribeLogDirsRequest, IncrementalAlterConfigsRequest
+from tidelog.log.kafka.requests import (
+    DescribeLogDirsRequest,
+    IncrementalAlterConfigsRequest,
+    TopicIdsRequest,
+    format_topic_id,
+)
 from tidelog.log.kafka.topic_configs import (
     CLEANUP,
     DESCRIBED,
@@ -127,6 +132,23 @@ class KafkaAdmin:
             raise unknown_topic(topic)
         self._counts[topic] = found[topic]
         return found[topic]
+
+    async def topic_ids(self, names: Sequence[str]) -> dict[str, str]:
+        """As `Log.topic_ids`."""
+
+        async def request() -> dict[str, str]:
+            try:
+                response = await self._send(TopicIdsRequest(names))
+            except _UNSUPPORTED:
+                return dict.fromkeys(await self._request_metadata(names), "")
+            found: dict[str, str] = {}
+            for code, name, topic_id, *_ in response.topics:
+                if code not in _UNKNOWN_TOPIC:
+                    _raise_for(code, name)
+                    found[name] = format_topic_id(topic_id)
+            return found
+
+        return await self._retry(f"looking up the topics {', '.join(names)}", request)
 
     async def check_partitions(self, tps: Collection[TopicPartition]) -> None:
         """Raise `UnknownTopic` for a partition that does not exist."""

@@ -79,6 +79,10 @@ class KafkaLog(Log):
         self._check_open()
         return await self._admin.partitions(topic)
 
+    async def topic_ids(self, names: Sequence[str]) -> dict[str, str]:
+        self._check_open()
+        return await self._admin.topic_ids(names)
+
     async def describe(self) -> LogDescription:
         self._check_open()
         return await self._admin.describe()

@@ -5,15 +5,31 @@
 
 from __future__ import annotations
 
+import struct
+from base64 import urlsafe_b64encode
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 from aiokafka.admin.config_resource import ConfigResourceType
 from aiokafka.protocol.admin import AlterConfigsResponse_v0
 from aiokafka.protocol.api import Request, RequestStruct, Response
-from aiokafka.protocol.types import Array, Boolean, Int8, Int16, Int32, Int64, Schema, String
+from aiokafka.protocol.types import (
+    Array,
+    Boolean,
+    CompactArray,
+    CompactString,
+    Int8,
+    Int16,
+    Int32,
+    Int64,
+    Schema,
+    String,
+    TaggedFields,
+)
 
 _TEXT: Final = String("utf-8")
+_COMPACT_TEXT: Final = CompactString("utf-8")
+_UUID: Final = Schema(("high", Int64), ("low", Int64))
 _SET: Final = 0
 
 
@@ -89,3 +105,75 @@ class DescribeLogDirsRequest(Request[_LogDirsStruct]):
     def build(self, request_struct_class: type[_LogDirsStruct]) -> _LogDirsStruct:
         """The request in a version that the broker has."""
         return request_struct_class(self._topics)
+
+
+class _TopicIdsResponse(Response):
+    API_KEY = 3
+    API_VERSION = 10
+    _BROKERS = CompactArray(
+        ("id", Int32),
+        ("host", _COMPACT_TEXT),
+        ("port", Int32),
+        ("rack", _COMPACT_TEXT),
+        ("tags", TaggedFields),
+    )
+    _PARTITIONS = CompactArray(
+        ("error_code", Int16),
+        ("partition", Int32),
+        ("leader", Int32),
+        ("leader_epoch", Int32),
+        ("replicas", CompactArray(Int32)),
+        ("in_sync", CompactArray(Int32)),
+        ("offline", CompactArray(Int32)),
+        ("tags", TaggedFields),
+    )
+    _TOPICS = CompactArray(
+        ("error_code", Int16),
+        ("name", _COMPACT_TEXT),
+        ("id", _UUID),
+        ("is_internal", Boolean),
+        ("partitions", _PARTITIONS),
+        ("operations", Int32),
+        ("tags", TaggedFields),
+    )
+    SCHEMA = Schema(
+        ("throttle_time_ms", Int32),
+        ("brokers", _BROKERS),
+        ("cluster_id", _COMPACT_TEXT),
+        ("controller_id", Int32),
+        ("topics", _TOPICS),
+        ("operations", Int32),
+        ("tags", TaggedFields),
+    )
+
+
+class _TopicIdsStruct(RequestStruct):
+    API_KEY = 3
+    API_VERSION = 10
+    FLEXIBLE_VERSION = True
+    RESPONSE_TYPE = _TopicIdsResponse
+    SCHEMA = Schema(
+        ("topics", CompactArray(("id", _UUID), ("name", _COMPACT_TEXT), ("tags", TaggedFields))),
+        ("allow_auto_topic_creation", Boolean),
+        ("include_cluster_operations", Boolean),
+        ("include_topic_operations", Boolean),
+        ("tags", TaggedFields),
+    )
+
+
+class TopicIdsRequest(Request[_TopicIdsStruct]):
+    """Asks for metadata in the first version that has the ids of topics (KIP-516)."""
+
+    API_KEY = 3
+
+    def __init__(self, topics: Sequence[str]) -> None:
+        self._topics = topics
+
+    def build(self, request_struct_class: type[_TopicIdsStruct]) -> _TopicIdsStruct:
+        """The request in a version that the broker has."""
+        return request_struct_class([((0, 0), name, {}) for name in self._topics], False, False, False, {})
+
+
+def format_topic_id(halves: tuple[int, int]) -> str:
+    """An id as Kafka's tools print it. Empty if the broker has given the topic none."""
+    return urlsafe_b64encode(struct.pack(">qq", *halves)).rstrip(b"=").decode() if any(halves) else ""

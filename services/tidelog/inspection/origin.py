@@ -1,0 +1,111 @@
+"""Whether the engines' state was written for the topics that the log has now.
+
+The state has offsets of other topics, and each queue is in the partition that its name and the partition
+count select. So it is wrong in a copy of the topics, and after partitions were added.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from tidelog.core.changelog import POSITION_KEY, Origin, origin_in, queue_in
+from tidelog.inspection.lag import LOG_TIMEOUT
+from tidelog.log.port import Log, TopicMismatch, TopicPartition
+from tidelog.log.scan import newest_values
+from tidelog.log.tail import newest_records
+from tidelog.log.topics import Topics
+from tidelog.log.watch import is_another
+from tidelog_events.identity import partition_of
+
+_MANUAL: Final = "(docs/how-to/restoring-kafka.md)"
+
+
+class ForeignState(TopicMismatch):
+    """The engines' state was written for other topics, or is gone. Engines would lose or repeat jobs."""
+
+
+async def current_origin(log: Log, topics: Topics, partitions: int) -> Origin | None:
+    """The origin of state that is written now. None for a log whose topics nobody else can change."""
+    ids = await log.topic_ids(topics.partitioned)
+    if not ids:
+        return None
+    return Origin(partitions, *(ids.get(name, "") for name in topics.partitioned))
+
+
+def ids_by_topic(origin: Origin | None, topics: Topics) -> dict[str, str]:
+    """The ids in an origin, as `Log.topic_ids` returns them."""
+    if origin is None:
+        return {}
+    ids = origin.commands, origin.links, origin.transitions, origin.state
+    return dict(zip(topics.partitioned, ids, strict=True))
+
+
+async def check_origins(log: Log, topics: Topics) -> None:
+    """Check the state of all partitions: an added one is empty, and cannot tell by itself.
+
+    Raises:
+        ForeignState: it is a copy, or partitions were added.
+        LogUnavailable, UnknownTopic: the log cannot be read.
+    """
+    current = await current_origin(log, topics, await log.partitions(topics.commands))
+    if current is None:
+        return
+    states = [TopicPartition(topics.state, number) for number in range(await log.partitions(topics.state))]
+    newest = await newest_records(log, states, timeout=LOG_TIMEOUT, key=POSITION_KEY.encode())
+    origins = {tp: origin_in(record.value) for tp, record in newest.items() if record.value}
+    for origin in origins.values():
+        check_origin(origin, current, topics)
+    if len(origins) < len(states) and not any(origins.values()):
+        # Releases before 0.4 stored no count. But they wrote a position in every partition that they knew.
+        for tp in origins:
+            keys = list(await newest_values(log, tp, newest[tp].offset))
+            events = TopicPartition(topics.transitions, tp.partition)
+            last = await newest_records(log, [events], timeout=LOG_TIMEOUT)
+            keys += [(event.key or b"").decode() for event in last.values()]
+            if misplaced_queue(keys, tp.partition, current.partitions) is not None:
+                raise _partitions_added(topics, len(origins), current.partitions)
+
+
+def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
+    """Raise `ForeignState` unless a partition's state can be used with these topics."""
+    if saved is None:
+        return
+    if saved.partitions != current.partitions:
+        raise _partitions_added(topics, saved.partitions, current.partitions)
+    if is_another(saved.state, current.state):
+        raise ForeignState(
+            f"{topics.state} is a copy of the topic that engines wrote, such as a mirror's, so its offsets"
+            " are not valid and engines do not run. Choose a new TIDELOG_PREFIX, and run"
+            f" `tidelog restore {topics.prefix}` {_MANUAL}."
+        )
+
+
+async def check_partition_count(log: Log, topics: Topics, partitions: int) -> None:
+    """Raise `ForeignState` if partitions were added since an engine found this many."""
+    if (count := await log.partitions(topics.commands)) != partitions:
+        raise _partitions_added(topics, partitions, count)
+
+
+def _partitions_added(topics: Topics, created: int, count: int) -> ForeignState:
+    return ForeignState(
+        f"{topics.commands} has {count} partitions, but the installation was created with {created}, so"
+        f" engines do not run: queues would move away from their jobs. Keep TIDELOG_PARTITIONS={created},"
+        f" choose a new TIDELOG_PREFIX, and run `tidelog restore {topics.prefix}`, which keeps all jobs"
+        f" {_MANUAL}."
+    )
+
+
+def state_lost(topics: Topics, partition: int) -> ForeignState:
+    """The error for a partition with events, but without state."""
+    return ForeignState(
+        f"{topics.transitions}[{partition}] has events, but {topics.state}[{partition}] is empty: it was"
+        " deleted, or a copy is incomplete. Engines would forget all jobs and decide old commands again. Run"
+        f" `tidelog restore` from a mirror {_MANUAL}, or start without jobs under a new TIDELOG_PREFIX."
+    )
+
+
+def misplaced_queue(keys: Iterable[str], partition: int, partitions: int) -> str | None:
+    """A queue of these entries or events that belongs to another partition; None if there is none."""
+    queues = dict.fromkeys(filter(None, map(queue_in, keys)))
+    return next((queue for queue in queues if partition_of(queue, partitions) != partition), None)
