@@ -1,29 +1,23 @@
-"""The log as a typed topic for Faust (`docs/kafka.md`).
-
-Faust commits the offsets of messages that are still being processed, so an agent may miss a transition when
-its process crashes. Use an observer (`App.observer`) if none may be missed.
-"""
+"""The log as a typed topic for Faust (`docs/kafka.md`)."""
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+import click
 import faust
 from faust.auth import OAuthCredentials, SASLCredentials, SSLCredentials
 from faust.serializers.codecs import Codec
-from faust.transport.drivers.aiokafka import AIOKafkaConsumerThread, Consumer, Transport
 
-from tidelog.log.kafka.options import KafkaSecurity
+from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaSecurity
 from tidelog.log.kafka.tokens import tokens_for
+from tidelog.observer.faust_transport import CountingConsumer, CountingTransport
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.errors import TidelogError
 from tidelog_events.wire import plain
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    import aiokafka
     from faust.types import TopicT
     from faust.types.auth import CredentialsT
 
@@ -58,29 +52,37 @@ class TransitionCodec(Codec):
         raise TypeError(f"only engines write transitions, so the {type(s).__name__} was not written")
 
 
-class _CommittedConsumerThread(AIOKafkaConsumerThread):
-    """Reads only committed records. Faust does so only for apps that write in transactions."""
+class _StreamApp(faust.App):
+    has_pages: bool | None = None
 
-    def _create_worker_consumer(self, transport: Transport) -> aiokafka.AIOKafkaConsumer:
-        writes_in_transactions = self.consumer.in_transaction
-        self.consumer.in_transaction = True
-        try:
-            return super()._create_worker_consumer(transport)
-        finally:
-            self.consumer.in_transaction = writes_in_transactions
+    def worker_init_post_autodiscover(self) -> None:
+        if self.has_pages is None:  # until now, only a page or a blueprint makes Faust create `web`
+            self.has_pages = "web" in vars(self) or self._web_server_service is not None
+        super().worker_init_post_autodiscover()
 
-
-class _CommittedConsumer(Consumer):
-    def _new_consumer_thread(self) -> AIOKafkaConsumerThread:
-        return _CommittedConsumerThread(self, loop=self.loop, beacon=self.beacon)
+    async def _stop_consumer(self) -> None:
+        # Faust discards the records that wait for an agent, even if another agent has processed them.
+        if isinstance(self._consumer, CountingConsumer) and self._consumer.started:
+            await self._consumer.finish()
+        await super()._stop_consumer()
 
 
-class _CommittedTransport(Transport):
-    Consumer = _CommittedConsumer
+class _WorkerWithoutWeb(faust.Worker):
+    """Serves HTTP only on request. `faust worker` replaces `web_enabled` with the default of its option."""
+
+    def __init__(self, app: _StreamApp, *services: Any, **options: Any) -> None:
+        command = click.get_current_context(silent=True)
+        if command is not None and "with_web" in command.params and not app.has_pages:
+            sources = {command.get_parameter_source(name) for name in command.params if "web" in name}
+            if sources == {click.core.ParameterSource.DEFAULT}:
+                app.conf.web_enabled = False
+        super().__init__(app, *services, **options)
 
 
 def faust_app(settings: Settings, id: str, **options: object) -> faust.App:  # noqa: A002  Faust's own name
     """Create a Faust app that reads committed records from the installation's Kafka.
+
+    After a clean stop it repeats no event, and after a crash it misses none.
 
     Args:
         settings: those of the installation.
@@ -96,16 +98,19 @@ def faust_app(settings: Settings, id: str, **options: object) -> faust.App:  # n
             f"Faust can only read from Kafka, and the log is {settings.log}. Set TIDELOG_LOG=kafka://host:port"
         )
     brokers = [f"{_SCHEME}{address}" for address in settings.log.removeprefix(_SCHEME).split(",")]
-    defaults: Mapping[str, object] = {
+    defaults: dict[str, object] = {
         "broker": brokers,
         "broker_credentials": _credentials(kafka.security),
-        "topic_replication_factor": kafka.replication.factor or 1,
+        "topic_replication_factor": kafka.replication.factor or DEFAULT_REPLICATION,
         "topic_disable_leader": True,
         "web_enabled": False,
         "store": "memory://",
     }
-    app = faust.App(id, **{**defaults, **options})  # type: ignore[arg-type]  # Faust checks its own settings
-    app.transport = _CommittedTransport(app.conf.broker_consumer, app)
+    if not any(name.startswith("web") and value for name, value in options.items()):
+        defaults["Worker"] = _WorkerWithoutWeb
+    app = _StreamApp(id, **{**defaults, **options})  # type: ignore[arg-type]  # Faust checks its own settings
+    replication = None if "topic_replication_factor" in options else kafka.replication
+    app.transport = CountingTransport(app.conf.broker_consumer, app, settings.topics.transitions, replication)
     return app
 
 

@@ -1,0 +1,205 @@
+"""Faust apps count events rightly, although each transaction leaves a gap in the offsets."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import pytest
+from msgspec.structs import replace
+from tests.events.samples import LIFE
+from tests.providers.kafka_broker import free_ports
+from tests.providers.kafka_cluster import running_cluster
+
+from tidelog.log.address import open_log
+from tidelog.log.port import Log, NewRecord, TopicPartition
+from tidelog.log.topics import Topics
+from tidelog_events.codec import encode_transition
+
+pytestmark = pytest.mark.long
+
+HEAD = """\
+import asyncio, os
+from tidelog.observer.faust import faust_app, transition_topic
+from tidelog.settings import Settings
+
+settings = Settings()
+seconds = float(os.environ["COMMITS"])
+app = faust_app(settings, settings.prefix, topic_partitions=2, broker_commit_interval=seconds)
+events = transition_topic(app, settings)
+
+def note(name, number):
+    with open(name, "a") as file:
+        print(number, file=file)
+"""
+TWO_AGENTS = """
+counts = app.Table("counts", default=int)
+
+@app.agent(events)
+async def count(stream):
+    async for event in stream:
+        counts[str(event.partition)] += 1
+        note("fast", event.sequence)
+        note(f"count-{event.partition}", counts[str(event.partition)])
+
+@app.agent(events)
+async def follow(stream):
+    async for event in stream:
+        await asyncio.sleep(0.02)
+        note("slow", event.sequence)
+"""
+HANGING = """
+@app.agent(events, concurrency=3)
+async def follow(stream):
+    async for event in stream:
+        if event.sequence == int(os.environ["HANGS_AT"]):
+            await asyncio.Event().wait()
+        note("seen", event.sequence)
+"""
+PAGE = """
+@app.page("/counts/")
+async def page(web, request):
+    return web.json({})
+"""
+
+
+@dataclass
+class Stream:
+    """A Faust app in a folder, and the topic that it reads."""
+
+    log: Log
+    topics: Topics
+    folder: Path
+
+    async def write(self, numbers: range, partitions: int = 2) -> None:
+        """Write an event with each number, in a transaction of its own."""
+        writer = await self.log.writer(self.topics.transactional_id(0))
+        for number in numbers:
+            event = replace(LIFE[0], sequence=number, partition=number % partitions)
+            record = NewRecord(self.topics.transitions, event.partition, b"key", encode_transition(event))
+            await writer.append([record], timeout=30)
+        await writer.close()
+
+    @contextmanager
+    def worker(self, agents: str, *options: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
+        (self.folder / "stream.py").write_text(HEAD + agents, encoding="utf-8")
+        settings = {"TIDELOG_LOG": self.log.address, "TIDELOG_PREFIX": self.topics.prefix, "COMMITS": "3600"}
+        command = [sys.executable, "-m", "faust", "-A", "stream", "worker", *options]
+        with subprocess.Popen(command, cwd=self.folder, env=os.environ | settings | variables) as worker:
+            try:
+                yield worker
+            finally:
+                worker.kill()
+
+    def seen(self, name: str) -> list[int]:
+        file = self.folder / name
+        return sorted(map(int, file.read_text().split())) if file.exists() else []
+
+    async def committed(self, partition: int) -> int:
+        tp = TopicPartition(self.topics.transitions, partition)
+        return sum(group.committed.get(tp, 0) for group in await self.log.groups(self.topics.prefix))
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(90):
+        while not condition():  # noqa: ASYNC110  another process
+            await asyncio.sleep(0.02)
+
+
+async def stop(worker: subprocess.Popen[bytes]) -> None:
+    worker.terminate()
+    await until(lambda: worker.poll() is not None)
+
+
+@pytest.fixture
+async def stream(log: Log, topics: Topics, tmp_path: Path) -> Stream:
+    await log.create_topics(topics.specs(2, 1))
+    return Stream(log, topics, tmp_path)
+
+
+async def test_a_clean_restart_repeats_nothing(stream: Stream) -> None:
+    await stream.write(range(100))
+    with stream.worker(TWO_AGENTS) as worker:
+        await until(lambda: stream.seen("slow"))  # the other agent is ahead
+        await stop(worker)
+    await stream.write(range(100, 110))
+    with stream.worker(TWO_AGENTS) as worker:
+        await until(lambda: {108, 109} <= set(stream.seen("slow")))
+        await stop(worker)
+    assert stream.seen("fast") == stream.seen("slow") == list(range(110))
+    assert stream.seen("count-0") == stream.seen("count-1") == list(range(1, 56))
+
+
+async def test_a_rebalance_repeats_nothing(stream: Stream) -> None:
+    await stream.write(range(20))
+    with stream.worker(HANGING, HANGS_AT="-1") as first:
+        await until(lambda: len(stream.seen("seen")) == 20)
+        with stream.worker(HANGING, HANGS_AT="-1") as second:
+            async with asyncio.timeout(90):
+                while True:
+                    (group,) = await stream.log.groups(stream.topics.prefix)
+                    if group.is_stable and len(group.members) == 2:
+                        break
+                    await asyncio.sleep(0.1)
+            await stream.write(range(20, 30))
+            await until(lambda: {28, 29} <= set(stream.seen("seen")))
+            await stop(second)
+        await stop(first)
+    assert stream.seen("seen") == list(range(30))
+
+
+@pytest.mark.parametrize("hangs_at", [0, 10])
+async def test_no_offset_is_committed_past_an_event_in_progress(stream: Stream, hangs_at: int) -> None:
+    await stream.write(range(40))
+    with stream.worker(HANGING, HANGS_AT=str(hangs_at), COMMITS="0.1"):
+        await until(lambda: len(stream.seen("seen")) == 39)
+        async with asyncio.timeout(60):
+            while await stream.committed(1) < 39:  # noqa: ASYNC110  20 events, and the markers between them
+                await asyncio.sleep(0.05)
+    # An event and its marker take two offsets, and every other event is in this partition.
+    assert await stream.committed(0) <= hangs_at
+
+
+@pytest.mark.parametrize(
+    ("page", "option", "listens"), [("", False, False), ("", True, True), (PAGE, False, True)]
+)
+async def test_a_port_is_opened_only_on_request(
+    stream: Stream, page: str, option: bool, listens: bool
+) -> None:
+    (port,) = free_ports(1)
+    await stream.write(range(1))
+    agents = f'app.conf.web_port, app.conf.web_bind = {port}, "127.0.0.1"\n{HANGING}{page}'
+    with stream.worker(agents, *["--with-web"] * option, HANGS_AT="-1") as worker:
+        await until(lambda: stream.seen("seen"))
+
+        def ports() -> list[int]:
+            connections = psutil.Process(worker.pid).net_connections()
+            return [one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN]
+
+        await until(lambda: ports() == [port] * listens)
+
+
+@pytest.fixture
+def three_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with running_cluster(tmp_path_factory.mktemp("brokers")) as cluster:
+        yield cluster.address
+
+
+async def test_a_changelog_has_the_replication_of_the_log(
+    three_brokers: str, topics: Topics, tmp_path
+) -> None:
+    async with await open_log(f"kafka://{three_brokers}") as log:
+        await log.create_topics(topics.specs(2, 1))
+        stream, name = Stream(log, topics, tmp_path), f"{topics.prefix}-counts-changelog"
+        await stream.write(range(10))
+        with stream.worker(TWO_AGENTS):
+            await until(lambda: len(stream.seen("fast")) == 10)
+        replicas = (await log.describe_topics([name]))[name].replicas
+    assert (replicas.factor, replicas.min_insync) == (3, 2)
