@@ -102,7 +102,10 @@ _RESTART: Final = (
 
 
 class JobTransition(JobEvent):
-    """A state change of a job. `ordinal` counts them from 0 until the job is purged."""
+    """A state change of a job. `ordinal` counts them from 0 until the job is purged.
+
+    Those that end an attempt have `started_at`: the `at` of its `leased`.
+    """
 
     ordinal: int
 
@@ -173,6 +176,7 @@ class Succeeded(JobTransition):
     add_tags: Tags
     terminal_at: Instant
     follow_ups: tuple[JobId, ...] = ()
+    started_at: Instant | None = None
 
 
 class RetryScheduled(JobTransition):
@@ -186,6 +190,7 @@ class RetryScheduled(JobTransition):
     error: str
     failure_detail: str | None
     add_tags: Tags
+    started_at: Instant | None = None
 
 
 class LeaseExpired(JobTransition):
@@ -203,6 +208,7 @@ class LeaseExpired(JobTransition):
     terminal_cause: str | None
     failure_detail: None = msgspec.field(default_factory=type(None))  # a plain default would not be written
     expired: int = 0
+    started_at: Instant | None = None
 
 
 class Returned(JobTransition):
@@ -215,6 +221,7 @@ class Returned(JobTransition):
     due_time: Instant
     reason: str | None = None
     wait: JobWait | None = None
+    started_at: Instant | None = None
 
 
 class DeadLettered(JobTransition):
@@ -232,6 +239,7 @@ class DeadLettered(JobTransition):
     add_tags: Tags
     terminal_at: Instant
     terminal_cause: str
+    started_at: Instant | None = None
 
 
 class Quarantined(JobTransition):
@@ -243,6 +251,7 @@ class Quarantined(JobTransition):
     worker_id: WorkerId | None = None
     terminal_at: Instant
     terminal_cause: str
+    started_at: Instant | None = None
 
 
 class Cancelled(JobTransition):
@@ -255,6 +264,7 @@ class Cancelled(JobTransition):
     worker_id: WorkerId | None = None
     terminal_at: Instant
     terminal_cause: str
+    started_at: Instant | None = None
 
 
 class Requeued(JobTransition):

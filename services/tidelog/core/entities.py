@@ -73,6 +73,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         ordinal: the ordinal of its newest transition.
         enqueue_command_id: the command that created it. If the command is repeated, it gets the same reply.
         lease: the sequence of the event that granted its current lease.
+        leased_at: when that was. None if a release before 0.4 has written the entry.
         lease_command_id: the claim that was granted this lease. If the claim is repeated, it gets the same
             jobs.
         lease_reply_to: the client that is notified when a cancellation is requested.
@@ -107,6 +108,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     member_failure: JobState | None = None
     revived_at: Sequence = Sequence(0)
     journal: Journal | None = None
+    leased_at: Instant | None = None
 
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
@@ -136,6 +138,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     def set_lease(self, event: Leased) -> None:
         """Note what the engine must know of a new lease."""
         self.lease = event.sequence
+        self.leased_at = event.at
         self.lease_command_id = event.cause_command_id
         self.lease_reply_to = event.reply_to
 

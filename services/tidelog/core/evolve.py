@@ -270,6 +270,7 @@ def _unindex_job(
         queue.remove_lease(job, owner)
         state.lease_timers.set(job.timer_key, None)
         job.lease = None
+        job.leased_at = None
         job.lease_command_id = None
         job.lease_reply_to = None
     elif before is AWAITING_PARENT:

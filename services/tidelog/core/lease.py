@@ -107,6 +107,7 @@ def expire_leases(decision: Decision, limit: int) -> None:
                 state=JobState.DEAD_LETTERED if due_time is None else JobState.SCHEDULED,
                 attempt=job.attempt,
                 worker_id=job.lease_owner,
+                started_at=job.leased_at,
                 due_time=due_time,
                 terminal_at=decision.now if due_time is None else None,
                 terminal_cause=terminal_cause,

@@ -103,6 +103,7 @@ def _event_of(
 ) -> JobTransition:
     fields: Any = decision.transition_fields(job)
     fields["actor"], fields["worker_id"], fields["attempt"] = command.actor, command.worker_id, job.attempt
+    fields["started_at"] = job.leased_at
     now = decision.now
     match row:
         case Success():
