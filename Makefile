@@ -104,6 +104,7 @@ pictures: $(READY) ## Take the pictures of the dashboard for the documentation
 schemas: $(READY) ## Generate docs/schemas, docs/reference, and the types of the synchronous client
 	@$(BIN)/python -m tidelog_events.schemas docs/schemas
 	@$(BIN)/python -m scripts.sync_client
+	@$(BIN)/python -m scripts.kafka_acls
 	@$(MAKE) reference
 
 reference: $(READY) ## Generate docs/reference from docstrings, command line, settings, schemas and SQL

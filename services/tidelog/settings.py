@@ -34,6 +34,7 @@ from pydantic_settings import (
 
 from tidelog.core.retention import Retention
 from tidelog.log.kafka.options import (
+    SESSION_SECONDS,
     Compression,
     KafkaOptions,
     KafkaReplication,
@@ -195,6 +196,12 @@ def _read_file(value: str) -> str:
     return str(Path(value).absolute())
 
 
+def _check_session_timeout(seconds: float) -> float:
+    if not 1 <= seconds <= _DAY:  # members send two heartbeats a second
+        raise ValueError("must be between 1s and 1d")
+    return seconds
+
+
 def _check_not_empty(value: str) -> str:
     if not value:
         raise ValueError("must not be empty; remove it if you do not need it")
@@ -296,6 +303,8 @@ class Settings(BaseSettings):
             one, but at least 1.
         kafka_compression: the codec of the batches that this process writes. Every client reads gzip; zstd
             makes them as small in less time.
+        kafka_session_timeout: how soon a process that has crashed loses its partitions. Brokers accept what
+            is between their `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
         monitor_access: the file that says who may use the monitor, and has its secret. Created if missing.
         monitor_anonymous: whether users of this machine may see jobs without signing in.
         monitor_sensitive: whether users with the scope `sensitive` may see payloads, outputs and failure
@@ -356,6 +365,7 @@ class Settings(BaseSettings):
     kafka_compression: Annotated[Compression, BeforeValidator(lambda value: str(value).strip().lower())] = (
         "gzip"
     )
+    kafka_session_timeout: Annotated[Duration, AfterValidator(_check_session_timeout)] = SESSION_SECONDS
     monitor_access: Annotated[str, AfterValidator(lambda value: str(Path(value).absolute()))] = (
         ".tidelog/monitor.toml"
     )
@@ -396,6 +406,7 @@ class Settings(BaseSettings):
             ),
             KafkaReplication(self.kafka_replication_factor, self.kafka_min_insync_replicas),
             self.kafka_compression,
+            self.kafka_session_timeout,
         )
 
     @property

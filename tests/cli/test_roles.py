@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -216,3 +217,16 @@ async def test_the_error_of_a_role_is_raised_once_and_not_logged() -> None:
             await role(asyncio.Event())
     gc.collect()
     assert not logged
+
+
+@pytest.mark.parametrize("command", [("engine",), ("up", "--no-monitor")])
+def test_an_engine_that_cannot_write_its_store_exits_before_it_joins(
+    command: tuple[str, ...], postgres_dsn: str, tmp_path: Path
+) -> None:
+    (tmp_path / "file").touch()
+    store = str(tmp_path / "file" / "store")
+    site = Installation(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn, partitions="1", store=store)
+    with site.start(*command) as process:
+        assert store in process.expect("TIDELOG_STORE")
+        assert process.end() == 2
+    assert "Engine started" not in "".join(process.said)

@@ -118,11 +118,7 @@ class JavaBroker(Broker):
         self._parent = ThreadPoolExecutor(1, thread_name_prefix="kafka")
         self._properties = folder / "server.properties"
         port, controller_port, secured_port = free_ports(3)
-        alone = _PROPERTIES | listeners(port, controller_port)
-        alone |= {
-            "controller.quorum.voters": f"1@127.0.0.1:{controller_port}",
-            "cluster.id": new_cluster_id(),
-        }
+        alone = single_broker(port, controller_port)
         properties = {**(of_cluster or alone), "log.dirs": str(folder / "data")}
         cluster_id = properties.pop("cluster.id")
         self.address = properties["advertised.listeners"].removeprefix("PLAINTEXT://")
@@ -255,6 +251,12 @@ class DockerBroker(Broker):
 def own_broker(folder: Path) -> Broker:
     """A broker in a container or, without Docker, in a process. Raises `NoBroker`."""
     return DockerBroker() if has_docker() else JavaBroker(folder)
+
+
+def single_broker(port: int, controller_port: int) -> dict[str, str]:
+    """The settings of a broker that is a cluster by itself."""
+    own = {"controller.quorum.voters": f"1@127.0.0.1:{controller_port}", "cluster.id": new_cluster_id()}
+    return _PROPERTIES | listeners(port, controller_port) | own
 
 
 def new_cluster_id() -> str:

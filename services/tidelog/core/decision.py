@@ -42,12 +42,14 @@ _FRAME_BYTES = 2_048
 class OutgoingReply(msgspec.Struct, frozen=True, gc=False):
     """A reply or notification, and the client to send it to. If `to` is None, the engine drops it.
 
-    `encoded` is its JSON, if that was needed to decide whether it must be split.
+    `encoded` is its JSON, if that was needed to decide whether it must be split. `command` is what it
+    answers.
     """
 
     to: ClientId | None
     answer: AnyReply
     encoded: bytes | None = None
+    command: Command | None = None
 
 
 Output: TypeAlias = Transition | OutgoingReply
@@ -158,7 +160,8 @@ class Decision:
 
     def reply(self, command: Command, result: Result, cls: type[Reply] = Reply, **fields: Any) -> None:
         """Reply to a command with a result, and with the fields that `cls` adds."""
-        self.outputs.append(OutgoingReply(command.reply_to, self._answer(command, result, cls, fields)))
+        answer = self._answer(command, result, cls, fields)
+        self.outputs.append(OutgoingReply(command.reply_to, answer, None, command))
 
     def _answer(self, command: Command, result: Result, cls: type[Reply], fields: dict[str, Any]) -> Reply:
         fields["command_id"], fields["type"], fields["result"] = command.command_id, command.TYPE, result

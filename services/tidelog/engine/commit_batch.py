@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, Final
+import logging
+import re
+from functools import cache, partial
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from tidelog.core.changelog import Change, InputPositions, position_change, take_changes
 from tidelog.core.decision import Decision, OutgoingReply
@@ -11,20 +13,72 @@ from tidelog.core.messages import encode_message, target_of
 from tidelog.core.state import PartitionState
 from tidelog.log.port import NewRecord, Record, truncate
 from tidelog.log.topics import Topics
-from tidelog_events.codec import arrays_of, encode_reply
+from tidelog_events.bounds import cut_text
+from tidelog_events.codec import arrays_of, encode_command, encode_reply
+from tidelog_events.commands import Cancel, Command
 from tidelog_events.identity import ClientId, JobId, Partition, ScheduleId, partition_of
-from tidelog_events.replies import Hello
-from tidelog_events.transitions import Enqueued, Transition
+from tidelog_events.replies import Hello, Reply, Result
+from tidelog_events.states import JobState
+from tidelog_events.transitions import Enqueued, JobEvent, Transition
 from tidelog_events.wire import encode
 
 if TYPE_CHECKING:
     from tidelog.engine.metrics import Tally
+
+logger = logging.getLogger("tidelog.engine")
+
+Headers: TypeAlias = tuple[tuple[str, bytes], ...]
+
+TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
+"""A valid header `traceparent` of W3C Trace Context."""
+
+_REFUSED: Final = frozenset(
+    {
+        Result.INVALID,
+        Result.PAYLOAD_TOO_LARGE,
+        Result.WIRE_NAME_TOO_LONG,
+        Result.UNKNOWN_PARENT,
+        Result.TOO_MANY_PARENTS,
+        Result.BATCH_NOT_OPEN,
+        Result.CHANGED,
+        Result.SCHEDULE_NOT_FOUND,
+        Result.NOT_CANCELLABLE,
+        Result.NOT_REQUEUEABLE,
+        Result.NOT_REVIVABLE,
+        Result.NOT_PAUSABLE,
+        Result.NOT_RESCHEDULABLE,
+        Result.NOT_PURGEABLE,
+        Result.NOT_SKIPPABLE,
+        Result.NOT_WAITING,
+        Result.STALE_LEASE,
+    }
+)
+"""The results that say a command had no effect, without those that say its effect was there already."""
 
 MESSAGE = ("message", b"1")
 """The header of a message between partitions. Forwarded commands in `links` do not have it."""
 
 _new_record: Final = partial(tuple.__new__, NewRecord)
 """Makes a record of a tuple with all its fields, in half the time that `NewRecord(…)` takes."""
+
+
+def _is_refusal(state: PartitionState, reply: Reply, command: Command | None) -> bool:
+    job = state.jobs.get(command.job_id) if isinstance(command, Cancel) else None
+    is_repeat = job is not None and job.state is JobState.CANCELLED
+    return reply.result in _REFUSED and not is_repeat
+
+
+@cache
+def _type_header(cls: type[Transition]) -> Headers:
+    return (("type", cls.TYPE.encode()),)
+
+
+def _event_headers(state: PartitionState, event: Transition) -> Headers:
+    headers = _type_header(type(event))
+    job = state.jobs.get(event.job_id) if isinstance(event, JobEvent) else None
+    if job is not None and job.trace_context and TRACEPARENT.fullmatch(job.trace_context):
+        return (*headers, ("traceparent", job.trace_context.encode()))
+    return headers
 
 
 class CommitBatch:
@@ -49,6 +103,8 @@ class CommitBatch:
         partitions: int,
         reply_partitions: int,
         tally: Tally | None = None,
+        *,
+        with_headers: bool = False,
     ) -> None:
         self._topics = topics
         self._transitions_topic = topics.transitions  # cached: `topics` rebuilds the name on every access
@@ -56,6 +112,7 @@ class CommitBatch:
         self._partition = partition
         self._partitions = partitions
         self._reply_partitions = reply_partitions
+        self._with_headers = with_headers
         self._records: list[NewRecord] = []
         self._arrays: dict[ClientId, list[bytes]] = {}
         self._changed: set[str] = set()
@@ -83,8 +140,13 @@ class CommitBatch:
         self.inputs += 1
         self.size += size
 
-    def add(self, decision: Decision, sender: ClientId | None = None) -> None:
-        """Add events, messages and replies of a decision. Drops replies to commands without `reply_to`.
+    def add(
+        self, decision: Decision, sender: ClientId | None = None, source: tuple[Command, Record] | None = None
+    ) -> None:
+        """Add events, messages and replies of a decision.
+
+        A command without `reply_to` gets no reply, and goes to `rejects` if it is refused. Pass such a
+        command and its record as `source`.
 
         Pass the client's id as `sender` if the command came in an array. Replies to that client are then
         grouped into arrays for the rest of the transaction, which keeps them in order.
@@ -103,6 +165,10 @@ class CommitBatch:
                     self._append(
                         self._replies_topic, partition_of(to, self._reply_partitions), to.encode(), reply
                     )
+            elif isinstance(output.answer, Reply) and _is_refusal(
+                decision.state, output.answer, output.command
+            ):
+                self._reject_refused(output.answer, output.command, source)
         for message in decision.messages:
             self._append(
                 self._topics.links,
@@ -119,7 +185,10 @@ class CommitBatch:
         if type(event) is Enqueued and event.member_of is not None:
             self._count_change(state, event.member_of)
         encoded_key, value = key.encode(), encode(event)
-        self._records.append(_new_record((self._transitions_topic, self._partition, encoded_key, value, ())))
+        headers = _event_headers(state, event) if self._with_headers else ()
+        self._records.append(
+            _new_record((self._transitions_topic, self._partition, encoded_key, value, headers))
+        )
         self.size += len(encoded_key) + len(value)
 
     def _count_change(self, state: PartitionState, key: str) -> None:
@@ -148,15 +217,35 @@ class CommitBatch:
 
         The value is truncated if the headers make the record too large.
         """
-        if self.tally is not None:
-            self.tally.rejects += 1
-        headers = (
-            ("reason", reason.encode()),
+        place = (
             ("topic", record.topic.encode()),
             ("partition", str(record.partition).encode()),
             ("offset", str(record.offset).encode()),
         )
-        self._append(*truncate(NewRecord(self._topics.rejects, 0, record.key, record.value, headers)))
+        where = f"{record.topic}[{record.partition}] offset {record.offset}"
+        self._reject(where, record.key, record.value, reason, place)
+
+    def _reject_refused(
+        self, reply: Reply, command: Command | None, source: tuple[Command, Record] | None
+    ) -> None:
+        message = getattr(reply, "message", None)
+        reason = f"{reply.result.value}: {message}" if message else reply.result.value
+        if source is not None and (command is None or command is source[0]):
+            self.reject(source[1], reason)
+        elif command is not None:  # it has waited for another partition, and its record is no longer known
+            key = next((queue.encode() for queue in command.routing_keys()), None)
+            where = f"a command of partition {self._partition}"
+            self._reject(where, key, encode_command(command), reason, ())
+
+    def _reject(
+        self, where: str, key: bytes | None, value: bytes | None, reason: str, place: Headers
+    ) -> None:
+        reason = cut_text(reason)  # it may quote the record, and must fit into a header
+        logger.warning("Rejected %s: %s", where, reason)
+        if self.tally is not None:
+            self.tally.rejects += 1
+        headers = (("reason", reason.encode()), *place)
+        self._append(*truncate(NewRecord(self._topics.rejects, 0, key, value, headers)))
 
     def records(self, state: PartitionState, positions: InputPositions) -> list[NewRecord]:
         """All records of the transaction, including the changes of the state and the input positions."""
@@ -177,7 +266,7 @@ class CommitBatch:
         partition: int,
         key: bytes | None,
         value: bytes | None,
-        headers: tuple[tuple[str, bytes], ...] = (),
+        headers: Headers = (),
     ) -> None:
         self._records.append(_new_record((topic, partition, key, value, headers)))
         self.size += len(key or b"") + len(value or b"")

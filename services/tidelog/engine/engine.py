@@ -18,7 +18,16 @@ from tidelog.engine.counters import EngineCounters
 from tidelog.engine.processor import Processor, ProcessorSettings
 from tidelog.formatting import listed
 from tidelog.inspection.origin import ForeignState, check_origins
-from tidelog.log.port import Fenced, Log, LogError, LogMoved, Member, OutcomeUnknown, TopicPartition
+from tidelog.log.port import (
+    Fenced,
+    Log,
+    LogError,
+    LogMoved,
+    LogUnavailable,
+    Member,
+    OutcomeUnknown,
+    TopicPartition,
+)
 from tidelog.log.topics import PARTITIONS_ADVICE, Topics
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
@@ -27,6 +36,9 @@ if TYPE_CHECKING:
     from tidelog.engine.metrics import EngineMetrics
 
 logger = logging.getLogger("tidelog.engine")
+
+
+_FAILURES_TO_DECLINE = 5
 
 
 class EngineError(TidelogError):
@@ -43,12 +55,14 @@ class EngineSettings:
             timeouts of a partition, so that only a real hang counts.
         first_pause, longest_pause: before a partition is taken over again after a failure. The pause
             doubles each time.
+        declined: how long it leaves a partition to other engines, after it has failed to serve it.
     """
 
     poll: float = 0.25
     stalled: float = 60.0
     first_pause: float = 0.1
     longest_pause: float = 5.0
+    declined: float = 600.0
 
 
 @dataclass(slots=True)
@@ -93,6 +107,7 @@ class Engine:
     _term_ended: asyncio.Event = field(default_factory=asyncio.Event)
     _logged: frozenset[int] | None = None
     _failures: set[str] = field(default_factory=set)
+    _declined_until: dict[int, float] = field(default_factory=dict)
     _reminder: Reminder = field(default_factory=Reminder)
 
     @property
@@ -139,8 +154,11 @@ class Engine:
         await self._check_topics()
         member = await self.log.join(self.topics.engine_group, self.topics.commands)
         try:
+            member.report_offsets(lambda: self.next_offsets)
             while not stop.is_set():
                 await self._poll(member)
+                now = time.monotonic()
+                member.decline(frozenset(one for one, until in self._declined_until.items() if until > now))
                 self._follow_assignment(member.assignment)
                 self._restart_stalled()
                 self._log_assignment(member.assignment)
@@ -221,7 +239,7 @@ class Engine:
     async def _keep_serving(self, partition: Partition) -> None:
         """Serve a partition, and take it over again after each failure."""
         backoff = Backoff(self.settings.first_pause, self.settings.longest_pause)
-        served = self._served[partition]
+        served, failures = self._served[partition], 0
         while not self._stop.is_set() and not served.stopping:
             processor = Processor(
                 self.log,
@@ -238,6 +256,7 @@ class Engine:
             served.processor = processor
             self.counters.takeovers += 1
             began = time.monotonic()
+            cause: Exception | None = None
             try:
                 await processor.serve()
             except Fenced:
@@ -247,23 +266,43 @@ class Engine:
                     logger.info("Partition %d was taken over by another engine", partition)
             except OutcomeUnknown as error:
                 self.counters.outcome_unknown += 1
+                cause = error
                 self._log_failure(partition, error)
             except (LogMoved, ForeignState):
                 raise
             except TidelogError as error:
                 self.counters.failures += 1
+                cause = error
                 self._log_failure(partition, error)
-            except Exception:
+            except Exception as error:
                 # A bug that one partition meets must not stop the others.
                 self.counters.failures += 1
+                cause = error
                 logger.exception("Partition %d failed. Taking it over again.", partition)
             else:
                 return
             finally:
                 self._term_ended.set()
+            has_served = processor.last_progress - began > self.settings.longest_pause
+            failures = 0 if has_served or cause is None or _is_outage(cause) else failures + 1
+            if failures >= _FAILURES_TO_DECLINE:
+                self._decline(partition, str(cause))
+            cause = None  # its traceback holds the jobs of the partition
             if time.monotonic() - began > self.settings.longest_pause:
                 backoff.reset()
             await backoff.pause(self._stop)
+
+    def _decline(self, partition: Partition, reason: str) -> None:
+        """Offer a partition to the other engines. This one keeps trying for as long as it is assigned."""
+        now = time.monotonic()
+        if self._declined_until.get(partition, now) <= now:
+            self._declined_until[partition] = now + self.settings.declined
+            logger.error(
+                "This engine cannot serve partition %d, and leaves it to any other engine for %.0f s: %s",
+                partition,
+                self.settings.declined,
+                reason,
+            )
 
     def _log_failure(self, partition: Partition, error: TidelogError) -> None:
         """Log an outage once a minute, not for each partition and each retry."""
@@ -285,3 +324,8 @@ class Engine:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self._served.clear()
+
+
+def _is_outage(error: Exception) -> bool:
+    """Whether the log is unavailable. Other engines would fare no better, so the partition stays."""
+    return isinstance(error, LogUnavailable | OutcomeUnknown) and not error.is_denied

@@ -6,13 +6,13 @@ import logging
 
 from msgspec.structs import replace
 
+from tidelog.clock import Reminder
 from tidelog.core.decide import decide, partition_for, receive
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state import PartitionState
-from tidelog.engine.commit_batch import MESSAGE, CommitBatch
+from tidelog.engine.commit_batch import MESSAGE, TRACEPARENT, CommitBatch
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
-from tidelog_events.bounds import cut_text
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim, Command, Enqueue
 from tidelog_events.instants import SECOND, Instant
@@ -20,6 +20,7 @@ from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_obj
 
 logger = logging.getLogger("tidelog.engine")
 
+_SHOWN_KEY_BYTES = 200
 _LONGEST_WAIT = 60 * SECOND
 """A claim that waits up to this long is parked without a commit. For a longer wait, commit the offset now.
 Otherwise retention could delete the claim first, and a takeover would report it as lost."""
@@ -36,6 +37,16 @@ def _single(record: Record, value: bytes | None, index: int | None) -> Record:
     if key and index is not None:
         key = key[:TRUNCATED_KEY_BYTES]  # it is written again for every such command of the array
     return record._replace(key=key, value=value)
+
+
+def _completed(command: Enqueue, record: Record, now: Instant) -> Enqueue:
+    """A command with what its record adds: the time of its writing, and a valid header `traceparent`."""
+    if command.expires_in is not None:
+        command = command.written_at(_written_at(record, now))
+    parent = (dict(record.headers).get("traceparent") or b"").decode("latin-1")
+    if command.trace_context is None and TRACEPARENT.fullmatch(parent):
+        command = replace(command, trace_context=parent)
+    return command
 
 
 def _written_at(record: Record, now: Instant) -> Instant:
@@ -60,6 +71,7 @@ class Intake:
         self._claims_from = claims_from
         self._state = state
         self._partitions = partitions
+        self._key_reminder = Reminder()
 
     def decide_message(self, batch: CommitBatch, record: Record, now: Instant, commands_end: int) -> None:
         """Decide a message of another partition.
@@ -71,7 +83,7 @@ class Intake:
         try:
             message = decode_message(record.value)
         except UnreadableMessage as error:
-            self._reject(batch, record, str(error))
+            batch.reject(record, str(error))
             return
         batch.add(receive(self._state, message, now, until=commands_end))
 
@@ -86,20 +98,24 @@ class Intake:
         try:
             command = parse_command(read_object(value))
         except NotACommand as error:
-            self._reject(batch, _single(record, value, index), str(error))
+            batch.reject(_single(record, value, index), str(error))
             return
-        if type(command) is Enqueue and command.expires_in is not None:
-            command = command.written_at(_written_at(record, now))
-            value = encode_command(command)  # in case it is forwarded
+        forwarded = value
+        if type(command) is Enqueue:
+            if index is None and record.key and record.key != command.target_queue.encode():
+                self._warn_of_key(record, command)
+            if command.expires_in is not None or record.headers:
+                command = _completed(command, record, now)
+                forwarded = encode_command(command)
         if not isinstance(command, Invalid):
             target = partition_for(command, self._partitions)
             if target is not None and target != self._state.partition:
                 if not isinstance(target, Invalid):
-                    self._forward(batch, _single(record, value, index), command, target)
+                    self._forward(batch, _single(record, forwarded, index), command, target)
                     return
                 command = target
         if command.reply_to is None and isinstance(command, Invalid):
-            self._reject(batch, _single(record, value, index), command.message)
+            batch.reject(_single(record, value, index), command.message)
             return
         source = 0 if record.topic == self._commands_topic else 1
         waits = False
@@ -113,25 +129,34 @@ class Intake:
         decision = decide(self._state, command, now, position)
         if waits and not decision.outputs:
             batch.parked += 1
-        batch.add(decision, None if index is None else command.reply_to)
+        if command.reply_to is None and not isinstance(command, Invalid):
+            batch.add(decision, source=(command, _single(record, value, index)))
+        else:
+            batch.add(decision, None if index is None else command.reply_to)
+
+    def _warn_of_key(self, record: Record, command: Enqueue) -> None:
+        """Once a minute, point out a job that is not in the queue that the key of its record names."""
+        if record.topic == self._commands_topic:  # a forwarded element of an array has the array's key
+            logger.log(
+                self._key_reminder.log_level,
+                "%s[%d] offset %d has the key %r, but its job is for the queue %r. The key only selects the"
+                ' partition: name the queue in "queue" or "job_id", and use it as the key.',
+                record.topic,
+                record.partition,
+                record.offset,
+                (record.key or b"")[:_SHOWN_KEY_BYTES].decode(errors="replace"),
+                command.target_queue,
+            )
 
     def _forward(self, batch: CommitBatch, record: Record, command: Command, target: int) -> None:
         """Forward a command to its partition. One that was forwarded before is rejected."""
         if record.topic != self._commands_topic:
-            self._reject(
-                batch,
+            batch.reject(
                 record,
                 f"a {command.TYPE} for partition {target} was forwarded to partition {self._state.partition}",
             )
         elif record_size(record.key, record.value) > MAX_RECORD_BYTES:
             # Other producers may write larger records than the port accepts.
-            self._reject(
-                batch, record, f"a {command.TYPE} for partition {target} is too large to be forwarded"
-            )
+            batch.reject(record, f"a {command.TYPE} for partition {target} is too large to be forwarded")
         else:
             batch.forward(record, target)
-
-    def _reject(self, batch: CommitBatch, record: Record, reason: str) -> None:
-        reason = cut_text(reason)  # it may quote the record, and must fit into a header
-        logger.warning("Rejected %s[%d] offset %d: %s", record.topic, record.partition, record.offset, reason)
-        batch.reject(record, reason)

@@ -342,7 +342,14 @@ class Processor:
 
     def _new_batch(self) -> CommitBatch:
         tally = None if self._metrics is None else self._metrics.tally()
-        return CommitBatch(self._topics, self._partition, self._partitions, self._reply_partitions, tally)
+        return CommitBatch(
+            self._topics,
+            self._partition,
+            self._partitions,
+            self._reply_partitions,
+            tally,
+            with_headers=self._log.is_shared,
+        )
 
     def _checkpoint(self, state: PartitionState, pipeline: Pipeline, now: Instant) -> bool:
         """Add the dirty jobs that are due to the next transaction. Returns whether it added any.

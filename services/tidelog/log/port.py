@@ -20,7 +20,7 @@ These rules hold for every method:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
@@ -47,7 +47,13 @@ TRUNCATED_KEY_BYTES: Final = 1_024
 
 
 class LogError(TidelogError):
-    """The log rejected a request or failed."""
+    """The log rejected a request or failed.
+
+    Attributes:
+        is_denied: whether the cause is a permission that this process lacks.
+    """
+
+    is_denied = False
 
 
 class LogNotFound(LogError):
@@ -408,13 +414,33 @@ class Member(ABC):
                 log may drop notes, so nothing may depend on them.
         """
 
+    def decline(self, partitions: frozenset[int]) -> None:  # noqa: ARG002
+        """Ask the group to give these partitions to other members, instead of those of the last call.
+
+        It may take more partitions away. If no other member can take them, they stay assigned.
+        """
+        return
+
+    def report_offsets(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:  # noqa: ARG002
+        """Show other programs how far the group is, until `close`. For roles that store their own positions.
+
+        A log that `is_shared` commits the result of `offsets` every few seconds. A failure is only logged.
+        """
+        return
+
     @abstractmethod
     async def close(self) -> None:
         """Leave the group, so that the other members get the partitions at once."""
 
 
 class Log(ABC):
-    """A connection to a log. It opens producers, writers, readers and members."""
+    """A connection to a log. It opens producers, writers, readers and members.
+
+    Attributes:
+        is_shared: whether other programs than Tidelog read it.
+    """
+
+    is_shared = False
 
     @property
     @abstractmethod

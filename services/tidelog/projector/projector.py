@@ -151,6 +151,7 @@ class Projector:
             try:
                 member = await self._log.join(self._topics.projector_group, self._topics.transitions)
                 try:
+                    member.report_offsets(lambda: self.next_offsets)
                     await self._project(member, stop)
                 finally:
                     await member.close()

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from tempfile import TemporaryFile
 
 from tidelog.engine import Engine, ProcessorSettings
+from tidelog.private import create_folder
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import Role, require_topics
-from tidelog.settings import Settings
+from tidelog.settings import Settings, SettingsError
 
 logger = logging.getLogger("tidelog.cli")
 
@@ -27,6 +30,19 @@ def tune_collector() -> None:
     gc.set_threshold(50_000, 20, 1_000)
 
 
+def _check_store(folder: Path) -> None:
+    """An engine without a store must not join the group, where it would take partitions from healthy ones."""
+    try:
+        create_folder(folder)
+        with TemporaryFile(dir=folder, buffering=0) as file:
+            file.write(b"tidelog")
+    except OSError as error:
+        raise SettingsError(
+            f"The engine cannot write to its store {folder}: {error.strerror}. Set TIDELOG_STORE to a folder"
+            " on a local disk that it may write to."
+        ) from error
+
+
 @asynccontextmanager
 async def open_engine(
     settings: Settings, *, metrics_enabled: bool, exempt_jobs: bool = False
@@ -37,8 +53,11 @@ async def open_engine(
         settings: the settings of the installation.
         metrics_enabled: whether anybody reads its metrics.
         exempt_jobs: whether to exempt jobs from garbage collection: only for processes without handlers.
-    """
 
+    Raises:
+        SettingsError: the store cannot be written.
+    """
+    await asyncio.to_thread(_check_store, Path(settings.store))
     async with open_log(settings) as log:
         await require_topics(log, settings.topics)
         logger.info("Engine started. Log: %s.", log.address)

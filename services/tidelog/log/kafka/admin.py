@@ -164,8 +164,12 @@ class KafkaAdmin:
         await self.check_partitions([TopicPartition(*tp) for tp in {record[:2] for record in records}])
         for topic in {record.topic for record in records if record.key is None}:
             if topic not in self._policies:
-                configs = await self._read_configs([topic])
-                self._policies[topic] = configs[topic][CLEANUP]
+                try:
+                    self._policies[topic] = (await self._read_configs([topic]))[topic][CLEANUP]
+                except LogError as error:
+                    if not error.is_denied:
+                        raise
+                    self._policies[topic] = ""  # the broker checks it too
             if Cleanup.COMPACT.value in self._policies[topic]:
                 raise missing_key(topic)
 

@@ -15,10 +15,14 @@ _VERSION: Final = 0
 
 
 class _Share(msgspec.Struct):
-    """The partitions that a member got, and the number of that rebalance. Of two claims, the later counts."""
+    """The partitions that a member got, and the number of that rebalance. Of two claims, the later counts.
+
+    `declined` are the partitions that it cannot serve.
+    """
 
     rebalance: int = 0
     partitions: list[int] = []
+    declined: list[int] = []
 
 
 class StickyAssignor:
@@ -27,16 +31,21 @@ class StickyAssignor:
     It has the name of Kafka's range assignor, which releases before 0.3 use. A group needs a name that all
     its members know, and aiokafka joins once for each name that it offers, so it cannot offer two. An older
     leader ignores the shares and assigns ranges; an older member reports no share.
+
+    Attributes:
+        declined: as in `Member.decline`. It takes effect at the next rebalance.
     """
 
     name = "range"
 
     def __init__(self) -> None:
         self._share = _Share()
+        self.declined: frozenset[int] = frozenset()
 
     def metadata(self, topics: Iterable[str]) -> ConsumerProtocolMemberMetadata:
         """What this member sends when it joins."""
-        return ConsumerProtocolMemberMetadata(_VERSION, list(topics), msgspec.json.encode(self._share))
+        share = msgspec.structs.replace(self._share, declined=sorted(self.declined))
+        return ConsumerProtocolMemberMetadata(_VERSION, list(topics), msgspec.json.encode(share))
 
     def assign(
         self, cluster: ClusterMetadata, members: Mapping[str, ConsumerProtocolMemberMetadata]
@@ -48,7 +57,8 @@ class StickyAssignor:
         for topic in {topic for member in members.values() for topic in member.subscription}:
             names = [name for name in oldest_first if topic in members[name].subscription]
             current = {partition: name for name in names for partition in shares[name].partitions}
-            owners = assign(len(cluster.partitions_for_topic(topic) or ()), names, current)
+            count = len(cluster.partitions_for_topic(topic) or ())
+            owners = _assign_to_able(count, {name: shares[name].declined for name in names}, current)
             for partition, name in sorted(owners.items()):
                 assigned[name].setdefault(topic, []).append(partition)
         rebalance = msgspec.json.encode(_Share(shares[oldest_first[-1]].rebalance + 1))
@@ -61,6 +71,28 @@ class StickyAssignor:
         """Remember this member's share for the next rebalance."""
         partitions = [tp.partition for tp in assignment.partitions()]
         self._share = _Share(_read(assignment.user_data).rebalance, partitions)
+
+
+def _assign_to_able(
+    count: int, declined: Mapping[str, list[int]], current: Mapping[int, str]
+) -> dict[int, str]:
+    """A member that has declined partitions keeps its others, and gets no new ones, which may fail as well.
+
+    If all members have declined some, the fault is not theirs, and they share the partitions as usual.
+    """
+    able = [name for name, partitions in declined.items() if not partitions]
+    if not able:
+        return assign(count, declined.keys(), current)
+    kept = {
+        partition: name
+        for partition, name in current.items()
+        if partition < count and declined[name] and partition not in declined[name]
+    }
+    rest = [partition for partition in range(count) if partition not in kept]
+    owners = assign(
+        len(rest), able, {index: current[one] for index, one in enumerate(rest) if one in current}
+    )
+    return kept | {rest[index]: name for index, name in owners.items()}
 
 
 def _read(user_data: bytes | None) -> _Share:

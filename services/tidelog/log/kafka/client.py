@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
@@ -42,12 +43,15 @@ from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.transaction import AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest
 
+from tidelog.log.kafka.refusals import BrokerAnswer, error_code
 from tidelog.log.kafka.tokens import CheckedConnection, NoToken
 
 _UNREACHABLE_SECONDS: Final = 0.2
 _MARKER_SECONDS: Final = 0.001
 _CANCEL_SECONDS: Final = 1.0
 _NEXT_BROKER_SECONDS: Final = 0.5
+_REFUSAL_SECONDS: Final = 3.0
+"""aiokafka repeats a refused request sooner. After an older answer, the broker has gone silent."""
 _WATCH_SECONDS: Final = 1.0
 """Longer than a fetch waits for records."""
 
@@ -81,9 +85,18 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """Add the attributes that aiokafka's client lacks."""
         self.is_closed = False
         self.has_unanswered_commit = False
+        self._refusals: dict[type[Request], tuple[int, int | None, float]] = {}
         self._connecting: dict[_Key, asyncio.Task[None]] = {}
         self._slow_brokers: set[int] = set()
         self._watching: asyncio.Task[None] | None = None
+
+    @property
+    def last_refusal(self) -> BrokerAnswer | None:
+        """The error that a broker has just answered, unless that kind of request has succeeded since."""
+        if not self._refusals:
+            return None
+        code, coordinator, at = max(self._refusals.values(), key=itemgetter(2))
+        return BrokerAnswer.of(code, coordinator) if time.monotonic() - at < _REFUSAL_SECONDS else None
 
     async def bootstrap(self) -> None:
         """Ask the bootstrap servers for the brokers. Raises `KafkaError`."""
@@ -121,6 +134,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """The broker that coordinates a group or a transactional id. Raises `KafkaError`."""
         response = await self.ask_any(FindCoordinatorRequest(coordinator_key, coordinator_type))
         if response.error_code:
+            self._refusals[FindCoordinatorRequest] = response.error_code, coordinator_type, time.monotonic()
             raise for_code(response.error_code)()
         return int(response.coordinator_id)
 
@@ -140,13 +154,18 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             raise NodeNotReadyError(f"there is no connection to broker {node_id}")
         connection = self._conns[key]
         try:
-            return await connection.send(request)
+            response = await connection.send(request)
         except BaseException as error:
             self.has_unanswered_commit |= isinstance(request, EndTxnRequest)
             if isinstance(error, TimeoutError):
                 _abort(connection, CloseReason.CONNECTION_TIMEOUT)
                 raise RequestTimedOutError from error
             raise
+        if code := error_code(request, response):
+            self._refusals[type(request)] = code, None, time.monotonic()
+        elif self._refusals:
+            self._refusals.pop(type(request), None)
+        return response
 
     async def _get_conn(self, node_id: int, *, group: int) -> AIOKafkaConnection | None:
         """The connection to a broker, or None. aiokafka has one lock for connecting to all brokers."""
@@ -305,11 +324,23 @@ _skip_empty_control_batches()
 Client: TypeAlias = AIOKafkaProducer | AIOKafkaConsumer | BrokerClient
 
 
+def last_refusal(client: Client) -> BrokerAnswer | None:
+    """`BrokerClient.last_refusal` of any client that `use_broker_client` has changed."""
+    inner: BrokerClient = _inner(client)
+    return inner.last_refusal
+
+
+def _inner(client: Client) -> AIOKafkaClient:
+    if isinstance(client, BrokerClient):
+        return client
+    # Consumers have no public name for it.
+    return client.client if isinstance(client, AIOKafkaProducer) else client._client  # noqa: SLF001
+
+
 def use_broker_client(client: Client) -> None:
     """Make a new producer or consumer use `BrokerClient`. aiokafka has no parameter for that."""
     if not isinstance(client, BrokerClient):
-        # Consumers have no public name for it.
-        inner = client.client if isinstance(client, AIOKafkaProducer) else client._client  # noqa: SLF001
+        inner = _inner(client)
         inner.__class__ = BrokerClient
         inner.add_own_state()
 

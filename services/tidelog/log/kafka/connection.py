@@ -19,9 +19,10 @@ from aiokafka.errors import (
     TransactionalIdAuthorizationFailed,
 )
 
-from tidelog.log.kafka.client import BrokerClient, Client, cancel_tasks, use_broker_client
+from tidelog.log.kafka.client import BrokerClient, Client, cancel_tasks, last_refusal, use_broker_client
 from tidelog.log.kafka.client_logs import limited_logs
-from tidelog.log.kafka.options import Compression, KafkaSecurity
+from tidelog.log.kafka.options import SESSION_SECONDS, Compression, KafkaSecurity
+from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
 
@@ -58,11 +59,12 @@ class ClientOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Bootstrap servers, security settings and compression, the same for every client of a log."""
+    """Bootstrap servers and options, the same for every client of a log."""
 
     bootstrap: str
     security: KafkaSecurity
     compression: Compression = "none"
+    session_seconds: float = SESSION_SECONDS
     _ssl_context: ssl.SSLContext | None = field(init=False, repr=False)
     _tokens: Tokens | None = field(init=False, repr=False)
 
@@ -97,17 +99,24 @@ class Connection:
             options["sasl_oauth_token_provider"] = self._tokens
         return options
 
-    def unavailable(self, action: str, error: BaseException | None = None) -> LogUnavailable:
+    def unavailable(
+        self, action: str, error: BaseException | None = None, client: Client | None = None
+    ) -> LogUnavailable:
         """The error for something that failed or took too long.
 
         Args:
             action: what was tried, such as "reading records".
             error: the cause.
+            client: the one that tried it, which may have been refused until the time was up.
         """
         if isinstance(error, ACCESS_DENIED):
-            return LogUnavailable(f"{self.address} denied access while {action}: {error}. {GRANT_ACCESS}")
+            denied = LogUnavailable(f"{self.address} denied access while {action}: {error}. {GRANT_ACCESS}")
+            denied.is_denied = True
+            return denied
         if isinstance(error, NoToken):
             return LogUnavailable(f"The token provider for {self.address} failed: {error.args[0]}.")
+        if answer := known_answer(error) or (None if client is None else last_refusal(client)):
+            return LogUnavailable(f"{self.address} refused requests while {action}. {answer}")
         reason, detail = "did not respond", ""
         if isinstance(error, KafkaConnectionError):  # its text only repeats the address
             reason = "cannot be reached, or rejected the connection,"
@@ -123,18 +132,20 @@ class Connection:
         return LogUnavailable(f"This connection to {self.address} is closed. Open a new one.")
 
     @contextmanager
-    def explain_errors(self, action: str) -> Iterator[None]:
+    def explain_errors(self, action: str, client: Client | None = None) -> Iterator[None]:
         """Raise `LogUnavailable` for errors in a block that appends nothing."""
         try:
             with limited_logs():
                 yield
         except (TimeoutError, OSError, KafkaError) as error:
-            raise self.unavailable(action, error) from error
+            raise self.unavailable(action, error, client) from error
 
     @asynccontextmanager
-    async def request(self, action: str, seconds: float | None = None) -> AsyncIterator[None]:
+    async def request(
+        self, action: str, seconds: float | None = None, client: Client | None = None
+    ) -> AsyncIterator[None]:
         """As `explain_errors`, with a timeout: by default `REQUEST_SECONDS`."""
-        with self.explain_errors(action):
+        with self.explain_errors(action, client):
             async with asyncio.timeout(seconds or REQUEST_SECONDS):
                 yield
 
@@ -146,7 +157,7 @@ class Connection:
         """
         use_broker_client(client)
         try:
-            async with self.request(action):
+            async with self.request(action, client=client):
                 await (client.bootstrap() if isinstance(client, BrokerClient) else client.start())
         except BaseException:
             await stop(client, seconds=0)

@@ -35,6 +35,8 @@ _Child = TypeVar("_Child", KafkaProducer, KafkaWriter, KafkaReader, KafkaMember)
 class KafkaLog(Log):
     """A log on a Kafka cluster, 3.7 or later. Use `open`."""
 
+    is_shared = True
+
     def __init__(self, connection: Connection, client: BrokerClient, replication: KafkaReplication) -> None:
         self._connection = connection
         self._client = client
@@ -57,7 +59,7 @@ class KafkaLog(Log):
             WrongKafkaOptions: a file of the security settings cannot be used.
         """
         options = options or KafkaOptions()
-        connection = Connection(bootstrap, options.security, options.compression)
+        connection = Connection(bootstrap, options.security, options.compression, options.session_seconds)
         client = BrokerClient(**connection.options())
         await connection.start(client, "connecting")
         return cls(connection, client, options.replication)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -13,19 +14,20 @@ from aiokafka.errors import KafkaError, OffsetMetadataTooLargeError
 
 from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
-from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, stop
-from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError
+from tidelog.log.kafka.client import last_refusal
+from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connection, logger, stop
+from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError, TopicPartition
 from tidelog.threads import LoopThread
 from tidelog_events.bounds import cut_text
 
-_SESSION_TIMEOUT_MS = 6_000
-"""How soon a crashed member loses its partitions. Brokers allow no less by default."""
 _HEARTBEAT_MS = 500
 """How soon a member learns of a rebalance."""
 _REBALANCE_TIMEOUT_MS = 10_000
 _HUNG_SECONDS = 60.0
 """After which a member leaves the group because its caller's event loop hangs."""
 _POLL_SECONDS = 1.0
+_REPORT_SECONDS = 5.0
+"""Between two commits for `report_offsets`, as often as Kafka's own consumers commit."""
 _METADATA_MS = 2_000
 """How old the group leader's metadata may be. A broker that has just started reports no topics for a moment.
 A leader that sees this assigns no partitions until it reloads the metadata."""
@@ -67,7 +69,9 @@ class KafkaMember(SignalledMember):
         self._caller = asyncio.get_running_loop()
         self._caller_ran_at = time.monotonic()
         self._client: AIOKafkaConsumer  # used only on the thread
-        self._polling: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._reporting: asyncio.Task[None] | None = None
+        self._assignor = StickyAssignor()
         self._failure: LogError | None = None
         self._assigned: frozenset[int] | None = None
         self.closed = False
@@ -101,9 +105,34 @@ class KafkaMember(SignalledMember):
         self._check_open()
         await self._thread.run(self._commit(dict(offsets), timeout, notes))
 
+    def decline(self, partitions: frozenset[int]) -> None:
+        if partitions != self._assignor.declined and not self.closed:
+            self._assignor.declined = partitions
+            self._thread.call_soon(self._client._coordinator.request_rejoin)  # noqa: SLF001  it has no public name
+
+    def report_offsets(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
+        self._reporting = asyncio.create_task(self._report(offsets))
+
+    async def _report(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
+        """Commit unchanged offsets too: Burrow takes a group that does not commit for stopped."""
+        has_warned = False
+        while True:
+            await asyncio.sleep(_REPORT_SECONDS)
+            own = {tp.partition: offset for tp, offset in offsets().items() if tp.topic == self._topic}
+            try:
+                await self.commit(own, timeout=REQUEST_SECONDS)
+            except LogError as error:
+                # Rebalances and outages pass, and the role reports them itself.
+                is_news = error.is_denied and not has_warned
+                has_warned |= is_news
+                level = logging.WARNING if is_news else logging.DEBUG
+                logger.log(level, "Kafka's tools cannot show the lag of this group. Jobs continue. %s", error)
+
     async def close(self) -> None:
         if not self.closed:
             self.closed = True
+            if self._reporting is not None:
+                self._reporting.cancel()
             try:
                 await self._thread.run(self._leave())
             finally:
@@ -128,8 +157,8 @@ class KafkaMember(SignalledMember):
             **self._connection.options(),
             group_id=self._group,
             client_id=f"tidelog-{process_name()}",  # the prefix of the member id
-            partition_assignment_strategy=[StickyAssignor()],
-            session_timeout_ms=_SESSION_TIMEOUT_MS,
+            partition_assignment_strategy=[self._assignor],
+            session_timeout_ms=round(self._connection.session_seconds * 1_000),
             heartbeat_interval_ms=_HEARTBEAT_MS,
             rebalance_timeout_ms=_REBALANCE_TIMEOUT_MS,
             metadata_max_age_ms=_METADATA_MS,
@@ -141,18 +170,31 @@ class KafkaMember(SignalledMember):
         await self._connection.start(client, f"joining the group {self._group!r}")
         self._client = client
         client.subscribe([self._topic], listener=_Listener(self))
-        self._polling = asyncio.create_task(self._poll())
+        self._tasks = [asyncio.create_task(self._poll()), asyncio.create_task(self._watch_refusals())]
 
     async def _poll(self) -> None:
         """Poll while the caller's loop runs. It returns no records, but raises the consumer's errors."""
+        action = f"joining the group {self._group!r}"
         while True:
             self._call(self._set_caller_ran)
             if time.monotonic() - self._caller_ran_at < 2 * _POLL_SECONDS:
                 try:
                     await self._client.getmany(timeout_ms=0)
                 except Exception as error:  # noqa: BLE001  the member must continue to poll to stay in the group
-                    self._failure = self._connection.unavailable(f"joining the group {self._group!r}", error)
+                    self._failure = self._connection.unavailable(action, error, self._client)
             await asyncio.sleep(_POLL_SECONDS)
+
+    async def _watch_refusals(self) -> None:
+        """Report a refusal that lasts. aiokafka would try forever, and block the poll meanwhile."""
+        accepted_at = time.monotonic()
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            if last_refusal(self._client) is None:
+                accepted_at = time.monotonic()
+            elif time.monotonic() - accepted_at > REQUEST_SECONDS:
+                action = f"joining the group {self._group!r}"
+                self._failure = self._connection.unavailable(action, client=self._client)
+                accepted_at = time.monotonic()
 
     def assign(self, assigned: Collection[aiokafka.TopicPartition]) -> None:
         """Called by the listener with the new assignment."""
@@ -182,10 +224,11 @@ class KafkaMember(SignalledMember):
                     await self._client.commit({tp: (offset, "") for tp, (offset, _) in mine.items()})
 
     async def _leave(self) -> None:
-        if self._polling is None:  # it never connected
+        if not self._tasks:  # it never connected
             return
-        self._polling.cancel()
-        await asyncio.wait([self._polling])
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
         await stop(self._client)
 
     def _tp(self, partition: int) -> aiokafka.TopicPartition:

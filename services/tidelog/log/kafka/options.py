@@ -12,6 +12,9 @@ from tidelog.log.port import LogError
 DEFAULT_REPLICATION = 3
 """The default replication factor. Two brokers may fail without loss, and one without interruption."""
 
+SESSION_SECONDS = 6.0
+"""How soon a crashed member of a group loses its partitions. Brokers allow no less by default."""
+
 Protocol = Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]
 Mechanism = Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"]
 Compression = Literal["gzip", "snappy", "lz4", "zstd", "none"]
@@ -125,3 +128,4 @@ class KafkaOptions:
     security: KafkaSecurity = field(default_factory=KafkaSecurity)
     replication: KafkaReplication = field(default_factory=KafkaReplication)
     compression: Compression = "gzip"
+    session_seconds: float = SESSION_SECONDS

@@ -24,8 +24,10 @@ from aiokafka.structs import RecordMetadata
 
 from tidelog.log.adapter import check_sizes
 from tidelog.log.kafka.admin import KafkaAdmin
+from tidelog.log.kafka.client import last_refusal
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
 from tidelog.log.kafka.options import Compression
+from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.topic_configs import MAX_MESSAGE_BYTES
 from tidelog.log.port import Fenced, LogError, NewRecord, OutcomeUnknown, Producer, RecordTooLarge
 
@@ -94,7 +96,7 @@ class KafkaProducer(Producer):
                 raise append_error(self._connection.address, "a producer", error) from error
             raise OutcomeUnknown(
                 f"{self._connection.address} did not confirm {len(records)} records within {timeout:g} s."
-                " They may have been written."
+                f" They may have been written. {last_refusal(client) or ''}".rstrip()
             ) from error
 
     async def close(self) -> None:
@@ -221,8 +223,11 @@ def append_error(address: str, client: str, error: KafkaError) -> LogError:
                 f" topics to {MAX_MESSAGE_BYTES} or more."
             )
         case _ if isinstance(error, ACCESS_DENIED):
-            return OutcomeUnknown(f"{address} denied access to {client}: {error}. {GRANT_ACCESS}")
+            denied = OutcomeUnknown(f"{address} denied access to {client}: {error}. {GRANT_ACCESS}")
+            denied.is_denied = True
+            return denied
         case _:
             return OutcomeUnknown(
                 f"{address} did not confirm records from {client}: {error}. They may be written."
+                f" {known_answer(error) or ''}".rstrip()
             )

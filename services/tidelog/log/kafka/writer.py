@@ -12,7 +12,7 @@ from aiokafka.errors import InvalidProducerEpoch, KafkaError, ProducerFenced
 
 from tidelog.log.adapter import check_sizes
 from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.client import retrieve_errors
+from tidelog.log.kafka.client import last_refusal, retrieve_errors
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, logger, stop
 from tidelog.log.kafka.producer import MAX_BATCH_BYTES, MAX_REQUEST_BYTES, append_error, confirm, send
 from tidelog.log.port import Fenced, LogError, NewRecord, OutcomeUnknown, Writer
@@ -92,10 +92,12 @@ class KafkaWriter(Writer):
             async with asyncio.timeout_at(deadline):
                 await self._run_transaction(records)
         except TimeoutError:
+            answer = last_refusal(self._client)
+            what = "did not respond to" if answer is None else "did not confirm the records of"
             raise self._fail(
                 OutcomeUnknown(
-                    f"{self._connection.address} did not respond to {self._name} within {timeout:g} s. The"
-                    " transaction may have been committed."
+                    f"{self._connection.address} {what} {self._name} within {timeout:g} s. The"
+                    f" transaction may have been committed. {answer or ''}".rstrip()
                 )
             ) from None
         except OutcomeUnknown as unknown:

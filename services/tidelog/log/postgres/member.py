@@ -30,6 +30,7 @@ INSERT INTO tidelog_log.groups (name, topic_id) VALUES ($1, $2)
 ON CONFLICT (name, topic_id) DO UPDATE SET name = excluded.name RETURNING id
 """
 _HEARTBEAT: Final = "SELECT * FROM tidelog_log.renew_member($1, $2, $3)"
+_LIVING: Final = "SELECT * FROM tidelog_log.living_members($1)"
 _COMMITTED: Final = "SELECT next_offset FROM tidelog_log.committed_offsets($1) WHERE partition = $2"
 _COMMIT: Final = "SELECT tidelog_log.commit_offsets($1, $2, $3, $4, $5)"
 
@@ -52,6 +53,7 @@ class PostgresMember(SignalledMember):
         self._wake = asyncio.Event()
         self._beating: asyncio.Task[None] | None = None
         self._is_closed = False
+        self._has_declined = False
 
     @classmethod
     async def join(cls, session: Session, group: str, topic: Topic) -> PostgresMember:
@@ -87,6 +89,12 @@ class PostgresMember(SignalledMember):
                 timeout=timeout,
             )
 
+    def decline(self, partitions: frozenset[int]) -> None:
+        """Give up all partitions while there are other members: the rows cannot name single ones."""
+        if bool(partitions) != self._has_declined:
+            self._has_declined = bool(partitions)
+            self._wake.set()
+
     async def close(self) -> None:
         if self._is_closed:
             return
@@ -119,28 +127,31 @@ class PostgresMember(SignalledMember):
 
     async def _beat(self) -> None:
         """Send a heartbeat. If the assignment does not fit the living members, change it."""
-        rows = await self._session.fetch(_HEARTBEAT, self._group_id, self.id, MEMBER_SECONDS)
+        rows = await self._session.fetch(_LIVING, self._group_id) if self._has_declined else []
+        if not rows or any(row["member"] == self.id for row in rows):
+            rows = await self._session.fetch(_HEARTBEAT, self._group_id, self.id, MEMBER_SECONDS)
         shares = {row["member"]: row["partitions"] for row in rows}
-        if _needs_change(self._partitions, shares):
+        if self._must_leave(shares) or _needs_change(self._partitions, shares):
             shares = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
         self._assigned = frozenset(shares.get(self.id, ()))
         self._refresh()
         self._signal.set()
 
     async def _assign(self, connection: Connection) -> dict[str, list[int]]:
-        """Assign the partitions to the living members, without this one if it is closed."""
+        """Assign the partitions to the living members, without this one if it has to leave."""
         async with transaction(connection):
             await connection.execute(
                 "SELECT FROM tidelog_log.groups WHERE id = $1 FOR UPDATE", self._group_id
             )
-            if self._is_closed:
+            rows = await connection.fetch(_LIVING, self._group_id)
+            shares = {row["member"]: row["partitions"] for row in rows}
+            if self._is_closed or self._must_leave(shares):
+                shares.pop(self.id, None)
                 await connection.execute(
                     "DELETE FROM tidelog_log.members WHERE group_id = $1 AND member = $2",
                     self._group_id,
                     self.id,
                 )
-            rows = await connection.fetch("SELECT * FROM tidelog_log.living_members($1)", self._group_id)
-            shares = {row["member"]: row["partitions"] for row in rows}
             if _needs_change(self._partitions, shares):
                 owners = _owners(self._partitions, shares)
                 shares = {member: [p for p, owner in owners.items() if owner == member] for member in shares}
@@ -150,6 +161,9 @@ class PostgresMember(SignalledMember):
                 )
         self._session.notify([group_channel(self._group_id)])
         return shares
+
+    def _must_leave(self, shares: Mapping[str, list[int]]) -> bool:
+        return self._has_declined and self.id in shares and len(shares) > 1
 
     def _share(self) -> frozenset[int]:
         self._check_open()

@@ -1,0 +1,302 @@
+"""Every role and command works with exactly the ACLs of `deploy/kafka-acls.sh`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import asyncpg
+import confluent_kafka.admin
+import orjson
+import pytest
+import typer.main
+from scripts import kafka_acls
+from tests.cli.running import SECONDS, Installation, wait_until
+from tests.providers.kafka_authorizer import Authorizer, running_authorizer
+from tests.providers.kafka_broker import free_ports
+
+from tidelog.cli.commands import app
+from tidelog.log.address import open_log
+from tidelog.log.port import TopicPartition
+from tidelog.settings import Settings
+
+PREFIX = "shop"
+SHOP = """\
+from tidelog import App, ObserverContext, Retry
+
+app = App()
+
+
+@app.job("greet", queue="mail")
+async def greet(name: str) -> str:
+    return f"hello {name}"
+
+
+@app.observer("watch", states=["Succeeded"], start="beginning", retry=Retry(max_attempts=1))
+async def watch(ctx: ObserverContext) -> None:
+    if (await ctx.job()).payload_value == {"name": "refused"}:
+        with open("refused.txt", "a") as file:
+            print(ctx.transition.job_id, file=file)
+        raise ValueError("refused")
+
+
+app.schedule("mail/new-year", "0 0 1 1 *", "greet", {"name": "all"})
+"""
+APPLICATION = """\
+import asyncio
+from shop import app, greet
+
+async def main():
+    async with app.client() as client:
+        await client.enqueue_many([greet.job(name="a"), greet.job(name="b")], atomic=True)
+
+asyncio.run(main())
+"""
+OPERATORS = """\
+enqueue greet --queue idle --key one
+enqueue greet --queue idle --key two --parent mail/first
+jobs
+job mail/first
+history mail/first
+steps mail/first
+why mail/first
+why idle/one
+reschedule idle/one --delay 60
+signal-job idle/one go
+signal go --queue idle
+cancel idle/one
+requeue idle/one
+rerun idle/one
+revive idle/one
+skip idle/one
+purge idle/one
+batch idle/two
+workflow none
+queues
+pause idle
+resume idle
+limit idle 3
+rate idle 3/s
+fair idle on
+what-if --queue mail --limit 1
+schedules
+schedule mail/new-year
+trigger mail/new-year
+pause-schedule mail/new-year
+resume-schedule mail/new-year
+unschedule mail/new-year
+doctor
+workers
+stats
+outbox
+observers
+observers redrive watch
+"""
+"""Commands that the role `operator` runs. An engine may refuse them; the broker must not."""
+ELSEWHERE = {"engine", "worker", "projector", "observe", "monitor", "up", "check"}
+ELSEWHERE |= {"init", "retention", "rebuild", "move-log", "mcp"}
+WITHOUT_ACLS = {"demo", "replay", "erase", "rewrap"}
+"""The demonstration has topics of its own, and the others do not use the log."""
+
+
+def test_script_and_manual_are_up_to_date() -> None:
+    assert kafka_acls.SCRIPT.read_text(encoding="utf-8") == kafka_acls.script(), "run `make schemas`"
+    assert kafka_acls.MANUAL.read_text(encoding="utf-8") == kafka_acls.manual(), "run `make schemas`"
+
+
+def test_no_command_is_left_out() -> None:
+    tested = {line.split()[0] for line in OPERATORS.splitlines()} | ELSEWHERE
+    assert tested | WITHOUT_ACLS == set(typer.main.get_command(app).commands)
+
+
+@pytest.mark.parametrize("arguments", [[], ["engine", "User:ann"], ["cook", "User:ann", "--force"]])
+def test_the_script_names_the_roles(arguments: list[str]) -> None:
+    done = subprocess.run([kafka_acls.SCRIPT, *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 2
+    assert "client|engine|projector" in done.stderr
+
+
+@pytest.fixture(scope="module")
+def authorizer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:
+    """A broker with a user for each role."""
+    with running_authorizer(
+        tmp_path_factory.mktemp("acls"), [*kafka_acls.ROLES, "earlier", "member"]
+    ) as broker:
+        yield broker
+
+
+@pytest.fixture(scope="module")
+def granted(authorizer: Authorizer) -> Authorizer:
+    """The same, after the script has run for each role."""
+
+    def apply(role: str) -> None:
+        subprocess.run(
+            [kafka_acls.SCRIPT, role, f"User:{role}", "--bootstrap-server", authorizer.address],
+            env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": PREFIX},
+            stdout=subprocess.DEVNULL,
+            check=True,
+        )
+
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(apply, kafka_acls.ROLES))
+    return authorizer
+
+
+def produce_without_keys(address: str, prefix: str, job_id: str) -> None:
+    """Write a command and a record that is none to both partitions, so one command has to be forwarded."""
+    producer = confluent_kafka.Producer({"bootstrap.servers": address})
+    for partition in range(2):
+        command = {"type": "enqueue", "job_id": f"{job_id}-{partition}", "wire_name": "greet"}
+        for value in (b"no command", orjson.dumps(command | {"payload": {"name": "ann"}})):
+            producer.produce(f"{prefix}.commands", value, partition=partition)
+    assert producer.flush(SECONDS) == 0
+
+
+def has_succeeded(operator: Installation, job_id: str) -> bool:
+    return '"Succeeded"' in operator.run("job", job_id, "--json").stdout
+
+
+def succeed(installation: Installation, *arguments: str) -> None:
+    done = installation.run(*arguments)
+    assert done.exit_code == 0, done.output
+
+
+async def enqueue_in_sql(dsn: str) -> str:
+    connection = await asyncpg.connect(dsn)
+    try:
+        return await connection.fetchval(
+            """SELECT tidelog.enqueue('greet', '{"name": "sql"}', queue => 'mail')"""
+        )
+    finally:
+        await connection.close()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path) -> None:
+    (tmp_path / "shop.py").write_text(SHOP, encoding="utf-8")
+    site = Installation(tmp_path).having(postgres=postgres_dsn, prefix=PREFIX, partitions="2")
+    roles = {role: site.having(**granted.login(role)) for role in kafka_acls.ROLES}
+    operator, before = roles["operator"], granted.denials()
+
+    # The installation begins in Postgres, so that it has events and an observer's offsets to move.
+    old = site.having(log=postgres_dsn)
+    with old.start("up", "shop:app", "--no-monitor") as up:
+        up.expect("Tidelog is up")
+        old.enqueue("greet", "mail/first", {"name": "ann"})
+        old.ended("mail/first")
+        up.stop()
+    with roles["move"].start("move-log", f"kafka://{granted.sasl_address}", "--quiet-seconds", "1") as move:
+        move.expect("Now set TIDELOG_LOG", 120)
+        assert move.end() == 0
+    rejects = f"{PREFIX}.rejects"
+    admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": granted.address})
+    admin.delete_topics([rejects])[rejects].result(SECONDS)
+    wait_until(lambda: rejects not in admin.list_topics(timeout=SECONDS).topics)
+    succeed(roles["admin"].having(log_retention="60d"), "init")
+
+    (port,) = free_ports(1)
+    with ExitStack() as stack:
+        engine, projector, worker, observer, monitor = (
+            stack.enter_context(roles[role].start(*arguments))
+            for role, *arguments in (
+                ("engine", "engine"),
+                ("projector", "projector"),
+                ("client", "worker", "shop:app"),
+                ("observer", "observe", "shop:app"),
+                ("operator", "monitor", "--port", str(port)),
+            )
+        )
+        engine.expect("Serving partitions", 90)
+        produce_without_keys(granted.address, PREFIX, "mail/keyless")
+        environment = {**os.environ, **roles["client"].variables}
+        subprocess.run([sys.executable, "-c", APPLICATION], cwd=tmp_path, env=environment, check=True)
+        roles["client"].enqueue("greet", "mail/refused", {"name": "refused"})
+        for job_id in ("mail/keyless-0", "mail/keyless-1", asyncio.run(enqueue_in_sql(postgres_dsn))):
+            wait_until(lambda job_id=job_id: has_succeeded(operator, job_id))
+        wait_until(lambda: operator.json("observers")["observers"][0]["dead_letters"])
+
+        for line in OPERATORS.splitlines():
+            done = operator.run(*line.split())
+            assert done.exit_code in {0, 1}, (line, done.output)
+        wait_until(lambda: (tmp_path / "refused.txt").read_text().count("\n") == 2)
+        for path in ("", "jobs/mail/first", "queues/mail", "observers", "workers", "health"):
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=SECONDS) as response:
+                assert response.status == 200
+        for arguments in (("check", "shop:app"), ("mcp",)):
+            with operator.start(*arguments) as process:
+                assert process.end() in {0, 1}, process.said
+        succeed(roles["admin"], "retention", "90d")
+        succeed(roles["projector"], "rebuild")
+        observer.stop()
+        succeed(operator, "observers", "seek", "watch", "beginning")
+        succeed(operator, "observers", "forget", "watch")
+        for process in (monitor, worker, projector, engine):
+            process.stop()
+    assert granted.denials() == before
+
+
+@pytest.mark.long
+def test_an_engine_with_the_acls_of_0_3_takes_records_without_keys(
+    authorizer: Authorizer, postgres_dsn: str, tmp_path
+) -> None:
+    def topics(names: str) -> list[str]:
+        return [f"--topic=old.{name}" for name in names.split()]
+
+    prefixed = "--resource-pattern-type=prefixed"
+    for options in (
+        ["--operation=Describe", prefixed, "--topic=old."],
+        ["--operation=Read", "--group=old-engine", *topics("commands links transitions state")],
+        ["--operation=Write", *topics("transitions state replies links rejects")],
+        ["--operation=Write", prefixed, "--transactional-id=old-engine-"],
+        ["--operation=DescribeConfigs", *topics("replies")],
+    ):
+        authorizer.allow("earlier", *options)
+    site = Installation(tmp_path).having(
+        log=f"kafka://{authorizer.address}", postgres=postgres_dsn, prefix="old", partitions="2"
+    )
+    succeed(site, "init")
+    with site.having(**authorizer.login("earlier")).start("engine") as engine, site.start("projector"):
+        engine.expect("Serving partitions", 90)
+        produce_without_keys(authorizer.address, "old", "mail/keyless")
+        for job_id in ("mail/keyless-0", "mail/keyless-1"):
+            wait_until(lambda job_id=job_id: site.run("job", job_id).exit_code == 0)
+        engine.stop()
+    assert not [line for line in engine.said if "denied" in line]
+
+
+@pytest.mark.long
+def test_a_user_who_may_only_join_the_group(
+    authorizer: Authorizer, postgres_dsn: str, tmp_path, caplog
+) -> None:
+    authorizer.allow("member", "--operation=Describe", "--resource-pattern-type=prefixed", "--topic=few.")
+    authorizer.allow("member", "--operation=Read", "--group=few-engine")
+    site = Installation(tmp_path).having(
+        log=f"kafka://{authorizer.address}", postgres=postgres_dsn, prefix="few", partitions="1"
+    )
+    settings = Settings(**authorizer.login("member"))
+
+    async def report_three_times() -> None:
+        calls = asyncio.Semaphore(0)
+
+        def offsets() -> dict[TopicPartition, int]:
+            calls.release()
+            return {TopicPartition("few.commands", 0): 0}
+
+        async with await open_log(settings.log, kafka=settings.kafka) as log, asyncio.timeout(2 * SECONDS):
+            (await log.join("few-engine", "few.commands")).report_offsets(offsets)
+            for _ in range(4):
+                await calls.acquire()
+
+    with site.start("init") as init:
+        assert init.end() == 0
+    asyncio.run(report_three_times())
+    assert caplog.text.count("cannot show the lag") == 1
+    with site.having(**authorizer.login("member")).start("engine") as engine:
+        assert "denied access" in engine.expect("cannot serve partition 0")

@@ -1,0 +1,94 @@
+"""If a broker refuses a request again and again, the error has its answer and the setting."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+from tests.providers.kafka_broker import JavaBroker, free_ports, single_broker
+from tests.providers.kafka_cluster import Cluster, running_cluster
+
+from tidelog.log.address import open_log
+from tidelog.log.port import LogError, LogUnavailable, Member, NewRecord
+from tidelog.log.topics import Topics
+from tidelog.settings import Settings, SettingsError
+
+
+@pytest.fixture(scope="module")
+def with_defaults(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A single broker that wants three replicas of its internal topics, as Kafka does by default."""
+    properties = single_broker(*free_ports(2))
+    for name in ("offsets.topic", "transaction.state.log"):
+        del properties[f"{name}.replication.factor"]
+    broker = JavaBroker(tmp_path_factory.mktemp("defaults"), properties)
+    try:
+        broker.start()
+        yield f"kafka://{broker.address}"
+    finally:
+        broker.stop()
+
+
+async def until_assigned(member: Member) -> None:
+    async with asyncio.timeout(60):
+        while not member.assignment:
+            await member.changed(timeout=0.1)
+
+
+@pytest.mark.long
+async def test_no_transaction_coordinator(with_defaults: str) -> None:
+    async with await open_log(with_defaults) as log:
+        with pytest.raises(
+            LogUnavailable, match=r"NOT_AVAILABLE.*transaction\.state\.log\.replication\.factor"
+        ):
+            await log.writer("engine")
+
+
+@pytest.mark.long
+async def test_no_group_coordinator(with_defaults: str, topics: Topics) -> None:
+    async with await open_log(with_defaults) as log:
+        await log.create_topics(topics.specs(1, 1))
+        with pytest.raises(LogUnavailable, match=r"NOT_AVAILABLE.*offsets\.topic\.replication\.factor"):
+            await until_assigned(await log.join("engine", topics.commands))
+
+
+@pytest.mark.parametrize(("timeout", "is_accepted"), [("2s", False), ("45s", True)])
+async def test_the_session_timeout(
+    kafka_address: str, topics: Topics, timeout: str, is_accepted: bool
+) -> None:
+    settings = Settings(log=f"kafka://{kafka_address}", kafka_session_timeout=timeout)
+    async with await open_log(settings.log, kafka=settings.kafka) as log:
+        await log.create_topics(topics.specs(1, 1)[:1])
+        member = await log.join(topics.engine_group, topics.commands)
+        if is_accepted:
+            await until_assigned(member)
+        else:
+            with pytest.raises(
+                LogUnavailable, match=r"INVALID_SESSION_TIMEOUT.*TIDELOG_KAFKA_SESSION_TIMEOUT"
+            ):
+                await until_assigned(member)
+
+
+@pytest.mark.parametrize("timeout", ["0s", "30d", "soon"])
+def test_a_wrong_session_timeout(timeout: str) -> None:
+    with pytest.raises(SettingsError, match=r"(?i)kafka_session_timeout"):
+        Settings(log="kafka://127.0.0.1:1", kafka_session_timeout=timeout)
+
+
+@pytest.fixture
+def three_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running_cluster(tmp_path_factory.mktemp("brokers")) as cluster:
+        yield cluster
+
+
+@pytest.mark.long
+async def test_too_few_replicas(three_brokers: Cluster, topics: Topics) -> None:
+    settings = Settings(log=f"kafka://{three_brokers.address}", kafka_min_insync_replicas=3)
+    async with await open_log(settings.log, kafka=settings.kafka) as log:
+        await log.create_topics(topics.specs(1, 1)[:1])
+        await (await log.writer("first")).close()  # its internal topic needs all brokers
+        await asyncio.to_thread(three_brokers.brokers[2].shut_down)
+        await three_brokers.until_replaced(2)
+        for appender in (await log.producer(), await log.writer("engine")):
+            with pytest.raises(LogError, match=r"NOT_ENOUGH_REPLICAS.*min\.insync\.replicas"):
+                await appender.append([NewRecord(topics.commands, 0, b"key", b"value")], timeout=5)
