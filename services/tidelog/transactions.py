@@ -65,10 +65,13 @@ class _DjangoTransaction:
         self._is_committed = not self._blocks
         if self._blocks:
             self._connection.on_commit(self._on_commit)
+            if self._blocks[0] is self._connection.atomic_blocks[0]:  # a `TestCase` counts them by position
+                # It goes first, since Django skips all callbacks after one that raises.
+                self._connection.run_on_commit.insert(0, self._connection.run_on_commit.pop())
 
     @property
     def state(self) -> TransactionState:
-        callbacks = [callback for _, callback, _ in self._connection.run_on_commit]
+        callbacks = [] if self._is_committed else [each for _, each, _ in self._connection.run_on_commit]
         if self._is_committed:
             return TransactionState.COMMITTED
         if self._on_commit not in callbacks or self._connection.needs_rollback:

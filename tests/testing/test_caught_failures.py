@@ -13,7 +13,10 @@ import anyio
 import asyncpg
 import httpx
 import pytest
+from django.core.exceptions import ValidationError as Invalid
 from pydantic import BaseModel, ValidationError
+from sqlalchemy import NullPool, create_engine
+from sqlalchemy.exc import IntegrityError
 from tests.testing.test_steps import JOB, recorded, started
 
 from tidelog import App, GiveUp, JobContext, Snooze, TryAgain
@@ -129,8 +132,8 @@ def snoozed(_error):
     raise Snooze(delay=10)
 
 
-def delayed(_error):
-    raise TryAgain(delay=10)
+def delayed(error):
+    raise TryAgain(delay=10) from error
 
 
 @pytest.mark.parametrize("ending", [again, translated, snoozed, delayed, None])
@@ -172,17 +175,18 @@ async def test_a_failure_in_a_task_group_is_tried_again_with_the_steps_that_it_h
         assert (h.job(JOB).output_value, h.job(JOB).attempt) == (["card", "card"], 2)
 
 
-@pytest.mark.parametrize("accident", ["step", "snoozing step", "call", "lookup"])
+@pytest.mark.parametrize("accident", ["step", "snoozing step", "call", "delaying call", "lookup"])
 async def test_an_accident_in_the_fallback_does_not_bring_the_step_back(accident: str) -> None:
     card = Card()
-    wallet = Card(error=lambda: Snooze(delay=1) if accident == "snoozing step" else ConnectionError())
+    errors = {"snoozing step": Snooze(delay=1), "delaying call": TryAgain(delay=1)}
+    wallet = Card(error=lambda: errors.get(accident, ConnectionError()))
 
     async def handler(ctx: JobContext) -> str:
         try:
             return await ctx.step("card", card.charge)
         except Declined:
             await ctx.step("wallet", wallet.charge if accident.endswith("step") else str)
-            if accident == "call":
+            if accident.endswith("call"):
                 wallet.charge()
             return {2: "wallet"}[ctx.attempt]
 
@@ -216,6 +220,53 @@ async def test_a_loop_that_retries_a_step_goes_the_same_way(failures: int, pause
         assert pause or [name for name in await names(h) if "#" in name] == ["failed#1:card"]
 
 
+@pytest.mark.parametrize("shape", ["plain", "at once", "clean-up", "collected"])
+async def test_an_outage_costs_a_fan_out_one_attempt(shape: str) -> None:
+    async def handler(ctx: JobContext) -> int:
+        slots = asyncio.Semaphore(12 if shape == "clean-up" else 4)
+
+        async def send(number: int) -> int:
+            if shape != "at once":
+                await asyncio.sleep(1)
+            if ctx.attempt == 1:
+                raise ConnectionError
+            return number
+
+        async def branch(number: int) -> int:
+            async with slots:
+                return await ctx.step(f"send-{number}", send, number)
+
+        try:
+            results = await asyncio.gather(*map(branch, range(12)), return_exceptions=shape == "collected")
+        finally:
+            if shape == "clean-up":
+                await ctx.step("unlock", asyncio.sleep, 1)
+        return sum(again(each) if isinstance(each, Exception) else each for each in results)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, h.job(JOB).attempt) == (66, 2)
+
+
+async def test_a_fallback_for_one_of_several_results_stays(caplog) -> None:
+    card = Card()
+
+    async def handler(ctx: JobContext) -> str:
+        calls = ctx.step("card", card.charge), ctx.step("stock", int)
+        paid, _ = await asyncio.gather(*calls, return_exceptions=True)
+        if isinstance(paid, Declined):
+            (paid,) = await asyncio.gather(ctx.step("wallet", str, "wallet"))
+        if ctx.attempt < 4:
+            raise Snooze(delay=1)
+        return paid
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, card.calls) == ("wallet", 1)
+    (warning,) = caplog.messages
+    assert "its step 'card' will not" in warning
+
+
 class Order(BaseModel):
     count: int
 
@@ -230,6 +281,12 @@ def conflict():
         raise asyncpg.PostgresError.new({"C": "23505", "M": "duplicate key", "n": "orders_pkey"})
     except asyncpg.PostgresError as error:
         raise LookupError("taken") from error
+
+
+def bad_statement():
+    with create_engine("sqlite://", hide_parameters=True, poolclass=NullPool).connect() as connection:
+        connection.exec_driver_sql("CREATE TABLE users (name NOT NULL, pin)")
+        connection.exec_driver_sql("INSERT INTO users VALUES (?, ?)", (None, "hunter2"))
 
 
 def local_class():
@@ -252,6 +309,9 @@ def local_class():
         (lambda: Order(count="x"), ValidationError, lambda e: [(x["type"], x["loc"]) for x in e.errors()]),
         (lambda: json.loads("{"), json.JSONDecodeError, lambda e: (e.pos, e.msg, str(e))),
         (b"\xff".decode, UnicodeDecodeError, lambda e: (e.start, e.reason, str(e))),
+        (not_found, httpx.HTTPError, lambda e: (isinstance(e.response, httpx.Response), e.response.is_error)),
+        (lambda: again(Invalid({"mail": ["bad"]})), Invalid, lambda e: e.message_dict),
+        (bad_statement, IntegrityError, lambda e: (type(e.orig), e.code, str(e))),
         (local_class, KeyError, lambda e: (type(e).__name__, e.args)),
         (lambda: again(TryAgain("busy", delay=5)), TryAgain, lambda e: e.due(0)),
     ],
@@ -273,7 +333,13 @@ async def test_the_exception_comes_back_with_what_handlers_read(fail, caught, re
 
 
 @pytest.mark.parametrize(
-    ("read", "part"), [(lambda e: e.client.name, "client.name"), (lambda e: f"{e.token}", "token")]
+    ("read", "part"),
+    [
+        (lambda e: e.client.name, "error.client.name"),
+        (lambda e: f"{e.token}", "error.token"),
+        (lambda e: f"{e.args[0]}", "error.args[0]"),
+        (lambda e: f"{e}" and "no way" in str(e) and "hunter" in str(e), "str(error)"),
+    ],
 )
 async def test_a_part_that_could_not_be_recorded_is_refused_by_name(read, part: str) -> None:
     def fail() -> None:
@@ -291,7 +357,7 @@ async def test_a_part_that_could_not_be_recorded_is_refused_by_name(read, part: 
 
     async with await started(handler) as h:
         await h.run_until_idle()
-        assert f"InvalidStep: The handler uses error.{part} of the step 'call'" in h.job(JOB).terminal_cause
+        assert f"InvalidStep: The handler uses {part} of the step 'call'" in h.job(JOB).terminal_cause
         assert not any(b"hunter2" in line for line in h.script())
 
 

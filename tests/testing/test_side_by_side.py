@@ -115,7 +115,7 @@ async def test_a_step_races_a_sleep_and_a_signal(seconds: int, signal_at: int | 
         assert (h.job(JOB).state, winners) == ("Succeeded", [winner] * 2)
 
 
-async def test_a_task_that_never_ends_holds_up_a_wait_only_briefly() -> None:
+async def test_a_task_that_never_ends_holds_up_a_wait_only_briefly(caplog) -> None:
     async def handler(ctx: JobContext) -> None:
         async def beat() -> None:
             while True:  # noqa: ASYNC110
@@ -126,6 +126,7 @@ async def test_a_task_that_never_ends_holds_up_a_wait_only_briefly() -> None:
     async with await started(handler) as h:
         await h.advance(5)
         assert h.job(JOB).state == "Scheduled"
+        assert "another task of its handler is still busy" in caplog.text
         await h.advance(60)
         assert (h.job(JOB).state, seconds_of_leases(h)) == ("Succeeded", [0, 60])
 
@@ -139,3 +140,54 @@ async def test_hundreds_of_sleeps_wake_the_job_once_or_are_refused(width: int, s
         await h.advance(60)
         assert (h.job(JOB).state, h.job(JOB).attempt) == (state, 2 if state == "Succeeded" else 1)
         assert state == "Succeeded" or "32768 bytes of names" in h.job(JOB).terminal_cause
+
+
+@pytest.mark.parametrize("queries", [(0.01, 0), (0, 0.01)], ids=["before", "after"])
+async def test_a_race_of_steps_keeps_its_winner_although_the_loser_goes_on(queries) -> None:
+    winners = []
+
+    async def handler(ctx: JobContext) -> None:
+        async def fast() -> None:
+            await asyncio.sleep(queries[0])
+            await ctx.step("fast", asyncio.sleep, 1)
+            await asyncio.sleep(queries[1])
+
+        winners.append(await first_of(fast(), ctx.step("slow", asyncio.sleep, 3), cancel=False))
+        await ctx.sleep("archive", 60)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert winners == [0, 0]
+
+
+async def test_a_semaphore_that_a_sleeping_task_holds_keeps_no_slot() -> None:
+    async def handler(ctx: JobContext) -> None:
+        slots = asyncio.Semaphore(2)
+
+        async def branch(number: int) -> None:
+            async with slots:
+                await ctx.sleep(f"nap-{number}", 60)
+
+        await asyncio.gather(*map(branch, range(6)))
+
+    async with await started(handler, timeout=1) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, seconds_of_leases(h)) == ("Succeeded", [0, 60, 120, 180])
+
+
+@pytest.mark.parametrize("has_steps", [False, True])
+async def test_a_loop_that_makes_progress_is_not_left_for_a_wait(has_steps: bool) -> None:
+    async def handler(ctx: JobContext) -> int:
+        async def export() -> None:
+            for page in range(10):
+                if has_steps:
+                    await ctx.step(f"page-{page}", asyncio.sleep, 0)
+                else:
+                    ctx.save_cursor(page)
+                await asyncio.sleep(30 if has_steps else 3)
+
+        return await first_of(export(), ctx.wait_for("abort", timeout=DAY))
+
+    async with await started(handler) as h:
+        await h.advance(300)
+        assert (h.job(JOB).output_value, h.job(JOB).attempt) == (0, 1)

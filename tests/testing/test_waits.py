@@ -223,3 +223,19 @@ async def test_a_signal_to_a_dead_lettered_job_is_there_after_the_requeue() -> N
         await h.requeue(JOB)
         await h.run_due()
         assert h.job(JOB).output_value == "ann"
+
+
+async def test_a_requeue_after_the_deadline_does_not_cut_a_sleep_short() -> None:
+    app = App()
+
+    @app.job("close-account")
+    async def close_account(ctx: JobContext) -> None:
+        await ctx.step("notice", int)
+        await ctx.sleep("cool-off", 7_200)
+
+    async with Harness(app) as h:
+        await h.enqueue(close_account.job(), key="a", expires_in=60)
+        await h.advance(60)
+        await h.requeue(JOB)
+        await h.run_until_idle()
+        assert (h.job(JOB).state, seconds_of_leases(h)) == ("Succeeded", [0, 7_200])

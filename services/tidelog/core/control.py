@@ -12,6 +12,7 @@ from tidelog.core.enqueue import revive_job
 from tidelog.core.entities import Job
 from tidelog.core.gates import SIGNAL
 from tidelog.core.order import has_line, leave_line
+from tidelog.core.steps import end_of_sleep
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import (
     Cancel,
@@ -122,7 +123,7 @@ def requeue(decision: Decision, command: Requeue) -> None:
             state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
             order_position=position,
             attempt=0,
-            due_time=decision.now,
+            due_time=max(decision.now, end_of_sleep(job, kept_steps) or decision.now),
             kept_steps=kept_steps,
         )
     )

@@ -5,6 +5,8 @@ A sleep, a signal and a timeout are steps too. A name gets one value for good, s
 
 from __future__ import annotations
 
+from contextlib import suppress
+from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
 
@@ -16,8 +18,8 @@ from tidelog.core.entities import Job
 from tidelog.core.journal import Journal, sender_of
 from tidelog.core.lease import leased_job
 from tidelog_events.commands import RecordStep, Report, SignalJob
-from tidelog_events.instants import Instant
-from tidelog_events.jsontext import JsonBytes
+from tidelog_events.instants import Instant, parse_instant
+from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.steps import (
@@ -115,6 +117,23 @@ def begin_wait(
             fields = _step_fields(decision, job, first.name, *first.ending(), report.actor)
             decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
     return JobWait(kind=first.kind, name=first.name, until=first.until, others=tuple(others) or UNSET)
+
+
+def end_of_sleep(job: Job, kept_steps: int | None) -> Instant | None:
+    """The end of a sleep that the job began in its last attempt, if a requeue keeps it.
+
+    It counts as over at the next grant, although the job's deadline may have interrupted it.
+    """
+    steps = () if job.journal is None else islice(job.journal.steps.values(), kept_steps)
+    sleeps = (step for step in steps if step.kind is StepKind.SLEEP and step.attempt == job.attempt)
+    return max((end for step in sleeps if (end := _instant(step.value)) is not None), default=None)
+
+
+def _instant(value: JsonBytes) -> Instant | None:
+    """None for the value of a sleep that a worker has recorded, if that is encrypted or no time."""
+    with suppress(ValueError):
+        return parse_instant(str(loads(value)))
+    return None
 
 
 def _waits_for(job: Job, name: str) -> bool:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from types import CoroutineType
 from typing import Any, NamedTuple, TypeAlias
 
@@ -28,13 +28,13 @@ class AwaitGraph:
 
     Attributes:
         awaiter: each future and task that is not done, with what awaits it.
-        busy: the futures that stand for something other than tasks, such as a socket, a timer or a lock.
+        busy: the futures that stand for something other than tasks, such as a socket or a timer.
         collectors: the futures of `gather` and `wait`, which can hide the exception of a task.
         is_moving: whether a task is about to run.
         is_race: whether something awaits only the first of several tasks.
     """
 
-    def __init__(self, known: Container[AnyTask] = (), others: Iterable[AnyTask] = ()) -> None:
+    def __init__(self, known: Collection[AnyTask] = (), others: Iterable[AnyTask] = ()) -> None:
         self._known = known
         self._others = others
         self.awaiter: dict[AnyFuture, AnyFuture | None] = {}
@@ -75,11 +75,17 @@ class AwaitGraph:
                     return (task,)
                 case "__aexit__" | "_aexit", {"self": asyncio.TaskGroup(_tasks=set(tasks))}:
                     return tasks
+                case "acquire", {"self": lock} if id(lock) in self._held:
+                    return ()  # it goes on when a known task does
                 case "_wait_for_one", _ if todo := self._as_completed(variables):
                     self.is_race = True
                     return todo
         self.busy.append(future)
         return ()
+
+    @cached_property
+    def _held(self) -> set[int]:
+        return {id(held) for task in self._known for each in _coroutines(task) for held in _managers(each)}
 
     def _as_completed(self, variables: dict[str, Any]) -> Iterable[AnyFuture]:
         """The tasks of an `as_completed`. Before Python 3.13, only their callbacks know them."""
@@ -91,6 +97,17 @@ class AwaitGraph:
                 if "todo" in shared and shared.get("done") is variables.get("done"):
                     return set(shared["todo"])
         return ()
+
+
+def lineage(task: AnyTask, root: AnyTask | None) -> list[AnyFuture | None]:
+    """A task and all that awaits it, up to the root. If the root does not await it, None follows it."""
+    graph = AwaitGraph(others=[task])
+    if root is not None and task is not root:
+        graph.add(root)
+    chain: list[AnyFuture | None] = [task]
+    while chain[-1] is not None and chain[-1] is not root:
+        chain.append(graph.awaiter.get(chain[-1]))
+    return chain
 
 
 def is_awaited(task: AnyTask) -> bool:
@@ -123,20 +140,18 @@ class _Timeout(NamedTuple):
 
 def _timeouts(task: AnyTask, root: AnyTask | None) -> list[_Timeout]:
     """The timeouts around a suspended task, up to those of the root that awaits it. Outermost first."""
-    graph = AwaitGraph(others=[task])
-    graph.add(root or task)
-    found: list[_Timeout] = []
-    future: AnyFuture | None = task
-    while future is not None:
-        found[:0] = [timeout for coroutine in _coroutines(future) for timeout in _timeouts_in(coroutine)]
-        future = graph.awaiter.get(future)
-    return found
+    chain = reversed(lineage(task, root))
+    return [timeout for each in chain for frame in _coroutines(each) for timeout in _timeouts_in(frame)]
+
+
+def _managers(coroutine: CoroutineType[Any, Any, Any]) -> list[object]:
+    """What a suspended coroutine holds, including the managers of its open `async with` blocks."""
+    # Those are in no variable. Only the garbage collector sees the frame's stack, and their bound methods.
+    return [each.__self__ if inspect.ismethod(each) else each for each in gc.get_referents(coroutine)]
 
 
 def _timeouts_in(coroutine: CoroutineType[Any, Any, Any]) -> Iterator[_Timeout]:
-    # The manager of an `async with` is in no variable. Only the garbage collector sees the frame's stack.
-    held = (each.__self__ if inspect.ismethod(each) else each for each in gc.get_referents(coroutine))
-    for scope in dict.fromkeys(each for each in held if type(each) is asyncio.Timeout):
+    for scope in dict.fromkeys(each for each in _managers(coroutine) if type(each) is asyncio.Timeout):
         yield _Timeout(scope.expired(), partial(_expire, scope))
     is_wait_for = coroutine.cr_code is asyncio.wait_for.__code__
     if is_wait_for and (waiter := inspect.getcoroutinelocals(coroutine).get("waiter")) is not None:

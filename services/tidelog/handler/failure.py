@@ -214,7 +214,7 @@ def _type_name(error: BaseException) -> str:
 def message_of(error: BaseException) -> str:
     """The message of an exception, not redacted yet. Never raises."""
     try:
-        return scanned(str(error))
+        return scanned(str.__str__(str(error)))  # a plain string, whatever subclass `__str__` returns
     except BaseException:  # noqa: BLE001  __str__ is the handler's code
         return "(its message cannot be read: __str__ raised)"
 

@@ -7,8 +7,8 @@ Guarantees:
 - A wait without a result blocks only its own task. The attempt ends when no task can go on, and the job then
   waits for all of these waits.
 
-Other code that a task awaits, such as a query, holds up a wait's result and the suspension for at most
-`PATIENCE` seconds, since it may be a loop that never ends.
+Other code that a task awaits, such as a query, holds up a race and the suspension only for `PATIENCE`
+seconds, since it may be a loop that never ends.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from math import inf
 from operator import attrgetter
 from typing import Final
 
@@ -24,9 +25,13 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.steps import NamedWait, StepKind, StepValue
 
 PATIENCE: Final = 5.0
+_BETWEEN_STEPS: Final = 60.0
+"""The patience with a task that has had a step or a wait, and so is likely to have another."""
 _MAX_ITERATIONS: Final = 100
 """Tasks that still run after so many iterations of the event loop count as busy."""
-_OPEN: Final = float("inf")
+_OPEN: Final = inf
+_INSTANT: Final = 0.001
+"""Timers may fire a little early."""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,7 +53,7 @@ class Sequencer:
         root: the handler's task.
         running: the task of each step and wait that has begun and not ended, by name. None for a thread.
         now: the current time.
-        suspend: ends the attempt with these waits, and returns its ending.
+        suspend: ends the attempt with these waits, and returns its ending. It is told if work is left.
     """
 
     def __init__(
@@ -56,7 +61,7 @@ class Sequencer:
         root: AnyTask,
         running: Mapping[str, AnyTask | None],
         now: Callable[[], Instant],
-        suspend: Callable[[list[NamedWait]], BaseException],
+        suspend: Callable[[list[NamedWait], bool], BaseException],
     ) -> None:
         self.root = root
         self._loop = root.get_loop()
@@ -106,7 +111,7 @@ class Sequencer:
         return name in self._turns and self._turns[name].future.cancelled()
 
     def progressed(self) -> None:
-        """A step or a wait has begun or ended."""
+        """A step or a wait has begun or ended, or the cursor has moved."""
         self._last_progress = self._loop.time()
         self._look_soon()
 
@@ -180,38 +185,48 @@ class Sequencer:
             turn.was_awaited |= is_awaited_now
         is_busy = graph.is_moving or bool(graph.busy)
         if ready := sorted((turn for turn in turns if turn.position != _OPEN), key=attrgetter("position")):
-            is_race = graph.is_race or is_busy or any(turn.task not in reached for turn in turns)
-            self._release(ready, is_busy=is_busy, is_race=is_race)
-        elif working:
-            self._end_overdue(turns)
-        elif not is_busy or is_wanted:
-            left = self._last_progress + PATIENCE - self._loop.time() if is_busy else 0
-            if left > 0.001:
-                self._look_in(left)
+            # A busy task may be on its way to an earlier result, or from one to the end of the race.
+            if not self._holds(is_busy and (graph.is_race or ready[0].wait is not None)):
+                is_race = graph.is_race or is_busy or any(turn.task not in reached for turn in turns)
+                _release(ready[:1] if is_race else ready)
+        elif working or (is_busy and not is_wanted):
+            self._end_overdue(turns, inf)
+        else:
+            is_branch = any(graph.awaiter[each] in self._tasks.keys() - {self.root} for each in graph.busy)
+            patience = _BETWEEN_STEPS if is_branch else PATIENCE if is_busy else 0
+            if (left := self._last_progress + patience - self._loop.time()) > _INSTANT:
+                self._end_overdue(turns, left)
             else:
-                self.interrupt(self._suspend([turn.wait for turn in turns if turn.wait is not None]))
+                self.interrupt(self._suspend([turn.wait for turn in turns if turn.wait is not None], is_busy))
 
-    def _release(self, ready: list[_Turn], *, is_busy: bool, is_race: bool) -> None:
-        """In a race, give one task its result. Otherwise give it to all, up to one that may raise."""
+    def _holds(self, is_needed: bool) -> bool:
+        """Whether results are held up for now."""
         now = self._loop.time()
         if self._held_since is not None:
             self._patience, self._held_since = self._patience - (now - self._held_since), None
-        if is_busy and ready[0].wait is not None and self._patience > 0.001:
-            self._held_since = now  # a busy task may be on its way to an earlier result, or from one
+        if is_needed and self._patience > _INSTANT:
+            self._held_since = now
             self._look_in(self._patience)
-            return
-        for turn in ready:
-            turn.future.set_result(True)
-            if is_race or turn.is_failure:
-                break
+        return self._held_since is not None
 
-    def _end_overdue(self, turns: list[_Turn]) -> None:
-        """Engines know a wait only once the attempt has ended. So a slow step would win against any sleep."""
+    def _end_overdue(self, turns: list[_Turn], at_most: float) -> None:
+        """End the first wait whose time is up, or look again when it will be.
+
+        Engines know a wait only once the attempt has ended. So slow work would win against any sleep.
+        """
         until, first = min((turn.wait.until, n) for n, turn in enumerate(turns) if turn.wait is not None)
         if (left := (until - self._now()) / SECOND) > 0:
-            self._look_in(left)
+            self._look_in(min(left, at_most))
         else:
             turns[first].future.set_result(False)
+
+
+def _release(ready: list[_Turn]) -> None:
+    """Give tasks their results, up to one that may raise."""
+    for turn in ready:
+        turn.future.set_result(True)
+        if turn.is_failure:
+            break
 
 
 def _retrieve(future: AnyFuture) -> None:

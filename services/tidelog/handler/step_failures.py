@@ -10,15 +10,17 @@ import asyncio
 import dis
 import threading
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, Final, NoReturn
 
+from tidelog.handler.awaiting import AnyFuture, AnyTask, lineage
 from tidelog.handler.failure import TryAgain, message_of
 from tidelog.handler.step_gate import StepChanged, StepGate
+from tidelog.handler.step_port import StepHost
 from tidelog.handler.step_records import StepRecords
 from tidelog.handler.stored_errors import MissingClass, Restorer, describe
 from tidelog.handler.waits import Waiting
-from tidelog.redaction import Redact
 from tidelog_events.bounds import MAX_STEP_NAME_CHARS
 from tidelog_events.jsontext import JsonBytes, from_python, loads
 from tidelog_events.steps import FAILURE_NAME
@@ -41,6 +43,7 @@ class StepFailure:
         batch: the number of the first failure that was recorded together with it.
         stored: the description of `error` in the record.
         unloaded: as in `Restorer`.
+        lineage: its task and all that awaited that, in this attempt. Empty in a thread.
     """
 
     step: str
@@ -52,6 +55,7 @@ class StepFailure:
     batch: int = 0
     stored: dict[str, Any] | None = None
     unloaded: str | None = None
+    lineage: list[AnyFuture | None] = field(default_factory=list)
 
     @property
     def position(self) -> float:
@@ -62,10 +66,11 @@ class StepFailure:
 class StepFailures:
     """The failures of one attempt, and those that it meets again. Any task or thread may use it."""
 
-    def __init__(self, records: StepRecords, gate: StepGate, redact: Redact) -> None:
+    def __init__(self, records: StepRecords, gate: StepGate, host: StepHost, *, is_encrypted: bool) -> None:
+        self._host = host
         self._records = records
         self._gate = gate
-        self._redact = redact
+        self._redact = None if is_encrypted else host.redact
         self._last_number = 0
         self._withdrawn: set[str] = set()
         recorded: dict[int, StepFailure] = {}
@@ -101,24 +106,30 @@ class StepFailures:
                     await self._records.record(name, text)
                     del self._unsent[name]
 
-    def begin(self, name: str) -> StepFailure | None:
+    def begin(self, name: str, task: AnyTask | None = None) -> StepFailure | None:
         """The handler begins a step or a wait. Returns the failure that it must meet there, if any.
 
-        The failures of other steps are now kept. One that was withdrawn before is left out while the handler
-        only repeats its clean-up, or each poll of a job that snoozes would add two records.
+        The failures of other steps are now kept, except those in tasks that merely run beside this one. One
+        that was withdrawn before is left out while the handler only repeats its clean-up, or each poll of a
+        job that snoozes would add two records.
         """
         with self._lock:
             ahead = self._ahead.get(name)
             skipped = self._withdrawn if ahead or name in self._records.steps else ()
-            self._keep([each for each in self._new if each.step != name and each.step not in skipped])
+            others = [each for each in self._new if each.step != name and each.step not in skipped]
+            own = lineage(task, self._host.task) if task is not None and (others or ahead) else []
+            self._keep([each for each in others if not _is_beside(own, each.lineage)])
+            if ahead:
+                ahead[0].lineage = own
             return ahead.pop(0) if ahead else None
 
-    def add(self, failure: StepFailure) -> None:
+    def add(self, failure: StepFailure, task: AnyTask | None) -> None:
         """A step has ended without a value. If the handler retries it, equal failures share a record."""
         with self._lock:
             if isinstance(failure.error, Waiting):
                 self._snoozes.append(failure.error)
                 return
+            failure.lineage = [] if task is None else lineage(task, self._host.task)
             earlier = [each for each in self._new if each.step == failure.step]
             if earlier and (len(earlier) >= _MAX_IN_A_ROW or _is_same(earlier[-1].error, failure.error)):
                 failure.times += earlier[-1].times
@@ -161,8 +172,30 @@ class StepFailures:
         if isinstance(self._gate.ending, Waiting):
             self._keep(list(self._new))
         elif self._gate.ending is None and error is not None:
-            self._withdraw(list(self._causes(error)))
+            causes = list(self._causes(error))
+            self._withdraw([*causes, *self._lost_in_gather(causes)])
+            met = [each.step for each in self._recorded if each.stored and each.error]
+            if met and not causes and isinstance(error, Waiting | TryAgain):
+                self._host.warn_once(
+                    "stays failed",
+                    f"the job will run again, but its step {met[0]!r} will not, because the handler has "
+                    "caught its failure and gone on. To poll with that step, raise the Snooze `from` its "
+                    "exception",
+                )
         return self.has_records and (self._gate.ending or error) is not None
+
+    def _lost_in_gather(self, causes: list[StepFailure]) -> Iterator[StepFailure]:
+        """`gather` raises only its first exception. The handler has never seen the others."""
+        gathers = {
+            each
+            for cause in causes
+            for each in cause.lineage
+            if _raised(each) is not None and not isinstance(each, asyncio.Task)
+        }
+        for failure in self._recorded:
+            for task, awaiter in pairwise(failure.lineage):
+                if awaiter in gathers and (error := _raised(task)) is not None:
+                    yield from self._causes(error)
 
     def _withdraw(self, causes: list[StepFailure]) -> None:
         """Let failures be tried again, with the retries before them and the steps that they cancelled."""
@@ -217,6 +250,15 @@ class StepFailures:
                 errors.append(replaced)
 
 
+def _is_beside(one: list[AnyFuture | None], other: list[AnyFuture | None]) -> bool:
+    """Whether two lineages meet in a `gather` or the like. If they meet in a task, that task has gone on."""
+    return next((not isinstance(each, asyncio.Task) for each in one if each in other), False)
+
+
+def _raised(future: AnyFuture | None) -> BaseException | None:
+    return None if future is None or not future.done() or future.cancelled() else future.exception()
+
+
 def _is_same(one: BaseException | None, other: BaseException | None) -> bool:
     return (
         one is not None
@@ -238,7 +280,7 @@ def _replaced_by(error: BaseException) -> BaseException | None:
     An accident in that block, such as a lost connection, is not: the fallback may have done its work already.
     """
     handled, trace = error.__context__, error.__traceback__
-    if handled is None or isinstance(error, Waiting | TryAgain):
+    if handled is None or isinstance(error, Waiting):
         return handled
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

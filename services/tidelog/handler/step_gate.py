@@ -99,7 +99,11 @@ class StepGate:
                 if self._idle is not None and not self._running:
                     self._idle.set_result(None)
                     self._idle = None
-            self._tell_sequencer(Sequencer.progressed)
+            self.progressed()
+
+    def progressed(self) -> None:
+        """The handler has done something that keeps the attempt from being suspended for now."""
+        self._tell_sequencer(Sequencer.progressed)
 
     def free(self, name: str) -> None:
         """Let a name be used again."""
@@ -140,7 +144,13 @@ class StepGate:
                 raise asyncio.CancelledError("the handler has ended")
             self.end_with(Waiting.for_all([wait]))
 
-    def _suspend(self, waits: list[NamedWait]) -> BaseException:
+    def _suspend(self, waits: list[NamedWait], leaves_work: bool) -> BaseException:
+        if leaves_work:
+            self._host.warn_once(
+                "leaves work",
+                f"the job waits for {waits[0].name!r} although another task of its handler is still busy. "
+                "That task starts again only when a wait ends. Put slow work into a step",
+            )
         with self._lock:
             self.ending = self.ending or Waiting.for_all(waits)
             return self.ending

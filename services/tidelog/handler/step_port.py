@@ -32,7 +32,7 @@ class StepHost(Protocol):
         """Run an awaitable on the event loop of the async handlers, from a handler's thread."""
 
     def warn_once(self, key: Hashable, message: str) -> None:
-        """Log a warning about the job, unless the worker has logged one with this key."""
+        """Log a warning about the job, unless the worker has logged one with this key for its type."""
 
     @property
     def task(self) -> asyncio.Task[Any] | None:

@@ -23,8 +23,9 @@ from typing import Any, Final, NoReturn, Self, TypeVar
 
 from tidelog.client.values import ValueType, return_type, value_type
 from tidelog.handler.atomic import AtCommit, watch_writes
-from tidelog.handler.awaiting import expire_timeout, expired_timeout
+from tidelog.handler.awaiting import AnyTask, expire_timeout, expired_timeout
 from tidelog.handler.cursor import Cursor
+from tidelog.handler.django_connections import connections_in_atomic
 from tidelog.handler.failure import DueTime
 from tidelog.handler.sequencer import PATIENCE
 from tidelog.handler.step_failures import StepFailure, StepFailures
@@ -84,7 +85,7 @@ class Steps:
         self._host = host
         self.gate = StepGate(host)
         self._records = records = StepRecords(grant, host, self.gate, cipher)
-        self._failures = StepFailures(records, self.gate, host.redact)
+        self._failures = StepFailures(records, self.gate, host, is_encrypted=cipher is not None)
         self._uncommitted: dict[str, AtCommit] = {}
         encrypt = partial(records.encrypted, "cursor")
         self.cursor = Cursor(
@@ -99,7 +100,7 @@ class Steps:
         try:
             with self.gate.using(name, "ctx.step", asyncio.current_task()):
                 returns = self._records.type_of(name, return_type, function)
-                if (failure := self._failures.begin(name)) is not None:
+                if (failure := self._failures.begin(name, asyncio.current_task())) is not None:
                     await self._fail_again(failure)
                 if name in self._records.steps:
                     await self._failures.record()
@@ -132,20 +133,22 @@ class Steps:
                     if inspect.isawaitable(value):
                         value = self._host.wait_in_thread(value)
                 except BaseException as error:
-                    self._failed(name, error)
+                    self._failed(name, error, None)
                     raise
                 text = self._records.encode(name, returns, function, value)
                 if written:
                     self._uncommitted[name] = AtCommit(written, partial(self._record_committed, name, text))
                     return returns.decode(text)
                 self._host.wait_in_thread(self._record(name, text))
+            if connections := connections_in_atomic():  # a loop may repeat the transaction, and so this name
+                self._uncommitted[name] = AtCommit(connections, lambda: None)
             return self._records.value_of(name, StepKind.STEP, returns)
 
     async def _run(
         self, name: str, returns: ValueType, function: Callable[..., Any], call: Callable[[], Any]
     ) -> None:
         self._records.check_room(name)
-        began, failure = self._host.now(), None
+        began, task, failure = self._host.now(), asyncio.current_task(), None
         try:
             await self._failures.record()
             with _DeferredCancellation() as cancellation:
@@ -161,7 +164,7 @@ class Steps:
                         value = await value
                 except BaseException as error:
                     if cancellation.error is None and not _is_cancellation(error):
-                        failure = self._failed(name, error)
+                        failure = self._failed(name, error, task)
                         await self._turn(name, failure.position, is_failure=True)
                     raise
                 text = self._records.encode(name, returns, function, value)
@@ -171,7 +174,7 @@ class Steps:
             if failure is None:
                 seconds = (self._host.now() - began) / SECOND
                 self._failed(
-                    name, error, {"seconds": seconds, "timeout": await expired_timeout(self._host.task)}
+                    name, error, task, {"seconds": seconds, "timeout": await expired_timeout(self._host.task)}
                 )
             raise
 
@@ -182,13 +185,13 @@ class Steps:
         await self._records.record(name, text)
 
     def _failed(
-        self, name: str, error: BaseException, cancelled: dict[str, Any] | None = None
+        self, name: str, error: BaseException, task: AnyTask | None, cancelled: dict[str, Any] | None = None
     ) -> StepFailure:
         failure = StepFailure(step=name, after=len(self._records.steps), error=error, cancelled=cancelled)
         with suppress(asyncio.CancelledError):
             self._host.raise_if_cancelled()  # the worker has interrupted the step, and the handler ends
             if self.gate.ending is None:
-                self._failures.add(failure)
+                self._failures.add(failure, task)
         return failure
 
     async def _fail_again(self, failure: StepFailure) -> NoReturn:
@@ -236,7 +239,7 @@ class Steps:
         try:
             with self.gate.using(name, _METHODS[wait.kind], asyncio.current_task()):
                 expected = records.type_of(name, value_type, hint)
-                self._failures.begin(name)
+                self._failures.begin(name, asyncio.current_task())
                 await self._failures.record()
                 while (sequencer := self.gate.sequencer) is not None:
                     if await sequencer.wait(wait, records.steps.get(name), records.positions.get(name)):
@@ -276,6 +279,7 @@ class Steps:
                 f"save_cursor cannot be used in the step {step!r}. Move the loop out of the step."
             )
         self.cursor.save(value)
+        self.gate.progressed()
 
     # The end of the attempt
 

@@ -1,28 +1,40 @@
 """Converts the exception of a step to JSON and back, so that a later attempt can catch it again.
 
-Nothing is imported because a record names it: only classes that the process has loaded are used. Arguments
-and attributes are stored if they come back equal and have no secret. Any other is a `_Gap`, whose use raises.
+Nothing is imported because a record names it: only classes that the process has loaded are used. What cannot
+be stored comes back as a stand-in of `gaps.py`, whose use raises.
+
+Exceptions carry data that nobody meant to store, such as the parameters of a statement. So without
+encryption, the only free text is the redacted message. Other strings must be in it, or look like codes.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from types import MemberDescriptorType
 from typing import Any, Final, NoReturn
+from uuid import UUID
 
 from pydantic import ValidationError
 from pydantic_core import InitErrorDetails, PydanticCustomError
 
 from tidelog.client.values import value_type
 from tidelog.handler.failure import message_of, shortened
+from tidelog.handler.gaps import Gap, PartialText
 from tidelog.redaction import Redact, redacted
 from tidelog_events.bounds import MAX_EXACT_INTEGER
+from tidelog_events.jsontext import from_python, loads
 
 _MAX_VALUE_BYTES: Final = 2_048
-_MAX_DEPTH: Final = 3
-"""Of exceptions within exceptions. The members of groups do not count."""
+_MAX_ITEMS: Final = 100
+_MAX_DEPTH: Final = 4
+"""Of containers and exceptions within exceptions. The members of groups do not count."""
+_CODE: Final = re.compile(r"[\w.:+-]{0,64}")
 _COPY: Final = "_tidelog_copy"
 """Marks the subclasses that `Restorer` creates."""
 
@@ -31,34 +43,93 @@ class MissingClass(LookupError):
     """The class of a recorded exception is gone from its module."""
 
 
-def describe(error: BaseException, redact: Redact, depth: int = 0) -> dict[str, Any]:
-    """An exception as plain JSON values."""
-    classes = [
-        cls for cls in type(error).__mro__ if issubclass(cls, BaseException) and _COPY not in vars(cls)
-    ]
-    found: dict[str, Any] = {
-        "class": _name(classes[0]),
-        "message": _text(message_of(error), redact),
-        "bases": [_name(cls) for cls in classes[1:] if cls not in (Exception, BaseException)] or None,
-        "is_local": _in_module(_name(classes[0])) is not classes[0] or None,
-    }
-    if isinstance(error, ValidationError):  # it has no attributes, and only one constructor
-        errors = error.errors(include_url=False, include_context=False, include_input=False)[:20]
-        found["errors"] = [[each["type"], each["loc"], _text(each["msg"], redact)] for each in errors]
-        found["message"] = error.title
-    elif isinstance(error, BaseExceptionGroup):
-        found["members"] = [describe(member, redact, depth) for member in error.exceptions]
-        found["args"] = [_text(error.message, redact)]
-    else:
-        found["args"] = [
-            _text(value, redact) if type(value) is str else _stored("", value, redact, depth)
-            for value in error.args
-        ]
-    attributes = {name: _stored(name, value, redact, depth) for name, value in _attributes(error)}
-    found["attributes"] = attributes or None
-    if error.__cause__ is not None and depth < _MAX_DEPTH:
-        found["cause"] = describe(error.__cause__, redact, depth + 1)
-    return {name: value for name, value in found.items() if value is not None}
+def describe(error: BaseException, redact: Redact | None, depth: int = 0) -> dict[str, Any]:
+    """An exception as plain JSON values. `redact` is None if they will be encrypted."""
+    return _Describer(error, redact, depth).describe()
+
+
+class _Describer:
+    def __init__(self, error: BaseException, redact: Redact | None, depth: int) -> None:
+        self._depth = depth
+        self._error = error
+        self._redact = redact
+        self._message = message_of(error)
+        self._kept = self._text(self._message)
+
+    def describe(self) -> dict[str, Any]:
+        error, depth = self._error, self._depth
+        cls, *bases = [each for each in type(error).__mro__ if _is_exception(each)]
+        found: dict[str, Any] = {
+            "class": _name(cls),
+            "message": self._kept,
+            "is_partial": self._kept != self._message or None,
+            "bases": [_name(each) for each in bases if each not in (Exception, BaseException)] or None,
+            "is_local": _in_module(_name(cls)) is not cls or None,
+            "attributes": {name: self._value(name, value, depth) for name, value in _attributes(error)}
+            or None,
+        }
+        if isinstance(error, ValidationError):  # it has no attributes, and only one constructor
+            found["message"], found["errors"] = (
+                error.title,
+                [
+                    [
+                        each["type"],
+                        each["loc"],
+                        self._text(each["msg"]),
+                        self._value("ctx", each.get("ctx"), depth),
+                    ]
+                    for each in error.errors(include_url=False, include_input=False)
+                ],
+            )
+        elif isinstance(error, BaseExceptionGroup):
+            found["members"] = [describe(member, self._redact, depth) for member in error.exceptions]
+            found["args"] = [self._text(error.message)]
+        else:
+            found["args"] = [self._value("", value, depth) for value in error.args]
+        link = "__cause__" if error.__suppress_context__ else "__context__"
+        if (earlier := getattr(error, link)) is not None and depth < _MAX_DEPTH:
+            found[link] = describe(earlier, self._redact, depth + 1)
+        return {name: value for name, value in found.items() if value is not None}
+
+    def _value(self, name: str, value: Any, depth: int) -> Any:
+        kind = type(value)
+        if value is self._error or (kind is str and value == self._message):
+            return {"same": "error" if value is self._error else "message"}
+        if depth < _MAX_DEPTH and issubclass(kind, BaseException):
+            return {"error": describe(value, self._redact, depth + 1)}
+        if depth < _MAX_DEPTH and kind in (list, tuple) and len(value) <= _MAX_ITEMS:
+            return {kind.__name__: [self._value(name, item, depth + 1) for item in value]}
+        if depth < _MAX_DEPTH and kind is dict and len(value) <= _MAX_ITEMS and all(map(_is_code, value)):
+            return {"dict": {key: self._value(key, item, depth + 1) for key, item in value.items()}}
+        with suppress(Exception):  # most objects are no JSON, and their methods are the application's
+            if kind is str or _is_number(value):
+                if self._may_store(name, value, depth):
+                    return value
+            elif _in_module(_name(kind)) is kind:
+                text = value_type(kind).encode_equal(value)
+                is_scalar = isinstance(value, Enum | date | time | timedelta | Decimal | UUID)
+                if self._may_store(name, loads(text), self._depth if is_scalar else _MAX_DEPTH + 1):
+                    return {"class": _name(kind), "json": text.decode()}
+        # Handlers often read `error.response.status_code`.
+        fields = list(getattr(value, "__dict__", {}).items())[:_MAX_ITEMS]
+        numbers = {
+            key: item for key, item in fields if _is_number(item) and self._may_store(key, item, depth)
+        }
+        return {"class": _name(kind), "numbers": numbers}
+
+    def _may_store(self, name: str, plain: Any, depth: int) -> bool:
+        text = f"{name}={from_python(plain).decode()}"
+        if len(text) > _MAX_VALUE_BYTES or (self._redact and redacted(self._redact, text, "") != text):
+            return False
+        is_public = self._redact is None or _is_number(plain)
+        # Within a container, even a code may be a password.
+        return is_public or (
+            isinstance(plain, str) and (plain in self._kept or (depth == self._depth and _is_code(plain)))
+        )
+
+    def _text(self, text: str) -> str:
+        text = text.encode(errors="backslashreplace").decode()
+        return shortened(text if self._redact is None else redacted(self._redact, text, ""))
 
 
 def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
@@ -66,34 +137,10 @@ def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
     yield from ((name, value) for name, value in vars(error).items() if name != "__notes__")
     for cls in type(error).__mro__:
         for name, slot in () if cls is BaseExceptionGroup else vars(cls).items():
-            is_slot = isinstance(slot, MemberDescriptorType) and not name.startswith("__")
-            if (
-                is_slot
-                and hasattr(error, name)
-                and ((value := getattr(error, name)) is not None or "__slots__" in vars(cls))
-            ):
-                yield name, value
-
-
-def _stored(name: str, value: object, redact: Redact, depth: int) -> Any:
-    if _is_number(value):
-        if redacted(redact, text := f"{name}={value}", "") == text:
-            return value
-    elif isinstance(value, BaseException) and depth < _MAX_DEPTH:
-        return {"error": describe(value, redact, depth + 1)}
-    elif type(value) is not _Gap:
-        with suppress(Exception):  # most objects are no JSON, and their methods are the application's
-            stored = value_type(type(value)).encode_equal(value)
-            text = f"{name}={stored.decode()}"
-            is_found = _in_module(_name(type(value))) is type(value)
-            if is_found and len(stored) <= _MAX_VALUE_BYTES and redact(text) == text:
-                return value if type(value) is str else {"class": _name(type(value)), "json": stored.decode()}
-    # Handlers often read `error.response.status_code`. Strings of unknown objects may be credentials.
-    fields = list(getattr(value, "__dict__", {}).items())[:100]
-    numbers = {name: item for name, item in fields if _is_number(item) and not name.startswith("_")}
-    return {
-        "gap": {name: item for name, item in numbers.items() if _stored(name, item, redact, depth) is item}
-    }
+            if isinstance(slot, MemberDescriptorType) and not name.startswith("__") and hasattr(error, name):
+                value = getattr(error, name)
+                if value is not None or "__slots__" in vars(cls):  # in C, None stands for "not set"
+                    yield name, value
 
 
 def _is_number(value: object) -> bool:
@@ -102,8 +149,12 @@ def _is_number(value: object) -> bool:
     return value is None or type(value) is bool
 
 
-def _text(text: str, redact: Redact) -> str:
-    return shortened(redacted(redact, text.encode(errors="backslashreplace").decode(), ""))
+def _is_code(value: object) -> bool:
+    return type(value) is str and _CODE.fullmatch(value) is not None
+
+
+def _is_exception(cls: type) -> bool:
+    return issubclass(cls, BaseException) and _COPY not in vars(cls)
 
 
 def _name(cls: type) -> str:
@@ -123,12 +174,12 @@ def _exception_class(name: str) -> type[BaseException] | None:
     """A loaded class. Of those that a function or a factory creates under one name, the newest."""
     if (cls := _in_module(name)) is not None:
         return cls if issubclass(cls, BaseException) else None
-    found, classes = None, [BaseException]
+    classes, seen = [BaseException], set[int]()
     for each in classes:
-        classes += type.__subclasses__(each)
-        if _name(each) == name and _COPY not in vars(each):
-            found = each
-    return found
+        new = [subclass for subclass in type.__subclasses__(each) if id(subclass) not in seen]
+        seen.update(map(id, new))
+        classes += new
+    return next((each for each in reversed(classes) if _name(each) == name and _is_exception(each)), None)
 
 
 class Restorer:
@@ -144,121 +195,110 @@ class Restorer:
 
     def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
         self._refuse = refuse
-        self._is_trying = False
+        self._is_restoring = False
         self.unloaded: str | None = None
 
-    def restore(self, stored: dict[str, Any], path: str = "error") -> BaseException:
+    def restore(self, stored: dict[str, Any]) -> BaseException:
         """The exception. Its constructor is not called. Raises `MissingClass`."""
-        if "errors" in stored:
-            details = [
-                InitErrorDetails(
-                    type=PydanticCustomError(kind, message),
-                    loc=tuple(place),
-                    input=self._gap(f"{path}.input"),
-                )
-                for kind, place, message in stored["errors"]
-            ]
-            return ValidationError.from_exception_data(stored["message"], details)
-        cls = self._class_of(stored, is_outermost=path == "error")
-        args = [self._value(each, f"{path}.args[{n}]") for n, each in enumerate(stored["args"])]
-        if "members" in stored:
-            args.append([self.restore(member, path) for member in stored["members"]])
-        attributes = {
-            name: self._value(each, f"{path}.{name}") for name, each in stored.get("attributes", {}).items()
-        }
-        self._is_trying = True
-        error, overrides = _instance(cls, args, attributes)
-        if message_of(error) != stored["message"]:
-            overrides["__str__"] = lambda _: stored["message"]
-        if overrides:
-            error, _ = _instance(_subclass(_name(cls), (cls,), overrides), args, attributes)
-        self._is_trying = False
-        if "cause" in stored:
-            with suppress(MissingClass):
-                error.__cause__ = self.restore(stored["cause"], f"{path}.__cause__")
+        self._is_restoring = True
+        error = self._error(stored, "error")
+        self._is_restoring = False
         return error
+
+    def _error(self, stored: dict[str, Any], path: str) -> BaseException:
+        if "errors" in stored:
+            return self._validation_error(stored, path)
+        cls, message = self._class_of(stored, is_outermost=path == "error"), stored["message"]
+        if stored.get("is_partial"):
+            message = PartialText.of(message, self._refusal(f"str({path})"))
+        error, overrides = self._instance(cls, stored, message, path)
+        if stored.get("is_partial") or message_of(error) != message:
+            overrides["__str__"] = lambda _: message
+        if overrides:
+            error, _ = self._instance(_subclass(_name(cls), (cls,), overrides), stored, message, path)
+        for link in stored.keys() & {"__cause__", "__context__"}:
+            setattr(error, link, self._error(stored[link], f"{path}.{link}"))
+        return error
+
+    def _validation_error(self, stored: dict[str, Any], path: str) -> ValidationError:
+        details = [
+            InitErrorDetails(
+                type=PydanticCustomError(kind, message, self._value(context, f"{path}.ctx", {})),
+                loc=tuple(place),
+                input=Gap(None, {}, self._refusal(f"{path}.input")),
+            )
+            for kind, place, message, context in stored["errors"]
+        ]
+        return ValidationError.from_exception_data(stored["message"], details)
 
     def _class_of(self, stored: dict[str, Any], *, is_outermost: bool) -> type[BaseException]:
         name = stored["class"]
         if (cls := _exception_class(name)) is not None:
             return cls
-        if not stored.get("is_local"):
+        if is_outermost and not stored.get("is_local"):
+            self.unloaded = name.replace(":", ".")
             if name.partition(":")[0] in sys.modules:
-                raise MissingClass(f"the class {name.replace(':', '.')} is gone")
-            if is_outermost:
-                self.unloaded = name.replace(":", ".")
+                raise MissingClass(f"the class {self.unloaded} is gone")
         bases = filter(None, map(_exception_class, stored.get("bases", ())))
         return _subclass(name, tuple(dict.fromkeys((*bases, Exception))), {})
 
-    def _value(self, stored: Any, path: str) -> object:
+    def _instance(
+        self, cls: type[BaseException], stored: dict[str, Any], message: str, path: str
+    ) -> tuple[BaseException, dict[str, object]]:
+        """An exception, and the attributes that it refuses because they are read-only."""
+        same: dict[str, object] = {} if stored.get("is_partial") else {"message": message}
+        args = [self._value(each, f"{path}.args[{n}]", same) for n, each in enumerate(stored["args"])]
+        if "members" in stored:
+            args.append([self._error(member, path) for member in stored["members"]])
+        builtin: Any = next(
+            base for base in cls.__mro__ if base.__module__ == "builtins" and _is_exception(base)
+        )
+        try:
+            error: BaseException = builtin.__new__(cls, *args)
+        except TypeError:  # a class of an extension has a layout of its own
+            error = cls.__new__(cls, *args)
+        with suppress(TypeError):
+            builtin.__init__(error, *args)
+        same["error"], refused = error, {}
+        for name, each in stored.get("attributes", {}).items():
+            value = self._value(each, f"{path}.{name}", same)
+            if not isinstance(slot := getattr(cls, name, None), MemberDescriptorType):
+                vars(error)[name] = value
+                continue
+            try:
+                slot.__set__(error, value)
+            except (AttributeError, TypeError):
+                refused[name] = value
+        return error, refused
+
+    def _value(self, stored: Any, path: str, same: dict[str, object]) -> Any:
+        with suppress(Exception):  # a class may have changed, and its validators are the application's
+            match stored:
+                case {"same": part}:
+                    return same[part]
+                case {"error": error}:
+                    return self._error(error, path)
+                case {"list": items} | {"tuple": items}:
+                    values = [self._value(item, f"{path}[{n}]", same) for n, item in enumerate(items)]
+                    return values if "list" in stored else tuple(values)
+                case {"dict": items}:
+                    return {key: self._value(item, f"{path}[{key!r}]", same) for key, item in items.items()}
+                case {"class": name, "json": text} if (cls := _in_module(name)) is not None:
+                    return value_type(cls).decode(text.encode())
         if not isinstance(stored, dict):
             return stored
-        with suppress(Exception):  # the class may have changed, and its validators are the application's
-            if "error" in stored:
-                return self.restore(stored["error"], path)
-            if "class" in stored and (cls := _in_module(stored["class"])) is not None:
-                return value_type(cls).decode(stored["json"].encode())
-        return self._gap(path, stored.get("gap"))
+        return Gap(_in_module(stored.get("class", "")), stored.get("numbers", {}), self._refusal(path))
 
-    def _gap(self, path: str, numbers: dict[str, object] | None = None) -> _Gap:
-        def use(part: str) -> NoReturn:
-            if self._is_trying:
+    def _refusal(self, path: str) -> Callable[[str], NoReturn]:
+        def refuse(part: str) -> NoReturn:
+            if self._is_restoring:  # `__str__` is being tried
                 raise LookupError(path)
             self._refuse(f"{path}{part}")
 
-        return _Gap(use, numbers or {})
+        return refuse
 
 
 def _subclass(name: str, bases: tuple[type, ...], namespace: dict[str, object]) -> type[BaseException]:
     module, _, path = name.partition(":")
     names = {"__module__": module, "__qualname__": path, _COPY: True}
     return type(path.rpartition(".")[2], bases, namespace | names)
-
-
-def _instance(
-    cls: type[BaseException], args: list[object], attributes: dict[str, object]
-) -> tuple[BaseException, dict[str, object]]:
-    """An exception, and the attributes that it refuses because they are read-only."""
-    builtin: Any = next(
-        base for base in cls.__mro__ if base.__module__ == "builtins" and _COPY not in vars(base)
-    )
-    try:
-        error: BaseException = builtin.__new__(cls, *args)
-    except TypeError:  # a class of an extension has a layout of its own
-        error = cls.__new__(cls, *args)
-    with suppress(TypeError):
-        builtin.__init__(error, *args)
-    refused = {}
-    for name, value in attributes.items():
-        if not isinstance(slot := getattr(cls, name, None), MemberDescriptorType):
-            vars(error)[name] = value
-            continue
-        try:
-            slot.__set__(error, value)
-        except (AttributeError, TypeError):
-            refused[name] = value
-    return error, refused
-
-
-class _Gap:
-    """Stands for a value that was not stored. It has the value's numbers, and raises at any other use."""
-
-    __slots__ = ("__dict__", "_use")
-
-    def __init__(self, use: Callable[[str], NoReturn], numbers: dict[str, object]) -> None:
-        self._use = use
-        vars(self).update(numbers)
-
-    def __repr__(self) -> str:
-        return "<not recorded>"
-
-    def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("_"):  # debuggers and error trackers probe for those
-            raise AttributeError(name)
-        self._use(f".{name}")
-
-    def _refuse(self, *_: object) -> NoReturn:
-        self._use("")
-
-    __bool__ = __str__ = __len__ = __iter__ = __getitem__ = __contains__ = __call__ = __int__ = _refuse
-    __eq__ = __lt__ = __gt__ = __le__ = __ge__ = __hash__ = _refuse

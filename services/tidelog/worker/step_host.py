@@ -58,8 +58,8 @@ class WorkerStepHost:
     warned: set[Hashable]
 
     def warn_once(self, key: Hashable, message: str) -> None:
-        if key not in self.warned:
-            self.warned.add(key)
+        if (self.grant.wire_name, key) not in self.warned:
+            self.warned.add((self.grant.wire_name, key))
             job = self.grant
             logger.warning(
                 "Job %s (%s): %s.", job.job_id, job.wire_name, escape(message), extra=job_fields(job)

@@ -60,3 +60,17 @@ def import_rows(ctx: JobContext) -> None:
                 ctx.save_cursor(row + 1)
                 if row == 4 and ctx.attempt == 1:
                     raise ConnectionError
+
+
+@app.job("credit", retry=Retry(delays=[1]))
+def credit(ctx: JobContext) -> None:
+    def mail() -> None:
+        if ctx.attempt == 1:
+            raise ConnectionError
+
+    for is_first in (True, False):  # as after a serialization failure
+        with suppress(KeyError), transaction.atomic():
+            transaction.on_commit(mail)
+            ctx.step_blocking("credit", create, "credit")
+            if is_first:
+                raise KeyError

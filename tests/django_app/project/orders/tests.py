@@ -25,7 +25,7 @@ from django.utils import timezone
 from orders import tasks
 from orders.api import InvalidTask, exceptions, signals, task
 from orders.api import tasks as api
-from orders.jobs import app, calls, import_rows, onboard, ship
+from orders.jobs import app, calls, credit, import_rows, onboard, ship
 from orders.models import Order, Receipt
 from tidelog import App, Retry, SettingsError, TidelogError, outbox
 from tidelog.django import harness, project
@@ -116,6 +116,12 @@ class InTestCase(Transactions, TestCase):
 
 
 class InTransactionTestCase(Transactions, TransactionTestCase):
+    def test_a_step_is_done_although_a_callback_of_its_commit_fails(self):
+        h = self.enterContext(harness())
+        job_id = h.enqueue(credit.job())
+        h.run_until_idle()
+        assert (h.job(job_id).state, h.job(job_id).attempt, Order.objects.count()) == ("Succeeded", 2, 1)
+
     def test_the_test_database_has_the_schema_after_a_flush(self):
         if connection.vendor != "postgresql":
             self.skipTest("only Postgres has it")

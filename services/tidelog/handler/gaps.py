@@ -1,0 +1,64 @@
+"""Stand-ins for the parts of an exception that were not recorded. They raise instead of answering wrongly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NoReturn, Self, TypeAlias
+
+Refuse: TypeAlias = Callable[[str], NoReturn]
+"""Raises. It gets the attribute that was used, such as `.text`, or an empty string."""
+
+
+class Gap:
+    """Stands for an object. It has that object's class and numbers, and the properties that need no more."""
+
+    __slots__ = ("__dict__", "_gap_class", "_gap_refuse")
+
+    def __init__(self, cls: type | None, numbers: dict[str, object], refuse: Refuse) -> None:
+        self._gap_class, self._gap_refuse = cls, refuse
+        vars(self).update(numbers)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # for `isinstance`
+        return self._gap_class or Gap
+
+    def __repr__(self) -> str:
+        return "<not recorded>"
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # debuggers and error trackers probe for those
+            raise AttributeError(name)
+        if isinstance(member := getattr(self._gap_class, name, None), property):
+            with suppress(AttributeError):
+                return member.__get__(self)
+        return self._gap_refuse(f".{name}")
+
+    def _refuse(self, *_: object) -> NoReturn:
+        self._gap_refuse("")
+
+    __bool__ = __str__ = __len__ = __iter__ = __getitem__ = __contains__ = __call__ = __int__ = _refuse
+    __eq__ = __lt__ = __gt__ = __le__ = __ge__ = __hash__ = _refuse
+
+
+class PartialText(str):
+    """A message that was redacted or truncated. It can be printed, but not compared or taken apart."""
+
+    __slots__ = ("_text_refuse",)
+    _text_refuse: Refuse
+
+    @classmethod
+    def of(cls, text: str, refuse: Refuse) -> Self:
+        """The stand-in for a message of which only `text` was recorded."""
+        partial = cls(text)
+        partial._text_refuse = refuse
+        return partial
+
+    def __contains__(self, part: Any) -> bool:
+        return super().__contains__(part) or self._refuse()
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        self._text_refuse("")
+
+    __hash__ = str.__hash__
+    __eq__ = __ne__ = endswith = find = lower = casefold = partition = rpartition = split = rsplit = _refuse
