@@ -91,7 +91,7 @@ fuzz: $(READY) ## Send generated requests to the HTTP API for half an hour
 upgrade: $(READY) ## Upgrade from each release while jobs run, on both logs; ARGS="--release 0.2.0 --log kafka"
 	@$(BIN)/python -m tests.releases.rolling $(ARGS)
 
-release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.3.0, and COMMIT unless it is HEAD
+release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.4.0, and COMMIT unless it is HEAD
 	@$(BIN)/python -m tests.releases.add "$(VERSION)" $(or $(COMMIT),HEAD)
 
 docs: $(READY) ## Build the documentation site into build/site

@@ -90,3 +90,16 @@ def test_each_wait_side_by_side_is_shown_and_the_advice_after_a_timeout_works(si
     wait_until(lambda: awaited() == ["board"])
     assert tidelog.run("signal-job", job, "board").exit_code == 0
     wait_until(lambda: tidelog.job(job)["state"] == "Succeeded")
+
+
+def test_jobs_from_the_api_and_the_command_line_get_the_policy_of_their_handler(site: Site) -> None:
+    tidelog = site.installation
+    with site.api("policies", "enqueue") as api:
+        for key, retry in (("http", {}), ("named", {"retry": {"max_attempts": 10}})):
+            job = {"job_id": f"greetings/{key}", "wire_name": "review", **retry}
+            assert api.post("/api/v1/jobs", json=job).is_success
+    tidelog.enqueue("review", "greetings/typed", {})
+    for key, max_attempts in (("http", 1), ("typed", 1), ("named", 10)):
+        wait_until(lambda key=key: tidelog.job(f"greetings/{key}")["wait"] is not None)
+        assert tidelog.job(f"greetings/{key}")["retry"]["max_attempts"] == max_attempts
+        assert tidelog.run("cancel", f"greetings/{key}").exit_code == 0
