@@ -93,6 +93,7 @@ nav:
       - how-to/statistics.md
       - how-to/metrics-and-traces.md
       - how-to/moving-to-kafka.md
+      - how-to/restoring-kafka.md
       - how-to/testing.md
       - how-to/other-languages.md
       - how-to/recipes.md

@@ -47,7 +47,7 @@ observer)
     ;;
 operator)
     allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix."
-    allow "$@" --operation Read --resource-pattern-type prefixed --topic "$prefix." --group "$prefix-observer-"
+    allow "$@" --operation Read --resource-pattern-type prefixed --topic "$prefix." --group "$prefix-observer-" --group "$prefix-redrive-"
     allow "$@" --operation Write --resource-pattern-type literal --topic "$prefix.commands" --topic "$prefix.observer-dead-letters"
     allow "$@" --operation DescribeConfigs --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Delete --resource-pattern-type prefixed --group "$prefix-observer-" --group "$prefix-redrive-"
@@ -67,6 +67,7 @@ move)
     allow "$@" --operation DescribeConfigs --resource-pattern-type prefixed --topic "$prefix."
     allow "$@" --operation Read --resource-pattern-type prefixed --topic "$prefix." --group "$prefix-observer-" --group "$prefix-redrive-"
     allow "$@" --operation Write --resource-pattern-type prefixed --topic "$prefix." --transactional-id "$prefix-engine-"
+    allow "$@" --operation Describe --resource-pattern-type literal --group "$prefix-engine"
     allow "$@" --operation Write --resource-pattern-type literal --transactional-id "$prefix-move"
     ;;
 *) usage ;;

@@ -66,7 +66,7 @@ ROLES: Final[Mapping[str, Role]] = {
     "operator": Role(
         "`monitor`, `mcp`, `doctor`, all other commands, `client.why`",
         {"Read": "*", "Write": "commands observer-dead-letters", "DescribeConfigs": "*"},
-        {"Read": "observer-*", "Delete": "observer-* redrive-*"},
+        {"Read": "observer-* redrive-*", "Delete": "observer-* redrive-*"},
         "client-*",
         sees_cluster=True,
     ),
@@ -81,9 +81,9 @@ ROLES: Final[Mapping[str, Role]] = {
         {"Describe": "*"},
     ),
     "move": Role(
-        "`move-log`",
+        "`move-log`; `restore`, with the prefixes of its source and its target",
         {"Create": "*", "DescribeConfigs": "*", "Read": "*", "Write": "*"},
-        {"Read": "observer-* redrive-*"},
+        {"Read": "observer-* redrive-*", "Describe": "engine"},
         "engine-* move",
     ),
 }

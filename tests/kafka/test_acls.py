@@ -100,7 +100,7 @@ observers redrive watch
 """
 """Commands that the role `operator` runs. An engine may refuse them; the broker must not."""
 ELSEWHERE = {"engine", "worker", "projector", "observe", "monitor", "up", "check"}
-ELSEWHERE |= {"init", "retention", "rebuild", "move-log", "mcp"}
+ELSEWHERE |= {"init", "retention", "rebuild", "move-log", "restore", "mcp"}
 WITHOUT_ACLS = {"demo", "replay", "erase", "rewrap"}
 """The demonstration has topics of its own, and the others do not use the log."""
 
@@ -135,16 +135,17 @@ def authorizer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]
 def granted(authorizer: Authorizer) -> Authorizer:
     """The same, after the script has run for each role."""
 
-    def apply(role: str) -> None:
+    def apply(role: str, prefix: str = PREFIX) -> None:
         subprocess.run(
             [kafka_acls.SCRIPT, role, f"User:{role}", "--bootstrap-server", authorizer.address],
-            env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": PREFIX},
+            env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": prefix},
             stdout=subprocess.DEVNULL,
             check=True,
         )
 
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(apply, kafka_acls.ROLES))
+    apply("move", "restored")
     return authorizer
 
 
@@ -239,6 +240,7 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
         succeed(operator, "observers", "forget", "watch")
         for process in (monitor, worker, projector, engine):
             process.stop()
+    succeed(roles["move"].having(prefix="restored"), "restore", PREFIX, "--observer", "watch")
     assert granted.denials() == before
 
 

@@ -27,6 +27,7 @@ from tidelog.log.scan import newest_values, scan
 from tidelog.log.topics import Topics
 from tidelog.observer.offsets import followed_topic, reset_offsets
 
+LONG = pytest.mark.long
 T = TypeVar("T")
 
 
@@ -113,7 +114,10 @@ async def operated(log: Log, topics: Topics, kafka_admin: AIOKafkaAdminClient, t
     return operated
 
 
-@pytest.mark.parametrize(("name", "count"), [("commands", 2), ("commands", 20), ("links", 20)])
+@pytest.mark.parametrize(
+    ("name", "count"),
+    [("commands", 20), pytest.param("commands", 2, marks=LONG), pytest.param("links", 20, marks=LONG)],
+)
 async def test_a_new_input_is_read_from_its_start(
     operated: Operated, name: str, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -126,7 +130,7 @@ async def test_a_new_input_is_read_from_its_start(
     assert f"{topic}[0] was deleted and created again" in error
 
 
-@pytest.mark.long
+@LONG
 async def test_a_running_engine_notices_a_new_input_that_is_already_longer(operated: Operated) -> None:
     async with operated.engine():
         await operated.recreate(operated.topics.commands)
@@ -143,6 +147,7 @@ async def test_state_of_an_earlier_release_opens_and_is_then_protected(operated:
         await operated.wait_for(accepted)
 
 
+@LONG
 async def test_state_of_an_earlier_release_notices_a_shorter_input(operated: Operated) -> None:
     await operated.as_release_0_3()
     await operated.recreate(operated.topics.commands)
@@ -161,7 +166,7 @@ async def test_engines_refuse_a_deleted_state_and_a_copy_of_it(operated: Operate
     assert "tidelog restore" in refusal
 
 
-@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("is_old", [False, pytest.param(True, marks=LONG)])
 async def test_engines_and_doctor_refuse_added_partitions(operated: Operated, is_old: bool) -> None:
     if is_old:
         await operated.as_release_0_3()
@@ -172,7 +177,7 @@ async def test_engines_and_doctor_refuse_added_partitions(operated: Operated, is
     assert f"tidelog restore {operated.topics.prefix}" in (finding.advice or "")
 
 
-@pytest.mark.long
+@LONG
 async def test_a_running_engine_stops_when_partitions_are_added(operated: Operated) -> None:
     with pytest.raises(ForeignState, match="created with 1"):  # noqa: PT012  it is raised at the end
         async with operated.engine() as task:
@@ -180,7 +185,7 @@ async def test_a_running_engine_stops_when_partitions_are_added(operated: Operat
             await eventually(task.done)
 
 
-@pytest.mark.parametrize("is_running", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("is_running", [False, pytest.param(True, marks=LONG)])
 async def test_an_observer_stops_at_a_new_topic_until_it_is_told_where_to_start(
     cluster: KafkaCluster, topics: Topics, kafka_admin: AIOKafkaAdminClient, tmp_path: Path, is_running: bool
 ) -> None:

@@ -25,6 +25,7 @@ from tidelog.cli import (
     observers,
     outbox,
     queues,
+    restore,
     retention,
     roles,
     schedules,
@@ -170,6 +171,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "rewrap": encryption.rewrap,
         "rebuild": admin.rebuild,
         "move-log": move.move_log,
+        "restore": restore.restore,
         "replay": admin.replay,
     },
 }

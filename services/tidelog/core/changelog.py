@@ -6,27 +6,29 @@ prefix: only job ids contain a slash, and no queue name begins with one of the p
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
 
 from tidelog.core.archive import Archive
-from tidelog.core.entities import REMOTE_DEPENDENTS, Job, RemoteDependent, Table
+from tidelog.core.entities import REMOTE_DEPENDENTS, Job, PendingEnqueue, RemoteDependent, Table
 from tidelog.core.evolve import index_job, index_live_job, index_timeouts
+from tidelog.core.messages import LinkParent
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
 from tidelog_events.cron import BUNDLED, ZoneDatabase
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence
+from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_events.transitions import JobEvent
 from tidelog_events.wire import Message, MessageT, Unreadable, decode, encode
 
 POSITION_KEY: Final = "@position"
+_SKIPPED_NUMBERS: Final = 1_000_000_000
 
 
 class UnreadableState(TidelogError):
@@ -176,6 +178,28 @@ def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
     return InputPositions(position.commands, position.links)
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class SavedPosition:
+    """What the entry of a position says. That of a later transaction is not smaller.
+
+    Attributes:
+        sequence, now: as in `PartitionState`.
+        progress: grows when only the inputs advance, or dirty jobs are checkpointed.
+    """
+
+    sequence: Sequence
+    now: Instant
+    progress: tuple[int, int, int]
+    inputs: InputPositions = field(compare=False)
+
+
+def saved_position(raw: bytes) -> SavedPosition:
+    """Decode the entry of a position. Raises `UnreadableState`."""
+    position = _decode(_Position, "the position", raw)
+    progress = position.commands + position.links, position.decided, dirty_range(raw).start
+    return SavedPosition(position.sequence, position.now, progress, position.inputs)
+
+
 def origin_in(raw: bytes) -> Origin | None:
     """The origin in the entry of a position. Raises `UnreadableState`."""
     return _decode(_Position, "the position", raw).origin
@@ -237,12 +261,54 @@ def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_e
     return {**entries, **changed, POSITION_KEY: encode(position)}
 
 
+def rewound(entries: Mapping[str, bytes]) -> dict[str, bytes]:
+    """The entries of a partition whose later transactions are lost. Raises `UnreadableState`.
+
+    Other partitions may know pending enqueues of these transactions, so their numbers are not used again.
+    """
+    position = _decode(_Position, "the position", entries[POSITION_KEY])
+    position.next_pending_number += _SKIPPED_NUMBERS
+    position.decided = 0
+    return {**entries, POSITION_KEY: encode(position)}
+
+
+def awaited_parents(entries: Mapping[str, bytes], partition: int, partitions: int) -> Iterator[LinkParent]:
+    """A message for each parent in another partition that a job or a pending enqueue waits for.
+
+    Raises:
+        UnreadableState: a later release wrote an entry.
+    """
+    for key, raw in entries.items():
+        if is_job_key(key) and (job := decode_job(raw)).state is JobState.AWAITING_PARENT:
+            child_id, number, parents = job.job_id, job.pending_number, list(job.open_parents)
+        elif key.startswith("?"):
+            pending = _decode(PendingEnqueue, key, raw)
+            child_id, number = pending.job_id, pending.number
+            parents = [one for one, known in pending.parents.items() if known is None or known.is_open]
+        else:
+            continue
+        for parent_id in parents:
+            if number is not None and partition_of(queue_of(parent_id), partitions) != partition:
+                yield LinkParent(
+                    child_id=child_id,
+                    child_partition=Partition(partition),
+                    pending_number=number,
+                    parent_id=parent_id,
+                )
+
+
 def is_job_key(key: str) -> bool:
     """Whether the entry with this key is a job."""
     return "/" in key and (key[0].isalnum() or key[0] in "._-")
 
 
-def queue_in(key: str) -> str | None:
+def misplaced_queue(keys: Iterable[str], partition: int, partitions: int) -> str | None:
+    """A queue of these entries or events that belongs to another partition; None if there is none."""
+    queues = dict.fromkeys(filter(None, map(_queue_in, keys)))
+    return next((queue for queue in queues if partition_of(queue, partitions) != partition), None)
+
+
+def _queue_in(key: str) -> str | None:
     """The queue that the key of a job, a schedule or a queue's settings names. None for other entries."""
     key = key.removeprefix("%")
     return key.partition("/")[0] if key and (key[0].isalnum() or key[0] in "._-") else None

@@ -33,7 +33,7 @@ from tidelog_events.retry import stored_retry
 from tidelog_events.specs import SignalSpec, copy_job_spec
 from tidelog_events.states import SCHEDULED, JobState, OnConflict
 from tidelog_events.transitions import Enqueued, Revived
-from tidelog_events.wire import constructor
+from tidelog_events.wire import constructor, derive
 
 Parents: TypeAlias = Mapping[JobId, ParentState | None]
 """The parents of a new job, in the order of its command. None if the state of a parent is not known yet."""
@@ -307,13 +307,20 @@ def _hold(decision: Decision, pending: PendingEnqueue, job_id: JobId) -> None:
 
 
 def parent_linked(decision: Decision, message: ParentLinked) -> None:
-    """Handle the reply from the partition of a parent."""
+    """Handle the reply from the partition of a parent.
+
+    After a restore, children ask again. A parent that was lost then counts as cancelled.
+    """
+    parent = ParentState(state=message.state, sequence=message.parent_sequence)
     pending = decision.state.pending.get(message.child_id)
-    if pending is None or pending.number != message.pending_number:
-        return
-    if message.parent_id in pending.parents and pending.parents[message.parent_id] is None:
-        parent = ParentState(state=message.state, sequence=message.parent_sequence)
-        _parent_found(decision, pending, message.parent_id, parent)
+    if pending is not None and pending.number == message.pending_number:
+        known = pending.parents.get(message.parent_id, UNKNOWN_PARENT)
+        if known is None:
+            _parent_found(decision, pending, message.parent_id, parent)
+        if known is None or not known.is_open:
+            return
+    if not parent.is_open:
+        parent_ended(decision, derive(ParentEnded, message, state=message.state or JobState.CANCELLED))
 
 
 def parent_ended(decision: Decision, message: ParentEnded) -> None:

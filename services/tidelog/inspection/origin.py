@@ -6,17 +6,15 @@ count select. So it is wrong in a copy of the topics, and after partitions were 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
-from tidelog.core.changelog import POSITION_KEY, Origin, origin_in, queue_in
+from tidelog.core.changelog import POSITION_KEY, Origin, misplaced_queue, origin_in
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Log, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.log.watch import is_another
-from tidelog_events.identity import partition_of
 
 _MANUAL: Final = "(docs/how-to/restoring-kafka.md)"
 
@@ -76,7 +74,7 @@ def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
     if is_another(saved.state, current.state):
         raise ForeignState(
             f"{topics.state} is a copy of the topic that engines wrote, such as a mirror's, so its offsets"
-            " are not valid and engines do not run. Choose a new TIDELOG_PREFIX, and run"
+            " are not valid and engines do not run. Copy it to new topics with"
             f" `tidelog restore {topics.prefix}` {_MANUAL}."
         )
 
@@ -91,8 +89,7 @@ def _partitions_added(topics: Topics, created: int, count: int) -> ForeignState:
     return ForeignState(
         f"{topics.commands} has {count} partitions, but the installation was created with {created}, so"
         f" engines do not run: queues would move away from their jobs. Keep TIDELOG_PARTITIONS={created},"
-        f" choose a new TIDELOG_PREFIX, and run `tidelog restore {topics.prefix}`, which keeps all jobs"
-        f" {_MANUAL}."
+        f" and copy all jobs to new topics with `tidelog restore {topics.prefix}` {_MANUAL}."
     )
 
 
@@ -103,9 +100,3 @@ def state_lost(topics: Topics, partition: int) -> ForeignState:
         " deleted, or a copy is incomplete. Engines would forget all jobs and decide old commands again. Run"
         f" `tidelog restore` from a mirror {_MANUAL}, or start without jobs under a new TIDELOG_PREFIX."
     )
-
-
-def misplaced_queue(keys: Iterable[str], partition: int, partitions: int) -> str | None:
-    """A queue of these entries or events that belongs to another partition; None if there is none."""
-    queues = dict.fromkeys(filter(None, map(queue_in, keys)))
-    return next((queue for queue in queues if partition_of(queue, partitions) != partition), None)

@@ -1,4 +1,4 @@
-"""`tidelog move-log`: moves an installation from the log in Postgres to Kafka."""
+"""`tidelog move-log`: moves an installation from Postgres to Kafka. `tidelog restore`: restores one there."""
 
 from tidelog.move.copying import MoveRefused
 from tidelog.move.forward import forward_commands

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from tidelog.log.port import GroupInUse, Log, LogUnavailable, Member, TopicPartition
@@ -73,9 +74,15 @@ async def reset_offsets(log: Log, topics: Topics, observer_id: str, start: Start
         ObserverRunning: a process runs it. If it was started during the reset, some offsets may be set.
         LogUnavailable: the log does not respond.
     """
-    group = await stopped_group(log, topics, observer_id)
+    await stopped_group(log, topics, observer_id)
     offsets = await start_offsets(log, topics.transitions, start)
-    member = await log.join(group.name, topics.transitions)
+    await set_offsets(log, topics, observer_id, offsets)
+    return offsets
+
+
+async def set_offsets(log: Log, topics: Topics, observer_id: str, offsets: Mapping[int, int]) -> None:
+    """Commit the offsets of all partitions of an observer. Raises `ObserverRunning`, `LogUnavailable`."""
+    member = await log.join(topics.observer_group(observer_id), topics.transitions)
     try:
         await _own_all_partitions(member, observer_id, len(offsets))
         await member.commit(offsets, timeout=_COMMIT_SECONDS)
@@ -88,7 +95,6 @@ async def reset_offsets(log: Log, topics: Topics, observer_id: str, start: Start
     finally:
         await member.close()
     await _follow_present_topic(log, topics, observer_id)
-    return offsets
 
 
 async def delete_offsets(log: Log, topics: Topics, observer_id: str) -> None:

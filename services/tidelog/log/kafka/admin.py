@@ -87,7 +87,8 @@ _REFUSED: Final = frozenset(
 )
 _UNSUPPORTED: Final = (IncompatibleBrokerVersion, NotImplementedError)
 """What aiokafka raises if a broker lacks a request, or our version of it."""
-_CONSUMER_GROUP: Final = "consumer"
+_CONSUMER_GROUPS: Final = frozenset({"consumer", ""})
+"""A group has no protocol until a member joins. A mirror or Kafka's tools may set its offsets before."""
 _STABLE: Final = frozenset({"Stable", "Empty"})
 """Groups of Kafka 4's own protocol are listed, but show as Dead: aiokafka can only read their offsets."""
 
@@ -154,7 +155,7 @@ class KafkaAdmin:
         """Raise `UnknownTopic` for a partition that does not exist."""
         for tp in tps:
             count = self._counts.get(tp.topic)
-            if count is None:
+            if count is None or tp.partition >= count:  # it may have been added since
                 count = await self.partitions(tp.topic)
             if not 0 <= tp.partition < count:
                 raise unknown_partition(tp.topic, tp.partition, count)
@@ -264,7 +265,7 @@ class KafkaAdmin:
                 names |= {
                     name
                     for name, kind, *_ in response.groups
-                    if name.startswith(prefix) and kind == _CONSUMER_GROUP
+                    if name.startswith(prefix) and kind in _CONSUMER_GROUPS
                 }
             return await gather(self._describe_group(name) for name in sorted(names))
 

@@ -1,0 +1,86 @@
+"""The command `restore`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import typer
+
+from tidelog.cli.common import read_settings
+from tidelog.cli.console import print_line, print_message, print_table
+from tidelog.cli.exits import UsageError
+from tidelog.cli.progress import rebuild_with_bar
+from tidelog.runtime.connections import open_log, open_projection
+
+_KAFKA: Final = "kafka://"
+
+
+async def restore(
+    prefix: Annotated[
+        str, typer.Argument(metavar="PREFIX", help="Prefix of the topics to read, such as primary.tidelog.")
+    ],
+    address: Annotated[
+        str | None,
+        typer.Option(
+            "--from",
+            metavar="KAFKA",
+            help="The cluster that has them. Default: TIDELOG_LOG.",
+            show_default=False,
+        ),
+    ] = None,
+    observers: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--observer",
+            metavar="NAME",
+            help="Start this observer at the oldest event if its offsets were not mirrored. Can be repeated.",
+            show_default=False,
+        ),
+    ] = None,
+) -> None:
+    """Restore an installation on Kafka from a mirror, or after partitions were added.
+
+    Copies it into new topics with TIDELOG_PREFIX, and rebuilds the tables. Stop all processes first.
+    """
+    from tidelog.log.address import open_log as open_address
+    from tidelog.log.topics import Topics
+    from tidelog.move.restore import Restore
+    from tidelog_events.errors import TidelogError
+    from tidelog_events.instants import format_instant
+
+    settings = read_settings()
+    address = address or settings.log
+    if not (address.startswith(_KAFKA) and settings.log.startswith(_KAFKA)):
+        raise UsageError(f"TIDELOG_LOG and --from must be on Kafka: {_KAFKA}host:port.")
+    async with (
+        await open_address(address, kafka=settings.kafka) as source,
+        open_log(settings) as target,
+        open_projection(settings, create=True) as projection,
+    ):
+        work = Restore(source, Topics(prefix), target, settings.topics, settings.partitions, print_message)
+        report = await work.run(observers or ())
+        print_table(
+            ("partition", "last decision", "events", "undone"),
+            [
+                (
+                    str(partition),
+                    format_instant(cut.position.now) if cut.position and cut.position.now else "",
+                    str(len(cut.events)),
+                    str(cut.undone),
+                )
+                for partition, cut in enumerate(report.cuts)
+            ],
+            right=("events", "undone"),
+        )
+        print_line(f"Records with commands that engines will decide: {report.commands}")
+        print_line(f"Observers that continue: {', '.join(report.observers) or 'none'}")
+        try:
+            await rebuild_with_bar(target, settings, projection)
+            # Not as `init`: an outbox for a temporary prefix would make `tidelog.enqueue` ambiguous.
+            await target.create_topics(settings.topics.specs(settings.partitions))
+        except TidelogError as error:
+            error.add_note("The topics are restored. Finish with `tidelog rebuild` and `tidelog init`.")
+            raise
+    print_line(
+        f"Restored into {settings.prefix}.* at {settings.log}. Start all processes with these settings."
+    )

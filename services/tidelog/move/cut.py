@@ -1,0 +1,166 @@
+"""Finds the newest transaction of a partition that a mirror has completely, and reads up to it.
+
+A mirror copies each topic on its own, with other offsets and without transactions. After a restart it copies
+some records again. But every transaction ends with the engine's position in `state`, which names the sequence
+of the next event and the last record of each input.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import AsyncGenerator, Collection
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Final
+from zlib import crc32
+
+from tidelog.core.changelog import POSITION_KEY, InputMark, SavedPosition, input_mark, saved_position
+from tidelog.inspection.lag import sequence_and_time
+from tidelog.log.port import Log, Record, TopicMismatch, TopicPartition
+from tidelog.log.scan import scan
+from tidelog.log.topics import Topics
+
+_POSITION: Final = POSITION_KEY.encode()
+
+
+class RestoreRefused(TopicMismatch):
+    """The topics cannot be restored. Those of the source are unchanged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """The moment to which a partition is restored.
+
+    Attributes:
+        position: the engine's position then. None if no engine has written one.
+        state_end: the offset in `state` after that position.
+        events: the sequences of the events to keep.
+        undone: how many later events the source has. Their state is missing, so they are left out.
+        sequences: for some offsets of `transitions`, the sequence of the first event from there on.
+        is_original: whether engines wrote these topics, so that the offsets in the position are valid.
+    """
+
+    position: SavedPosition | None
+    state_end: int
+    events: range
+    undone: int
+    sequences: dict[int, int]
+    is_original: bool
+
+
+async def records_of(log: Log, tp: TopicPartition, begin: int | None = None) -> AsyncGenerator[Record, None]:
+    """The committed records of a partition. None if it does not exist: a mirror may lack topics."""
+    topic = (await log.describe_topics([tp.topic])).get(tp.topic)
+    if topic is not None and tp.partition < topic.partitions:
+        async with aclosing(scan(log, tp, await log.end_offset(tp), begin=begin)) as parts:
+            async for records, _ in parts:
+                for record in records:
+                    yield record
+
+
+async def find_cut(log: Log, topics: Topics, partition: int, offsets: Collection[int]) -> Cut:
+    """Read the events and the state of a partition. `offsets` are those for `Cut.sequences`.
+
+    Raises:
+        RestoreRefused: the source has aborted transactions, or no state that fits its events.
+        UnreadableState: a later release wrote the state.
+    """
+    transitions, state = (TopicPartition(name, partition) for name in (topics.transitions, topics.state))
+    events, sequences = await _survey_events(log, transitions, offsets)
+    chosen: tuple[SavedPosition, int] | None = None
+    count = last_offset = 0
+    async for record in records_of(log, state):
+        last_offset = record.offset
+        if record.key != _POSITION or record.value is None:
+            continue
+        position, count = saved_position(record.value), count + 1
+        if count == 2 and chosen is not None and chosen[0].sequence:
+            chosen = (
+                None  # compaction may have ended within this transaction, and removed entries of that one
+            )
+        # Of equal positions the first counts: the second is a copy, and newer entries may precede it.
+        if (not events or position.sequence <= events.stop) and (chosen is None or position > chosen[0]):
+            chosen = position, record.offset + 1
+    if chosen is None:
+        if events:
+            raise _no_fitting_state(topics, partition, has_state=count > 0)
+        return Cut(None, 0, events, 0, sequences, is_original=False)
+    position, state_end = chosen
+    origin = position.inputs.origin
+    if origin is not None and origin.state:
+        is_original = origin.state == (await log.topic_ids([topics.state])).get(topics.state)
+    else:  # before 0.4. Only the original ends with the marker of a transaction
+        is_original = await log.end_offset(state) > last_offset + 1
+    kept = range(min(events.start, position.sequence) if events else position.sequence, position.sequence)
+    return Cut(position, state_end, kept, len(events) - len(kept), sequences, is_original)
+
+
+async def _survey_events(
+    log: Log, tp: TopicPartition, offsets: Collection[int]
+) -> tuple[range, dict[int, int]]:
+    """The newest sequences without a gap, and `Cut.sequences`."""
+    first = following = 0
+    checksums = array("I")
+    sequences: dict[int, int] = {}
+    waiting = sorted(offsets, reverse=True)
+    async for record in records_of(log, tp):
+        while waiting and waiting[-1] <= record.offset:
+            sequences[waiting.pop()] = following
+        sequence, _ = sequence_and_time(record)
+        if sequence is None:
+            continue
+        following, checksum = sequence + 1, crc32(record.value or b"")
+        if sequence > first + len(checksums):  # retention has deleted the events before it
+            first, checksums = sequence, array("I")
+        if sequence == first + len(checksums):
+            checksums.append(checksum)
+        elif sequence >= first and checksums[sequence - first] != checksum:
+            raise RestoreRefused(
+                f"{tp.topic}[{tp.partition}] has two different events with the sequence {sequence}, so the"
+                " mirror has copied aborted transactions, which cannot be told from the others. Mirror into"
+                " new topics, with isolation.level=read_committed for the mirror's consumer."
+            )
+    return range(first, first + len(checksums)), sequences | dict.fromkeys(waiting, following)
+
+
+def _no_fitting_state(topics: Topics, partition: int, *, has_state: bool) -> RestoreRefused:
+    if not has_state:
+        return RestoreRefused(
+            f"{topics.transitions}[{partition}] has events, but {topics.state}[{partition}] is empty. Restore"
+            " from a mirror that has both topics."
+        )
+    return RestoreRefused(
+        f"{topics.transitions}[{partition}] ends before the oldest state in {topics.state}[{partition}]. Let"
+        f" the mirror catch up. If it cannot, delete {topics.transitions} and restore again: jobs are then"
+        " restored without their history, and those of the last two minutes may be missing."
+    )
+
+
+async def unread_input(
+    log: Log, tp: TopicPartition, cut: Cut, *, offset: int, mark: InputMark | None
+) -> tuple[int | None, bool]:
+    """Where the unread records of an input begin, or None if it has none; and whether that is exact.
+
+    Args:
+        log: the source.
+        tp: the input.
+        cut: of its partition.
+        offset, mark: what the position has for this input.
+    """
+    if cut.position is None or cut.is_original or not offset:
+        return offset, True
+    if mark is None:  # before 0.4, or no record was decided since
+        async with aclosing(records_of(log, tp)) as records:
+            async for record in records:
+                if (record.written_at or 0) * 1_000 > cut.position.now:
+                    return record.offset, False
+        return None, False
+    first: Record | None = None
+    async with aclosing(records_of(log, tp)) as records:
+        async for record in records:
+            first = first or record
+            if record.written_at == mark.written_at and input_mark(record.written_at, record.value) == mark:
+                return record.offset + 1, True
+    # Either retention has deleted the marked record, or the mirror has not reached it.
+    is_deleted = first is not None and (first.written_at or 0) > mark.written_at
+    return 0 if is_deleted else None, False
