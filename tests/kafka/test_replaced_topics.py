@@ -18,14 +18,19 @@ from tests.engine.house import eventually
 from tests.observer.stage import HASTY, Seen, Stage
 from tests.roles import BOUND, at_work
 
+from tidelog.cli.admin import initialise
+from tidelog.doctor.engines import engine_progress
 from tidelog.doctor.findings import CheckContext, Health
 from tidelog.doctor.topics import check_topics
 from tidelog.engine import Engine
 from tidelog.inspection.origin import ForeignState
-from tidelog.log.port import Log, NewRecord, Record, TopicPartition
+from tidelog.log.port import Log, NewRecord, Record, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values, scan
 from tidelog.log.topics import Topics
 from tidelog.observer.offsets import followed_topic, reset_offsets
+from tidelog.projector.projector import AnotherLog, PositionNotInLog, Projector
+from tidelog.settings import Settings
+from tidelog_projections.projection import Projection
 
 LONG = pytest.mark.long
 T = TypeVar("T")
@@ -124,6 +129,8 @@ async def test_a_new_input_is_read_from_its_start(
     topic = getattr(operated.topics, name)
     await operated.recreate(topic)
     accepted = await operated.send("new", count, topic)
+    progress = await engine_progress(CheckContext(operated.log, operated.topics, partitions=1), [0])
+    assert progress[0].next_offsets[TopicPartition(topic, 0)] == 0  # so `doctor` counts them as pending
     async with operated.engine():
         await operated.wait_for(accepted)
     (error,) = [record.message for record in caplog.records if record.levelno == logging.ERROR]
@@ -175,6 +182,34 @@ async def test_engines_and_doctor_refuse_added_partitions(operated: Operated, is
     (finding,) = await check_topics(CheckContext(operated.log, operated.topics, partitions=3))
     assert finding.health is Health.ERROR
     assert f"tidelog restore {operated.topics.prefix}" in (finding.advice or "")
+    settings = Settings(
+        log=operated.log.address, prefix=operated.topics.prefix, partitions=1, store=str(operated.store)
+    )
+    with pytest.raises(TopicMismatch, match=r"TIDELOG_PARTITIONS must stay .*`tidelog restore`"):
+        await initialise(settings)
+
+
+@LONG
+async def test_a_running_projector_stops_at_a_new_topic(operated: Operated, postgres_dsn: str) -> None:
+    """The new topic has valid events with the sequences that follow, at every offset."""
+    log, topics = operated.log, operated.topics
+    events = await operated.records(topics.transitions)
+    end = await log.end_offset(TopicPartition(topics.transitions, 0))
+    first = orjson.loads(events[0].value or b"")
+    others = [
+        first | {"job_id": f"mail/other-{offset}", "sequence": max(offset - end + len(events), 0)}
+        for offset in range(end + 5)
+    ]
+    async with await Projection.connect(postgres_dsn, migrate=True) as projection:
+        projector = Projector(log, topics, projection)
+        with pytest.raises((AnotherLog, PositionNotInLog), match="tidelog rebuild"):  # noqa: PT012
+            async with at_work(projector) as task:
+                await eventually(lambda: projector.counters.records == len(events))
+                await operated.recreate(topics.transitions)
+                await operated.append(
+                    [NewRecord(topics.transitions, 0, b"mail", orjson.dumps(e)) for e in others]
+                )
+                await eventually(task.done)
 
 
 @LONG

@@ -11,7 +11,7 @@ from tidelog.formatting import listed, plural
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.origin import ForeignState, check_origins
 from tidelog.log.kafka.options import WrongKafkaOptions
-from tidelog.log.port import LogUnavailable, Record, TopicDescription, TopicPartition, TopicSpec
+from tidelog.log.port import Record, TopicDescription, TopicPartition, TopicSpec
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import PARTITIONS_ADVICE, TopicDifference, TopicSetting, compare_topic
 from tidelog.shell import suggest_words
@@ -70,15 +70,13 @@ async def check_topics(context: CheckContext) -> list[Finding]:
     """Compare the topics with those that `tidelog init` creates."""
     specs = context.topics.specs(context.partitions)
     found = await context.log.describe_topics([spec.name for spec in specs])
-    if found.keys() >= set(context.topics.partitioned):
+    is_readable = not any(topic.replicas and topic.replicas.leaderless for topic in found.values())
+    if is_readable and found.keys() >= set(context.topics.partitioned):
         try:
             await check_origins(context.log, context.topics)
         except ForeignState as error:
             cause, _, advice = str(error).partition(". ")
             return [Finding(TOPICS, Health.ERROR, cause, advice, title="engines cannot use the state")]
-        except LogUnavailable:
-            if not any(topic.replicas and topic.replicas.leaderless for topic in found.values()):
-                raise
     replication = None
     if context.replication is not None:
         try:

@@ -32,9 +32,9 @@ from tidelog.core.state import PartitionState
 from tidelog.engine.store import MAX_AGE, Store, StoreCheckpoint, StoreFailed, checkpoint_at_end, is_usable
 from tidelog.inspection.origin import (
     check_origin,
-    check_partition_count,
     current_origin,
     ids_by_topic,
+    partitions_added,
     state_lost,
 )
 from tidelog.log.port import Isolation, Log, TopicPartition, Writer
@@ -130,6 +130,8 @@ async def take_over(
         StoreFailed: the store on the local disk failed.
         UnreadableState, UnknownVersion: a later release wrote the state or an event.
     """
+    if partition >= partitions:
+        raise partitions_added(topics, partitions, await log.partitions(topics.commands))
     writer = await log.writer(topics.transactional_id(partition))
     store: Store | None = None
 
@@ -141,8 +143,6 @@ async def take_over(
     try:
         # Before any offset is read: if a topic is replaced after this, the watch notices.
         origin = await current_origin(log, topics, partitions)
-        if origin is not None:
-            await check_partition_count(log, topics, partitions)
         reader = StateReader(log, topics, partition)
         end = await checkpoint_at_end(log, reader.state)
         store = await _in_thread(open_store)

@@ -62,7 +62,7 @@ async def check_origins(log: Log, topics: Topics) -> None:
             last = await newest_records(log, [events], timeout=LOG_TIMEOUT)
             keys += [(event.key or b"").decode() for event in last.values()]
             if misplaced_queue(keys, tp.partition, current.partitions) is not None:
-                raise _partitions_added(topics, len(origins), current.partitions)
+                raise partitions_added(topics, len(origins), current.partitions)
 
 
 def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
@@ -70,7 +70,7 @@ def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
     if saved is None:
         return
     if saved.partitions != current.partitions:
-        raise _partitions_added(topics, saved.partitions, current.partitions)
+        raise partitions_added(topics, saved.partitions, current.partitions)
     if is_another(saved.state, current.state):
         raise ForeignState(
             f"{topics.state} is a copy of the topic that engines wrote, such as a mirror's, so its offsets"
@@ -79,13 +79,8 @@ def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
         )
 
 
-async def check_partition_count(log: Log, topics: Topics, partitions: int) -> None:
-    """Raise `ForeignState` if partitions were added since an engine found this many."""
-    if (count := await log.partitions(topics.commands)) != partitions:
-        raise _partitions_added(topics, partitions, count)
-
-
-def _partitions_added(topics: Topics, created: int, count: int) -> ForeignState:
+def partitions_added(topics: Topics, created: int, count: int) -> ForeignState:
+    """The error for topics that have more partitions than the installation was created with."""
     return ForeignState(
         f"{topics.commands} has {count} partitions, but the installation was created with {created}, so"
         f" engines do not run: queues would move away from their jobs. Keep TIDELOG_PARTITIONS={created},"
