@@ -75,9 +75,8 @@ async def find_cut(log: Log, topics: Topics, partition: int, offsets: Collection
             continue
         position, count = saved_position(record.value), count + 1
         if count == 2 and chosen is not None and chosen[0].sequence:
-            chosen = (
-                None  # compaction may have ended within this transaction, and removed entries of that one
-            )
+            # Compaction may have ended within the second transaction, and removed entries of the first.
+            chosen = None
         # Of equal positions the first counts: the second is a copy, and newer entries may precede it.
         if (not events or position.sequence <= events.stop) and (chosen is None or position > chosen[0]):
             chosen = position, record.offset + 1
@@ -89,8 +88,9 @@ async def find_cut(log: Log, topics: Topics, partition: int, offsets: Collection
     origin = position.inputs.origin
     if origin is not None and origin.state:
         is_original = origin.state == (await log.topic_ids([topics.state])).get(topics.state)
-    else:  # before 0.4. Only the original ends with the marker of a transaction
-        is_original = await log.end_offset(state) > last_offset + 1
+    else:  # before 0.4. The original ends with the marker of a transaction, and replies are not mirrored
+        has_marker = await log.end_offset(state) > last_offset + 1
+        is_original = has_marker and bool(await log.topic_ids([topics.replies]))
     kept = range(min(events.start, position.sequence) if events else position.sequence, position.sequence)
     return Cut(position, state_end, kept, len(events) - len(kept), sequences, is_original)
 
