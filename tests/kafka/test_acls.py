@@ -93,7 +93,6 @@ resume-schedule mail/new-year
 unschedule mail/new-year
 doctor
 workers
-stats
 outbox
 observers
 observers redrive watch
@@ -101,7 +100,7 @@ observers redrive watch
 """Commands that the role `operator` runs. An engine may refuse them; the broker must not."""
 ELSEWHERE = {"engine", "worker", "projector", "observe", "monitor", "up", "check"}
 ELSEWHERE |= {"init", "retention", "rebuild", "move-log", "restore", "mcp"}
-WITHOUT_ACLS = {"demo", "replay", "erase", "rewrap"}
+WITHOUT_ACLS = {"demo", "replay", "erase", "rewrap", "stats"}
 """The demonstration has topics of its own, and the others do not use the log."""
 
 
@@ -126,19 +125,23 @@ def test_the_script_names_the_roles(arguments: list[str]) -> None:
 def authorizer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:
     """A broker with a user for each role."""
     with running_authorizer(
-        tmp_path_factory.mktemp("acls"), [*kafka_acls.ROLES, "earlier", "member"]
+        tmp_path_factory.mktemp("acls"), [*kafka_acls.ROLES, "up", "earlier", "member"]
     ) as broker:
         yield broker
 
 
 @pytest.fixture(scope="module")
 def granted(authorizer: Authorizer) -> Authorizer:
-    """The same, after the script has run for each role."""
+    """The same, after the script has run for each role. The user `up` has all but `move`."""
 
     def apply(role: str, prefix: str = PREFIX) -> None:
         subprocess.run(
             [kafka_acls.SCRIPT, role, f"User:{role}", "--bootstrap-server", authorizer.address],
             env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": prefix},
+        up = [] if role == "move" else ["--allow-principal", "User:up"]
+        subprocess.run(
+            [kafka_acls.SCRIPT, role, f"User:{role}", "--bootstrap-server", authorizer.address, *up],
+            env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": PREFIX},
             stdout=subprocess.DEVNULL,
             check=True,
         )
@@ -218,7 +221,7 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
         produce_without_keys(granted.address, PREFIX, "mail/keyless")
         environment = {**os.environ, **roles["client"].variables}
         subprocess.run([sys.executable, "-c", APPLICATION], cwd=tmp_path, env=environment, check=True)
-        roles["client"].enqueue("greet", "mail/refused", {"name": "refused"})
+        operator.enqueue("greet", "mail/refused", {"name": "refused"})
         for job_id in ("mail/keyless-0", "mail/keyless-1", asyncio.run(enqueue_in_sql(postgres_dsn))):
             wait_until(lambda job_id=job_id: has_succeeded(operator, job_id))
         wait_until(lambda: operator.json("observers")["observers"][0]["dead_letters"])
@@ -227,8 +230,17 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
             done = operator.run(*line.split())
             assert done.exit_code in {0, 1}, (line, done.output)
         wait_until(lambda: (tmp_path / "refused.txt").read_text().count("\n") == 2)
-        for path in ("", "jobs/mail/first", "queues/mail", "observers", "workers", "health"):
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=SECONDS) as response:
+        for path in (
+            "jobs/idle/two/why",
+            "jobs/mail/first/timeline",
+            "observers",
+            "workers",
+            "problems",
+            "partitions",
+        ):
+            with urllib.request.urlopen(
+                f"http://127.0.0.1:{port}/api/v1/{path}", timeout=SECONDS
+            ) as response:
                 assert response.status == 200
         for arguments in (("check", "shop:app"), ("mcp",)):
             with operator.start(*arguments) as process:
@@ -240,6 +252,11 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
         succeed(operator, "observers", "forget", "watch")
         for process in (monitor, worker, projector, engine):
             process.stop()
+    with site.having(**granted.login("up")).start("up", "shop:app", "--no-monitor") as up:
+        up.expect("Tidelog is up")
+        operator.enqueue("greet", "mail/last", {"name": "ann"})
+        wait_until(lambda: has_succeeded(operator, "mail/last"))
+        up.stop()
     succeed(roles["move"].having(prefix="restored"), "restore", PREFIX, "--observer", "watch")
     assert granted.denials() == before
 

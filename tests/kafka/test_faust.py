@@ -32,7 +32,10 @@ from tidelog.settings import Settings
 
 settings = Settings()
 seconds = float(os.environ["COMMITS"])
-app = faust_app(settings, settings.prefix, topic_partitions=2, broker_commit_interval=seconds)
+app = faust_app(
+    settings, settings.prefix, topic_partitions=2, broker_commit_interval=seconds,
+    broker_session_timeout=6, broker_heartbeat_interval=0.5,
+)
 events = transition_topic(app, settings)
 
 def note(name, number):
@@ -124,7 +127,9 @@ async def stream(log: Log, topics: Topics, tmp_path: Path) -> Stream:
     return Stream(log, topics, tmp_path)
 
 
-async def test_a_clean_restart_repeats_nothing(stream: Stream) -> None:
+@pytest.mark.parametrize("no_cython", ["", "1"])
+async def test_a_clean_restart_repeats_nothing(stream: Stream, no_cython: str, monkeypatch) -> None:
+    monkeypatch.setenv("NO_CYTHON", no_cython)
     await stream.write(range(100))
     with stream.worker(TWO_AGENTS) as worker:
         await until(lambda: stream.seen("slow"))  # the other agent is ahead
@@ -156,7 +161,7 @@ async def test_a_rebalance_repeats_nothing(stream: Stream) -> None:
 
 
 @pytest.mark.parametrize("hangs_at", [0, 10])
-async def test_no_offset_is_committed_past_an_event_in_progress(stream: Stream, hangs_at: int) -> None:
+async def test_a_kill_misses_no_event_in_progress(stream: Stream, hangs_at: int) -> None:
     await stream.write(range(40))
     with stream.worker(HANGING, HANGS_AT=str(hangs_at), COMMITS="0.1"):
         await until(lambda: len(stream.seen("seen")) == 39)
@@ -165,6 +170,8 @@ async def test_no_offset_is_committed_past_an_event_in_progress(stream: Stream, 
                 await asyncio.sleep(0.05)
     # An event and its marker take two offsets, and every other event is in this partition.
     assert await stream.committed(0) <= hangs_at
+    with stream.worker(HANGING, HANGS_AT="-1"):
+        await until(lambda: set(stream.seen("seen")) == set(range(40)))
 
 
 @pytest.mark.parametrize(
