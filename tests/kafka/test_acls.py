@@ -135,13 +135,10 @@ def granted(authorizer: Authorizer) -> Authorizer:
     """The same, after the script has run for each role. The user `up` has all but `move`."""
 
     def apply(role: str, prefix: str = PREFIX) -> None:
-        subprocess.run(
-            [kafka_acls.SCRIPT, role, f"User:{role}", "--bootstrap-server", authorizer.address],
-            env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": prefix},
         up = [] if role == "move" else ["--allow-principal", "User:up"]
         subprocess.run(
             [kafka_acls.SCRIPT, role, f"User:{role}", "--bootstrap-server", authorizer.address, *up],
-            env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": PREFIX},
+            env={**os.environ, "KAFKA_ACLS": str(authorizer.tool), "TIDELOG_PREFIX": prefix},
             stdout=subprocess.DEVNULL,
             check=True,
         )

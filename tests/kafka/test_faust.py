@@ -43,6 +43,13 @@ def note(name, number):
         print(number, file=file)
 """
 TWO_AGENTS = """
+from faust.transport.drivers.aiokafka import Consumer
+
+async def seek_slowly(self, seek=Consumer.seek_to_committed):
+    await asyncio.sleep(2)  # a busy broker; records can be fetched meanwhile
+    return await seek(self)
+
+Consumer.seek_to_committed = seek_slowly
 counts = app.Table("counts", default=int)
 
 @app.agent(events)

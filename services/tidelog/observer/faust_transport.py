@@ -4,6 +4,8 @@
 - The committed offset is that of the first record that was delivered and is not processed yet. Faust derives
   it from consecutive offsets, but each transaction leaves a gap. It then commits too little, or passes a
   record that is still being processed.
+- After a rebalance, records are delivered only once Faust has sought to the committed offsets. It resumes the
+  partitions first, and then discards or repeats what has arrived meanwhile.
 - Before a stop or a rebalance, the records that were delivered are processed and committed.
 - A new topic gets the replication of Tidelog's topics, and is used only once all brokers know it.
 """
@@ -22,7 +24,7 @@ from faust.transport.drivers import aiokafka as driver
 from tidelog.log.kafka.topic_configs import MIN_INSYNC
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Iterable
 
     import aiokafka
     from faust.types import TP, AppT, Message
@@ -60,6 +62,8 @@ class CountingConsumer(driver.Consumer):
         self._delivered: defaultdict[TP, deque[int]] = defaultdict(deque)
         self._processed_to: dict[TP, int] = {}
         self._is_finishing = False
+        self._held: set[TP] | None = None  # the partitions to resume after the seek; None once that is done
+        self._has_sought = False
 
     def _new_consumer_thread(self) -> driver.AIOKafkaConsumerThread:
         return _CommittedConsumerThread(self, loop=self.loop, beacon=self.beacon)
@@ -108,7 +112,29 @@ class CountingConsumer(driver.Consumer):
         self._processed_to.clear()
         self._acked_index.clear()
         self._is_finishing = False
+        self._held, self._has_sought = set(), False
         await super().on_partitions_assigned(assigned, generation_id)
+
+    def resume_partitions(self, tps: Iterable[TP]) -> None:
+        """Resume changelogs now, and the partitions of agents after the next seek."""
+        resumed = set(tps)
+        if self._held is not None and (held := {tp for tp in resumed if not self._is_changelog_tp(tp)}):
+            self._held |= held
+            self._has_sought = False
+            resumed -= held
+        super().resume_partitions(resumed)
+
+    async def perform_seek(self) -> None:
+        """Seek to the committed offsets."""
+        await super().perform_seek()
+        self._has_sought = True
+
+    def resume_flow(self) -> None:
+        """Deliver records again. Faust has just emptied the queues of the agents."""
+        if self._held and self._has_sought:
+            held, self._held = self._held, None
+            self.resume_partitions(held)
+        super().resume_flow()
 
     def _has_processed_all(self) -> bool:
         for tp in self._delivered:
