@@ -219,10 +219,11 @@ async def test_the_error_of_a_role_is_raised_once_and_not_logged() -> None:
     assert not logged
 
 
-@pytest.mark.parametrize("command", [("engine",), ("up", "--no-monitor")])
+@pytest.mark.parametrize("command", [("engine",), ("up", "shop:app", "--no-monitor")])
 def test_an_engine_that_cannot_write_its_store_exits_before_it_joins(
     command: tuple[str, ...], postgres_dsn: str, tmp_path: Path
 ) -> None:
+    (tmp_path / "shop.py").write_text(SHOP, encoding="utf-8")
     (tmp_path / "file").touch()
     store = str(tmp_path / "file" / "store")
     site = Installation(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn, partitions="1", store=store)
