@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -34,12 +35,16 @@ def breaks(released, surface):
 
 def test_the_surface_of_every_release_is_part_of_this_one(postgres_dsn, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("TIDELOG_POSTGRES", postgres_dsn)
     released = {release: release.json("surface.json") for release in RELEASES}
     subjects = {subject for surface in released.values() for subject in surface}
     names = {subject.removeprefix("import "): set() for subject in subjects if subject.startswith("import ")}
 
-    surface = take(names, postgres_dsn)
+    try:
+        surface = take(names, postgres_dsn)
+    finally:
+        sys.modules.pop("shop", None)  # `tidelog check` has imported it, and other tests have their own
 
     found = {f"{release}: {line}" for release in RELEASES for line in breaks(released[release], surface)}
     assert found == INTERNAL, "\n".join(sorted(found - INTERNAL))

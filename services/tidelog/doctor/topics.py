@@ -196,13 +196,13 @@ def judge_rejected_commands(topic: str, count: int, newest: list[Record]) -> Fin
         return Finding(REJECTS, Health.OK, "no invalid commands")
     more = " or more" if count >= _MAX_COUNTED else ""
     headers = {name: value.decode(errors="replace")[:_REASON_CHARS] for name, value in newest[-1].headers}
-    where = (
-        f"{headers.get('topic', '?')}[{headers.get('partition', '?')}] offset {headers.get('offset', '?')}"
-    )
+    where = ""  # a command that has waited for another partition has no place
+    if "offset" in headers:
+        where = f", {headers.get('topic', '?')}[{headers.get('partition', '?')}] offset {headers['offset']}"
     return Finding(
         REJECTS,
         Health.WARNING,
-        f"{plural(count, 'invalid command')}{more}. The newest, {where}: {headers.get('reason', '?')}",
+        f"{plural(count, 'invalid command')}{more}. The newest{where}: {headers.get('reason', '?')}",
         f"Correct the program that sent it. The original records are in {topic}, until its retention ends.",
         error=headers.get("reason"),
     )

@@ -15,6 +15,7 @@ from tidelog.log.scan import newest_values
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.log.watch import is_another
+from tidelog.shell import suggest
 
 _MANUAL: Final = "(docs/how-to/restoring-kafka.md)"
 
@@ -75,7 +76,7 @@ def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
         raise ForeignState(
             f"{topics.state} is a copy of the topic that engines wrote, such as a mirror's, so its offsets"
             " are not valid and engines do not run. Copy it to new topics with"
-            f" `tidelog restore {topics.prefix}` {_MANUAL}."
+            f" {suggest('restore', topics.prefix)} {_MANUAL}."
         )
 
 
@@ -84,7 +85,7 @@ def partitions_added(topics: Topics, created: int, count: int) -> ForeignState:
     return ForeignState(
         f"{topics.commands} has {count} partitions, but the installation was created with {created}, so"
         f" engines do not run: queues would move away from their jobs. Keep TIDELOG_PARTITIONS={created},"
-        f" and copy all jobs to new topics with `tidelog restore {topics.prefix}` {_MANUAL}."
+        f" and copy all jobs to new topics with {suggest('restore', topics.prefix)} {_MANUAL}."
     )
 
 
