@@ -19,10 +19,12 @@ from tests.observer.stage import HASTY, Seen, Stage
 from tests.roles import BOUND, at_work
 
 from tidelog.cli.admin import initialise
+from tidelog.core.retention import Retention
 from tidelog.doctor.engines import engine_progress
 from tidelog.doctor.findings import CheckContext, Health
 from tidelog.doctor.topics import check_topics
 from tidelog.engine import Engine
+from tidelog.engine.takeover import take_over
 from tidelog.inspection.origin import ForeignState
 from tidelog.log.port import Log, NewRecord, Record, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values, scan
@@ -30,6 +32,7 @@ from tidelog.log.topics import Topics
 from tidelog.observer.offsets import followed_topic, reset_offsets
 from tidelog.projector.projector import AnotherLog, PositionNotInLog, Projector
 from tidelog.settings import Settings
+from tidelog_events.identity import partition_of
 from tidelog_projections.projection import Projection
 
 LONG = pytest.mark.long
@@ -163,10 +166,22 @@ async def test_state_of_an_earlier_release_notices_a_shorter_input(operated: Ope
         await operated.wait_for(accepted)
 
 
+@LONG
+async def test_queues_that_an_earlier_release_has_orphaned_are_named(operated: Operated, caplog) -> None:
+    await operated.as_release_0_3()
+    count = next(count for count in range(2, 9) if partition_of("mail", count))
+    await operated.add_partitions(count)
+    term = await take_over(operated.log, operated.topics, 0, count, Retention(), operated.store)
+    await term.close()
+    assert "has jobs or settings of the queue mail, which belongs to another partition" in caplog.text
+
+
 async def test_engines_refuse_a_deleted_state_and_a_copy_of_it(operated: Operated) -> None:
     entries = await operated.records(operated.topics.state)
     await operated.recreate(operated.topics.state)
     assert "is empty" in await operated.refusal()
+    (finding,) = await check_topics(CheckContext(operated.log, operated.topics, partitions=1))
+    assert (finding.health, "is empty" in finding.message) == (Health.ERROR, True)
     await operated.append([NewRecord(one.topic, 0, one.key, one.value) for one in entries])
     refusal = await operated.refusal()
     assert "is a copy" in refusal

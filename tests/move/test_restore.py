@@ -247,3 +247,41 @@ async def test_nothing_is_lost_after_partitions_were_added(site: Site, is_old: b
     assert (unknown.committed[first], watch.committed[first]) == (0, offset)
     ((_, kept),) = (await open_letters(log, new, ["watch"]))["watch"]
     assert (kept.value, kept.offset) == (late.value, offset)
+
+
+async def test_unread_commands_reach_their_queues_in_order_whatever_their_keys(site: Site) -> None:
+    old = site.old
+    forwarded = NewRecord(old.links, 1, b"work", orjson.dumps(enqueue("far/forwarded")))
+    await site.append(forwarded)
+    await site.send(old, "work", [enqueue("work/1"), enqueue("far/1", order_key="k")])  # joined by a client
+    await site.append(NewRecord(old.commands, 0, b"far", orjson.dumps(enqueue("far/2", order_key="k"))))
+    async with AIOKafkaProducer(bootstrap_servers=site.address, max_request_size=2_000_000) as producer:
+        large = [enqueue(f"work/large-{number}", payload="x" * 50_500) for number in range(20)]
+        await producer.send_and_wait(old.commands, orjson.dumps(large), b"work", 0)
+    await site.restore(old)
+    async with at_work(Engine(site.log, site.new)):
+        for job_id in ("far/forwarded", "far/1", "far/2", "work/large-19"):
+            await site.wait_for(site.new, "enqueued", job_id)
+    line = [event["job_id"] for event in await site.events(site.new) if event.get("order_key")]
+    assert (line, await site.read(site.new.rejects, 0)) == (["far/1", "far/2"], [])
+
+
+@pytest.mark.long
+async def test_equal_commands_of_one_millisecond_are_decided_once(site: Site) -> None:
+    twin, now = (
+        orjson.dumps({"type": "enqueue", "queue": "work", "wire_name": "twin"}),
+        int(time.time() * 1e3),
+    )
+
+    async def twins(topics: Topics) -> int:
+        return sum(event.get("wire_name") == "twin" for event in await site.events(topics))
+
+    async with AIOKafkaProducer(bootstrap_servers=site.address) as producer:
+        async with at_work(Engine(site.log, site.old)):
+            for _ in range(5):
+                await producer.send_and_wait(site.old.commands, twin, b"work", 0, now)
+            await until(lambda: twins(site.old), lambda count: count == 5)
+        await producer.send_and_wait(site.old.commands, twin, b"work", 0, now)
+    await site.remember("ended")
+    await site.fill_mirror(lambda name, number: site.moments["ended"][name, number])
+    assert (await site.restore(site.mirror)).commands == 1

@@ -11,6 +11,7 @@ from tidelog.cli.console import print_line, print_message, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.progress import rebuild_with_bar
 from tidelog.runtime.connections import open_log, open_projection
+from tidelog.shell import suggest
 
 _KAFKA: Final = "kafka://"
 
@@ -81,6 +82,10 @@ async def restore(
         except TidelogError as error:
             error.add_note("The topics are restored. Finish with `tidelog rebuild` and `tidelog init`.")
             raise
-    print_line(
-        f"Restored into {settings.prefix}.* at {settings.log}. Start all processes with these settings."
-    )
+    print_line(f"Restored into {settings.prefix}.* at {settings.log}.")
+    if not f".{prefix}".endswith(f".{settings.prefix}"):
+        print_message(
+            f"Start the processes only if {settings.prefix} is the prefix that the installation was created"
+            " with: outboxes keep their jobs under that one. Otherwise delete the old topics, and run"
+            f" {suggest('restore', settings.prefix)} with it as TIDELOG_PREFIX."
+        )

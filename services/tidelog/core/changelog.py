@@ -28,6 +28,7 @@ from tidelog_events.transitions import JobEvent
 from tidelog_events.wire import Message, MessageT, Unreadable, decode, encode
 
 POSITION_KEY: Final = "@position"
+_REMEMBERED_MARKS: Final = 1_000
 _SKIPPED_NUMBERS: Final = 1_000_000_000
 
 
@@ -51,15 +52,35 @@ class InputMark(NamedTuple):
     Attributes:
         written_at: in milliseconds since 1970.
         checksum: of its value.
+        repeats: how many earlier records have the same time and value.
     """
 
     written_at: int
     checksum: int
+    repeats: int = 0
 
 
-def input_mark(written_at: int | None, value: bytes | None) -> InputMark | None:
-    """The mark of a record. None in a log that stores no times, and so has no mirrors."""
-    return None if written_at is None else InputMark(written_at, crc32(value or b""))
+class InputMarks:
+    """Gives the records of one input their marks.
+
+    It forgets old records, so `repeats` may be too low. A restore then repeats a command, but skips none.
+    """
+
+    def __init__(self, last: InputMark | None = None) -> None:
+        self._counts: dict[tuple[int, int], int] = {}
+        if last is not None:
+            self._counts[last.written_at, last.checksum] = last.repeats + 1
+
+    def next(self, written_at: int | None, value: bytes | None) -> InputMark | None:
+        """The mark of the next record. None in a log that stores no times, and so has no mirrors."""
+        if written_at is None:
+            return None
+        key = written_at, crc32(value or b"")
+        repeats = self._counts.get(key, 0)
+        if len(self._counts) >= _REMEMBERED_MARKS:
+            self._counts.clear()
+        self._counts[key] = repeats + 1
+        return InputMark(*key, repeats)
 
 
 @dataclass(slots=True)

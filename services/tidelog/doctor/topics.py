@@ -9,7 +9,7 @@ from typing import Final
 from tidelog.doctor.findings import CheckContext, Finding, Health
 from tidelog.formatting import listed, plural
 from tidelog.inspection.lag import LOG_TIMEOUT
-from tidelog.inspection.origin import ForeignState, check_origins
+from tidelog.inspection.origin import ForeignState, check_not_lost, check_origins
 from tidelog.log.kafka.options import WrongKafkaOptions
 from tidelog.log.port import Record, TopicDescription, TopicPartition, TopicSpec
 from tidelog.log.tail import newest_records
@@ -74,6 +74,7 @@ async def check_topics(context: CheckContext) -> list[Finding]:
     if is_readable and found.keys() >= set(context.topics.partitioned):
         try:
             await check_origins(context.log, context.topics)
+            await check_not_lost(context.log, context.topics)
         except ForeignState as error:
             cause, _, advice = str(error).partition(". ")
             return [Finding(TOPICS, Health.ERROR, cause, advice, title="engines cannot use the state")]

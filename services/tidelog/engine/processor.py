@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tidelog.clock import Backoff, Clock, PartitionClock, unless_stopped, wall_clock
-from tidelog.core.changelog import input_mark
 from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
 from tidelog.core.retention import Retention
 from tidelog.core.state import PartitionState
@@ -283,10 +282,10 @@ class Processor:
                 await asyncio.sleep(0)
         if is_from_clients:
             term.positions.commands, term.positions.decided = record.offset + 1, 0
-            term.positions.last_command = input_mark(record.written_at, record.value)
+            term.positions.last_command = term.command_marks.next(record.written_at, record.value)
         else:
             term.positions.links = record.offset + 1
-            term.positions.last_link = input_mark(record.written_at, record.value)
+            term.positions.last_link = term.link_marks.next(record.written_at, record.value)
 
     async def _save_changes(self, term: Term) -> None:
         """Start to save what was committed, once the last save has ended."""

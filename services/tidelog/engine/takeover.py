@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from threading import Lock
 from typing import ParamSpec, TypeVar
@@ -20,10 +21,12 @@ from uuid import uuid4
 
 from tidelog.core.changelog import (
     POSITION_KEY,
+    InputMarks,
     InputPositions,
     Origin,
     Restored,
     continues,
+    misplaced_queue,
     origin_in,
     restore,
 )
@@ -41,6 +44,7 @@ from tidelog.log.port import Isolation, Log, TopicPartition, Writer
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.log.watch import TopicWatch, is_another
+from tidelog.shell import suggest
 from tidelog.state_reader import StateReader
 from tidelog_events.identity import Partition
 from tidelog_events.transitions import JobEvent
@@ -64,6 +68,11 @@ _LOST_EVENTS = (
 _REPLACED_INPUT = (
     "%s[%d] was deleted and created again, so the engine reads it from its start. What the old topic had from"
     " offset %d on is lost. %s"
+)
+_ORPHANS = (
+    "Partition %d has jobs or settings of the queue %s, which belongs to another partition since partitions"
+    " were added. These jobs never run, and other queues may be affected too. Enqueue them again (%s), and"
+    " set pauses, limits and schedules again."
 )
 _AFTER_COMMANDS = "Enqueue missing jobs again."
 _REPLACED_EVENTS = (
@@ -94,6 +103,8 @@ class Term:
     state: PartitionState
     positions: InputPositions
     watch: TopicWatch
+    command_marks: InputMarks
+    link_marks: InputMarks
 
     async def close(self) -> None:
         """Close the writer and the store."""
@@ -165,7 +176,18 @@ async def take_over(
         raise
     state = restored.state
     state.terms = (*state.terms[-_KNOWN_TERMS:], (uuid4().hex[:8], state.sequence))
-    return Term(writer, store, state, positions, TopicWatch(log, ids_by_topic(origin, topics)))
+    if origin is not None and restored.positions is not None and restored.positions.origin is None:
+        _report_orphans(state, partitions)
+    watch = TopicWatch(log, ids_by_topic(origin, topics))
+    marks = InputMarks(positions.last_command), InputMarks(positions.last_link)
+    return Term(writer, store, state, positions, watch, *marks)
+
+
+def _report_orphans(state: PartitionState, partitions: int) -> None:
+    """Engines before 0.4 went on with added partitions. No count fits such a state, so it is served."""
+    keys = chain(state.jobs, state.settings, state.schedules)
+    if (queue := misplaced_queue(keys, state.partition, partitions)) is not None:
+        logger.error(_ORPHANS, state.partition, queue, suggest("jobs", queue=queue))
 
 
 async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -66,6 +66,19 @@ async def check_origins(log: Log, topics: Topics) -> None:
                 raise partitions_added(topics, len(origins), current.partitions)
 
 
+async def check_not_lost(log: Log, topics: Topics) -> None:
+    """Raise `ForeignState` if a partition has events but no state, as its engine does at the takeover."""
+    numbers = range(min(await log.partitions(topics.transitions), await log.partitions(topics.state)))
+    sources = [TopicPartition(topics.transitions, number) for number in numbers]
+    states = [
+        TopicPartition(topics.state, tp.partition)
+        for tp in await newest_records(log, sources, timeout=LOG_TIMEOUT)
+    ]
+    positions = await newest_records(log, states, timeout=LOG_TIMEOUT, key=POSITION_KEY.encode())
+    if lost := [tp.partition for tp in states if tp not in positions]:
+        raise state_lost(topics, min(lost))
+
+
 def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
     """Raise `ForeignState` unless a partition's state can be used with these topics."""
     if saved is None:

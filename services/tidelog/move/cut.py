@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
 
-from tidelog.core.changelog import POSITION_KEY, InputMark, SavedPosition, input_mark, saved_position
+from tidelog.core.changelog import POSITION_KEY, InputMark, SavedPosition, saved_position
 from tidelog.inspection.lag import sequence_and_time
 from tidelog.log.port import Log, Record, TopicMismatch, TopicPartition
 from tidelog.log.scan import scan
@@ -156,11 +156,16 @@ async def unread_input(
                     return record.offset, False
         return None, False
     first: Record | None = None
+    matches: list[int] = []
     async with aclosing(records_of(log, tp)) as records:
         async for record in records:
             first = first or record
-            if record.written_at == mark.written_at and input_mark(record.written_at, record.value) == mark:
-                return record.offset + 1, True
+            if record.written_at == mark.written_at and crc32(record.value or b"") == mark.checksum:
+                matches.append(record.offset)
+                if len(matches) > mark.repeats:
+                    break
+    if matches:  # with too few, the mirror has not reached the last one, or retention has deleted the first
+        return matches[-1] + 1, len(matches) > mark.repeats
     # Either retention has deleted the marked record, or the mirror has not reached it.
     is_deleted = first is not None and (first.written_at or 0) > mark.written_at
     return 0 if is_deleted else None, False

@@ -6,7 +6,7 @@ state is written last: engines refuse a partition that has events but no state.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -23,7 +23,7 @@ from tidelog.core.messages import encode_message, target_of
 from tidelog.engine.commit_batch import MESSAGE
 from tidelog.inspection.lag import sequence_and_time
 from tidelog.inspection.origin import current_origin, ids_by_topic
-from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size
+from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size, truncate
 from tidelog.log.scan import newest_values
 from tidelog.log.topics import Topics
 from tidelog.log.watch import is_another
@@ -32,7 +32,7 @@ from tidelog.move.cut import Cut, RestoreRefused, find_cut, records_of, unread_i
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.observer.offsets import set_offsets
 from tidelog_events.codec import arrays_of, encode_command, values_in
-from tidelog_events.commands import Enqueue
+from tidelog_events.commands import Command, Enqueue
 from tidelog_events.identity import partition_of
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import NotACommand, parse_command, read_object
@@ -135,7 +135,8 @@ class Restore:
             source_id, (await self.target.topic_ids([new.state])).get(new.state, "-")
         ):
             raise RestoreRefused(
-                f"A restore needs new topics. Set TIDELOG_PREFIX to another one than {old.prefix}."
+                f"A restore needs new topics. Set TIDELOG_PREFIX to another one than {old.prefix}. To keep"
+                " the prefix, restore twice, as docs/how-to/restoring-kafka.md shows."
             )
         if any(group.members for group in await self.source.groups(old.engine_group)):
             raise RestoreRefused(f"Engines still use the topics {old.prefix}.*. Stop all processes first.")
@@ -164,7 +165,8 @@ class Restore:
             raise RestoreRefused(
                 f"The queue {queue} is in partition {partition}, where it does not belong with"
                 f" {self.partitions} partitions. Set TIDELOG_PARTITIONS to the number that the installation"
-                " was created with."
+                " was created with. If engines have run with both numbers, see"
+                " docs/how-to/restoring-kafka.md."
             )
 
     async def _observers(self) -> dict[str, dict[int, int]]:
@@ -205,13 +207,31 @@ class Restore:
                     continue
                 skipped = decided
                 async for record in records_of(self.source, TopicPartition(old, partition), begin):
-                    target = partition % self.partitions
-                    if record.key:
-                        target = partition_of(record.key.decode(errors="replace"), self.partitions)
-                    if (target != partition) == is_moved:
-                        for value in _undecided(record, skipped):
-                            yield NewRecord(new, target, record.key, value, record.headers)
+                    for routed in self._routed(record, new, skipped):
+                        if (routed.partition != partition) == is_moved:
+                            yield routed
                     skipped = 0
+
+    def _routed(self, record: Record, topic: str, decided: int) -> Iterator[NewRecord]:
+        """The commands of a record after the decided ones, each for its partition.
+
+        The key does not tell which: a producer may choose any, and an array has the commands of many queues.
+        """
+        own = record.partition % self.partitions
+        if MESSAGE in record.headers:
+            target: int = partition_of((record.key or b"").decode(errors="replace"), self.partitions)
+            yield NewRecord(topic, target, record.key, record.value, record.headers)
+            return
+        parts: dict[int, tuple[bytes | None, list[bytes]]] = {}
+        for value in values_in(record.value)[decided:]:
+            queue, dated = _read(value, record.written_at)
+            target, key = (
+                (own, record.key) if queue is None else (partition_of(queue, self.partitions), queue.encode())
+            )
+            parts.setdefault(target, (key, []))[1].append(dated)
+        for target, (key, values) in parts.items():
+            for array in arrays_of(values):  # one command that is too large for that is refused anyway
+                yield truncate(NewRecord(topic, target, key, array, record.headers))
 
     async def _unread(self, tp: TopicPartition, cut: Cut) -> tuple[int | None, int]:
         """The offset of the first unread record, and how many of its commands are decided."""
@@ -221,6 +241,9 @@ class Restore:
         known = ids_by_topic(saved.origin, self.old).get(tp.topic)
         if cut.is_original and is_another(known, (await self.source.topic_ids([tp.topic])).get(tp.topic)):
             return 0, 0
+        offset = saved.links if tp.topic == self.old.links else saved.commands
+        if cut.is_original and not known and offset > await self.source.end_offset(tp, Isolation.UNCOMMITTED):
+            return 0, 0  # state from before 0.4 can only tell a new topic that is shorter
         if tp.topic == self.old.links:
             return (await unread_input(self.source, tp, cut, offset=saved.links, mark=saved.last_link))[0], 0
         begin, is_exact = await unread_input(
@@ -293,18 +316,12 @@ def _new_offset(cut: Cut, offset: int | None) -> int:
     return min(max(sequence - cut.events.start, 0), len(cut.events))
 
 
-def _undecided(record: Record, decided: int) -> list[bytes | None]:
-    """The value of an input record without its decided commands."""
-    if MESSAGE in record.headers or (not decided and b"expires_in" not in (record.value or b"")):
-        return [record.value]
-    values = [_dated(value, record.written_at) for value in values_in(record.value)[decided:]]
-    return [*arrays_of(values)]
-
-
-def _dated(value: bytes | None, written_at: int | None) -> bytes:
-    """Let `expires_in` count from the time of the original record, as the engine would have."""
+def _read(value: bytes | None, written_at: int | None) -> tuple[str | None, bytes]:
+    """The queue of a command, and its JSON with an `expires_in` counted from the time of its record."""
     with suppress(NotACommand):
         command = parse_command(read_object(value))
-        if type(command) is Enqueue and command.expires_in is not None and written_at and written_at > 0:
-            return encode_command(command.written_at(Instant(written_at * 1_000)))
-    return value or b""
+        if isinstance(command, Command):
+            if type(command) is Enqueue and command.expires_in is not None and written_at and written_at > 0:
+                value = encode_command(command.written_at(Instant(written_at * 1_000)))
+            return next(iter(command.routing_keys()), None), value or b""
+    return None, value or b""
