@@ -94,7 +94,7 @@ async def test_no_record_changes_while_cleaners_repack_and_are_killed(log, datab
         found = await reader.read(max_records=limit, timeout=SECONDS)
         await reader.close()
         assert 0 < len(found) <= limit
-        assert [item[3:] for item in found] == [written[topic][item.offset] for item in found]
+        assert [item[3:6] for item in found] == [written[topic][item.offset] for item in found]
         offsets = [item.offset for item in found]
         assert offsets == (sorted({*offsets}) if topic == STATE else [*range(offset, offset + len(found))])
         assert offsets[0] >= offset
@@ -108,11 +108,11 @@ async def test_no_record_changes_while_cleaners_repack_and_are_killed(log, datab
             await asyncio.sleep(0.01 if counts else 0.1)  # until the cleaners have started, less is enough
     await log.clean()
     for topic in (EVENTS, COMMANDS):
-        assert [item[2:] for item in await read_to_end(log, topic)] == [
+        assert [item[2:6] for item in await read_to_end(log, topic)] == [
             (offset, *content) for offset, content in enumerate(written[topic])
         ]
     newest = {content[0]: (offset, *content) for offset, content in enumerate(written[STATE])}
-    assert [item[2:] for item in await read_to_end(log, STATE)] == sorted(newest.values())
+    assert [item[2:6] for item in await read_to_end(log, STATE)] == sorted(newest.values())
 
 
 async def test_writers_that_append_blocks_at_the_same_time_lose_nothing(log, database) -> None:

@@ -361,6 +361,31 @@ async def test_a_part_that_could_not_be_recorded_is_refused_by_name(read, part: 
         assert not any(b"hunter2" in line for line in h.script())
 
 
+async def test_the_search_for_a_class_runs_no_code_of_other_classes() -> None:
+    class Refused(Exception):
+        pass
+
+    asked = []
+
+    class Watching(type):
+        def __getattribute__(cls, name: str) -> object:
+            asked.append(name)
+            return super().__getattribute__(name)
+
+    unrelated = Watching("Unrelated", (Refused,), {})
+    card = Card(error=Refused)
+
+    async def handler(ctx: JobContext) -> None:
+        with suppress(Refused):
+            await ctx.step("card", card.charge)
+        await ctx.sleep("later", 1)
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, card.calls, asked) == ("Succeeded", 1, [])
+    assert unrelated.__name__ == "Unrelated"
+
+
 @pytest.mark.parametrize(
     ("change", "base", "cause"),
     [

@@ -158,7 +158,8 @@ def _is_exception(cls: type) -> bool:
 
 
 def _name(cls: type) -> str:
-    return f"{cls.__module__}:{cls.__qualname__}"
+    """Read past the metaclass: a search asks every loaded exception, and must not run their code."""
+    return ":".join(str(vars(type)[part].__get__(cls)) for part in ("__module__", "__qualname__"))
 
 
 def _in_module(name: str) -> type | None:
