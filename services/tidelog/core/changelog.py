@@ -90,7 +90,7 @@ class InputPositions:
     If the next record of `commands` is an array, its first `decided` commands are already decided.
 
     Attributes:
-        origin: the topics that the offsets belong to. None in Postgres, and in state from before 0.4.
+        origin: the topics that the offsets belong to. None in Postgres, and if 0.3 or earlier wrote them.
         last_command, last_link: the last record of each input that is completely decided.
     """
 

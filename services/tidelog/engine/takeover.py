@@ -37,6 +37,7 @@ from tidelog.inspection.origin import (
     check_origin,
     current_origin,
     ids_by_topic,
+    is_replaced,
     partitions_added,
     state_lost,
 )
@@ -288,20 +289,20 @@ async def _next_positions(
         return InputPositions(await log.start_offset(commands), await log.start_offset(links), origin=origin)
     known, found = ids_by_topic(saved.origin, topics), ids_by_topic(origin, topics)
 
-    async def is_replaced(source: TopicPartition, offset: int) -> bool:
-        if known.get(source.topic) or not found:
-            return is_another(known.get(source.topic), found.get(source.topic))
-        return offset > await log.end_offset(source, Isolation.UNCOMMITTED)  # all that old state can tell
+    async def is_new(source: TopicPartition, offset: int) -> bool:
+        return origin is not None and await is_replaced(
+            log, source, offset, known=known.get(source.topic), found=found[source.topic]
+        )
 
     positions = replace(saved, origin=origin)
-    if await is_replaced(commands, saved.commands):
+    if await is_new(commands, saved.commands):
         logger.error(_REPLACED_INPUT, *commands, saved.commands, _AFTER_COMMANDS)
         positions.commands, positions.decided, positions.last_command = 0, 0, None
         end = await log.end_offset(commands, Isolation.UNCOMMITTED)
         for key, dependent in state.deferred.items():  # they wait for an offset of the old topic
             dependent.until = end
             state.remote_dependents.changed[key] = None
-    if await is_replaced(links, saved.links):
+    if await is_new(links, saved.links):
         logger.error(_REPLACED_INPUT, *links, saved.links, _AFTER_LINKS)
         positions.links, positions.last_link = 0, None
     next_command = await _next_offset(log, commands, positions.commands, _LOST_COMMANDS)

@@ -10,7 +10,7 @@ from typing import Final
 
 from tidelog.core.changelog import POSITION_KEY, Origin, misplaced_queue, origin_in
 from tidelog.inspection.lag import LOG_TIMEOUT
-from tidelog.log.port import Log, TopicMismatch, TopicPartition
+from tidelog.log.port import Isolation, Log, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
@@ -38,6 +38,19 @@ def ids_by_topic(origin: Origin | None, topics: Topics) -> dict[str, str]:
         return {}
     ids = origin.commands, origin.links, origin.transitions, origin.state
     return dict(zip(topics.partitioned, ids, strict=True))
+
+
+async def is_replaced(
+    log: Log, source: TopicPartition, offset: int, *, known: str | None, found: str | None
+) -> bool:
+    """Whether an input is another topic than the one that a saved offset belongs to.
+
+    `known` is the id saved with the offset, and `found` the present one. Without a saved id, only a topic
+    that is shorter than the offset can be told from the old one.
+    """
+    if known:
+        return is_another(known, found)
+    return offset > await log.end_offset(source, Isolation.UNCOMMITTED)
 
 
 async def check_origins(log: Log, topics: Topics) -> None:

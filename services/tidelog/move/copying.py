@@ -60,7 +60,7 @@ class PartitionCopy:
         async with aclosing(scan(self._source, self.tp, end, begin=self.end)) as batches:
             async for records, _ in batches:
                 _add(original, records)
-                missing = [_new(record) for record in records if record.offset >= existing]
+                missing = [copy_of(record) for record in records if record.offset >= existing]
                 await producer.append(missing, timeout=APPEND_SECONDS)
                 progress(len(records))
         if await self._target.end_offset(self.tp, Isolation.UNCOMMITTED) == end:
@@ -120,7 +120,7 @@ async def _copy_input(source: Log, target: Log, tp: TopicPartition, saved: int) 
         async with aclosing(scan(source, tp, end, begin=saved)) as batches:
             async for records, _ in batches:
                 _add(original, [record._replace(offset=0) for record in records])
-                await producer.append([_new(record) for record in records], timeout=APPEND_SECONDS)
+                await producer.append([copy_of(record) for record in records], timeout=APPEND_SECONDS)
     finally:
         await producer.close()
     async with aclosing(scan(target, tp, await target.end_offset(tp), begin=begin)) as batches:
@@ -158,5 +158,6 @@ def _add(digest: blake2b, records: Iterable[Record]) -> None:
         digest.update(repr(record[2:6]).encode())
 
 
-def _new(record: Record) -> NewRecord:
+def copy_of(record: Record) -> NewRecord:
+    """The same record, to append to the same partition of another log."""
     return NewRecord(record.topic, record.partition, record.key, record.value, record.headers)

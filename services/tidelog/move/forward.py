@@ -26,7 +26,7 @@ from tidelog.log.port import (
     record_size,
 )
 from tidelog.log.scan import scan
-from tidelog.move.copying import APPEND_SECONDS, chunks
+from tidelog.move.copying import APPEND_SECONDS, chunks, copy_of
 from tidelog_events.codec import values_in
 from tidelog_events.jsontext import NotJson, loads
 
@@ -195,10 +195,7 @@ class _Forwarder:
         try:
             while True:
                 records = await reader.read(max_records=1_000, timeout=1.0)
-                await producer.append(
-                    [NewRecord(*record[:2], record.key, record.value, record.headers) for record in records],
-                    timeout=APPEND_SECONDS,
-                )
+                await producer.append([copy_of(record) for record in records], timeout=APPEND_SECONDS)
         finally:
             await producer.close()
             await reader.close()

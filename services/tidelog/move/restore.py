@@ -22,7 +22,7 @@ from tidelog.core.changelog import (
 from tidelog.core.messages import encode_message, target_of
 from tidelog.engine.commit_batch import MESSAGE
 from tidelog.inspection.lag import sequence_and_time
-from tidelog.inspection.origin import current_origin, ids_by_topic
+from tidelog.inspection.origin import current_origin, ids_by_topic, is_replaced
 from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size, truncate
 from tidelog.log.scan import newest_values
 from tidelog.log.topics import Topics
@@ -238,18 +238,15 @@ class Restore:
         if cut.position is None:
             return 0, 0
         saved = cut.position.inputs
-        known = ids_by_topic(saved.origin, self.old).get(tp.topic)
-        if cut.is_original and is_another(known, (await self.source.topic_ids([tp.topic])).get(tp.topic)):
-            return 0, 0
-        offset = saved.links if tp.topic == self.old.links else saved.commands
-        if cut.is_original and not known and offset > await self.source.end_offset(tp, Isolation.UNCOMMITTED):
-            return 0, 0  # state from before 0.4 can only tell a new topic that is shorter
-        if tp.topic == self.old.links:
-            return (await unread_input(self.source, tp, cut, offset=saved.links, mark=saved.last_link))[0], 0
-        begin, is_exact = await unread_input(
-            self.source, tp, cut, offset=saved.commands, mark=saved.last_command
-        )
-        if begin is None or not (is_exact and saved.decided):
+        is_links = tp.topic == self.old.links
+        offset, mark = (saved.links, saved.last_link) if is_links else (saved.commands, saved.last_command)
+        if cut.is_original:
+            known = ids_by_topic(saved.origin, self.old).get(tp.topic)
+            found = (await self.source.topic_ids([tp.topic])).get(tp.topic)
+            if await is_replaced(self.source, tp, offset, known=known, found=found):
+                return 0, 0
+        begin, is_exact = await unread_input(self.source, tp, cut, offset=offset, mark=mark)
+        if is_links or begin is None or not (is_exact and saved.decided):
             return begin, 0
         return begin, saved.decided if begin >= await self.source.start_offset(tp) else 0
 

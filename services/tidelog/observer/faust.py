@@ -56,7 +56,7 @@ class _StreamApp(faust.App):
     has_pages: bool | None = None
 
     def worker_init_post_autodiscover(self) -> None:
-        if self.has_pages is None:  # until now, only a page or a blueprint makes Faust create `web`
+        if self.has_pages is None:  # before this hook, only a page or a blueprint makes Faust create `web`
             self.has_pages = "web" in vars(self) or self._web_server_service is not None
         super().worker_init_post_autodiscover()
 
