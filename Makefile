@@ -90,7 +90,7 @@ soak: $(READY) ## Run for an hour at half of the capacity, with faults: nothing 
 	@$(BIN)/python -m tests.torture.soak $(ARGS)
 
 takeover: $(READY) ## Let two engines on Kafka take over 300,000 retained jobs
-	@TIDELOG_TEST_RETAINED_JOBS=300000 $(BIN)/python -m pytest tests/kafka/test_retained_jobs.py --timeout 600
+	@TIDELOG_TEST_RETAINED_JOBS=300000 $(BIN)/python -m pytest tests/log/kafka/test_retained_jobs.py --timeout 600
 
 fuzz: $(READY) ## Send generated requests to the HTTP API for half an hour
 	@TIDELOG_TEST_FUZZING_SECONDS=1800 $(BIN)/python -m pytest tests/monitor/test_fuzzing.py --timeout 2400

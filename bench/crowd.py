@@ -15,17 +15,24 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from bench.figures import MeasureFailed
 from bench.requests import count_requests
 from bench.tools import app, process
 from tidelog.log.address import open_log
-from tidelog.worker import stalls
-from tidelog.worker.settings import WorkerSettings
-from tidelog.worker.worker import Worker
+
+if TYPE_CHECKING or find_spec("tidelog.roles"):
+    from tidelog.roles.worker import stalls
+    from tidelog.roles.worker.settings import WorkerSettings
+    from tidelog.roles.worker.worker import Worker
+else:  # `--before` runs this with 0.3.0
+    from tidelog.worker import stalls
+    from tidelog.worker.settings import WorkerSettings
+    from tidelog.worker.worker import Worker
 
 _PROCESSES: Final = ((100, 0), (99, 0), (0, 250), (0, 249))
 """The workers and clients of each."""

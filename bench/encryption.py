@@ -8,7 +8,7 @@ from typing import Final
 
 from bench.figures import Figure, MeasureFailed
 from tidelog import NewJob
-from tidelog.client.encrypting import encrypted_jobs
+from tidelog.client.sending.encrypting import encrypted_jobs
 from tidelog.encryption import Encryption, Keys
 from tidelog.encryption.cipher import Cipher
 from tidelog.encryption.data_keys import MemoryDataKeys

@@ -16,8 +16,8 @@ from bench.installation import EMBEDDED, Installation, installed
 from bench.jobs import QUEUE, noop, pickup, summary
 from bench.rules import compare_claims, run_jobs
 from bench.senders import REQUESTS, rates
-from tidelog.client.job_request import JobRequest
-from tidelog.client.newjob import NewJob
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import NewJob
 from tidelog_events.identity import QueueName, partition_of
 from tidelog_projections.postgres.embedded import embedded_folder
 

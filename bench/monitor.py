@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.table import Table
 
 from tidelog.cli.admin import initialise
-from tidelog.client.payload_search import payload_test
+from tidelog.client.lists.payload_search import payload_test
 from tidelog.monitor.app import monitor_app
 from tidelog.settings import Settings
 from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId

@@ -19,12 +19,12 @@ from tests.core.playing import claim, enqueue, report, success
 from bench.installation import EMBEDDED, KAFKA, Installation, RunningRole, addresses, running
 from bench.jobs import QUEUE
 from bench.measures import DRAIN, ENQUEUE, MEASURES, PICKUP_P50, Load, Values, beside_empty
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.errors import ReplyTimeout
-from tidelog.client.newjob import NewJob
 from tidelog.core.changelog import InputPositions, position_change, take_changes
 from tidelog.core.decide import decide
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, NewRecord
 from tidelog.log.topics import Topics

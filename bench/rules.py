@@ -10,7 +10,7 @@ from bench.figures import MeasureFailed
 from bench.jobs import QUEUE
 from tidelog.core.decide import decide
 from tidelog.core.decision import OutgoingReply
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
 from tidelog.runtime.engine_role import tune_collector
 from tidelog_events.bounds import MAX_CLAIMED_JOBS, MAX_PRIORITY, MAX_RATE
 from tidelog_events.commands import (

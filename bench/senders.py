@@ -20,8 +20,8 @@ import asyncpg
 
 from bench.figures import MeasureFailed
 from bench.jobs import QUEUE, noop
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
-from tidelog.client.newjob import NewJob
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord
 from tidelog.log.topics import Topics

@@ -11,15 +11,15 @@ from typing import Final
 
 from tests.providers.postgres import server_folder
 
-from tidelog.clock import wall_clock
 from tidelog.core.installation import Installation
-from tidelog.core.retention import Retention
+from tidelog.core.state.retention import Retention
+from tidelog.explain.whatif.answer import MAX_ATTEMPTS, compare
+from tidelog.explain.whatif.question import Question, parse_changes
+from tidelog.explain.whatif.recording import record
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicSpec
 from tidelog.log.topics import Topics
-from tidelog.whatif.answer import MAX_ATTEMPTS, compare
-from tidelog.whatif.question import Question, parse_changes
-from tidelog.whatif.recording import record
+from tidelog.util.clock import wall_clock
 from tidelog_events.codec import encode_transition
 from tidelog_events.commands import Claim, Enqueue, Outcome, Report, Success
 from tidelog_events.identity import JobId, QueueName, WorkerId

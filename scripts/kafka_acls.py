@@ -1,6 +1,6 @@
 """The ACLs that each role needs on Kafka: `python -m scripts.kafka_acls`.
 
-It writes the table in `docs/production.md` and `deploy/kafka-acls.sh`. `tests/kafka/test_acls.py` applies
+It writes the table in `docs/production.md` and `deploy/kafka-acls.sh`. `tests/log/kafka/test_acls.py` applies
 that script to a broker, and runs every role and command.
 """
 

@@ -3,8 +3,8 @@
 import pytest
 
 from tidelog import StepKind
-from tidelog.check.step_types import StepCall
-from tidelog.client.payload_search import payload_test
+from tidelog.admin.check.step_types import StepCall
+from tidelog.client.lists.payload_search import payload_test
 from tidelog_events.spellings import parse_duration
 
 LONG = 1_000_000

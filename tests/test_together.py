@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tidelog.clock import gather
+from tidelog.util.clock import gather
 
 
 class Work:

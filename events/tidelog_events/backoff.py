@@ -1,4 +1,4 @@
-"""Exponential backoff, for all packages. `tidelog.clock.Backoff` adds the waiting."""
+"""Exponential backoff, for all packages. `tidelog.util.clock.Backoff` adds the waiting."""
 
 from __future__ import annotations
 

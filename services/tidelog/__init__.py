@@ -9,6 +9,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tidelog.app import App
     from tidelog.client.batch import Batch
+    from tidelog.client.building.job_request import JobRequest
+    from tidelog.client.building.newjob import NewJob, Signal
+    from tidelog.client.building.schedule import Schedule
+    from tidelog.client.building.workflow import Repair, Workflow
     from tidelog.client.client import Client
     from tidelog.client.errors import (
         BatchIncomplete,
@@ -44,27 +48,23 @@ if TYPE_CHECKING:
         WaitTimeout,
         WireNameTooLong,
     )
-    from tidelog.client.job_query import BulkResult, JobList
-    from tidelog.client.job_request import JobRequest
-    from tidelog.client.newjob import NewJob, Signal
-    from tidelog.client.schedule import Schedule
+    from tidelog.client.lists.job_query import BulkResult, JobList
     from tidelog.client.sync import SyncClient
     from tidelog.client.values import returning
-    from tidelog.client.workflow import Repair, Workflow
+    from tidelog.explain.why.answer import Reason, ReasonCode, Why
+    from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
     from tidelog.handler.context import JobContext
     from tidelog.handler.failure import GiveUp, TryAgain
+    from tidelog.handler.recurrence import daily, every, monthly, weekly
     from tidelog.handler.signature import DefinitionError, InvalidArguments
     from tidelog.handler.step_gate import InvalidStep
     from tidelog.handler.waits import SignalTimeout, Snooze
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
-    from tidelog.redaction import Redactor
     from tidelog.retry import Retry
-    from tidelog.scheduling.recurrence import daily, every, monthly, weekly
+    from tidelog.roles.worker.registry import CallNext
     from tidelog.settings import Settings, SettingsError
-    from tidelog.why.answer import Reason, ReasonCode, Why
-    from tidelog.why.timeline import TimeKind, Timeline, TimePart
-    from tidelog.worker.registry import CallNext
+    from tidelog.util.redaction import Redactor
     from tidelog_events.errors import TidelogError
     from tidelog_events.record import JobRecord
     from tidelog_events.replies import Result
@@ -168,26 +168,26 @@ _PUBLIC_MODULES = (
     "tidelog.client.client",
     "tidelog.client.errors",
     "tidelog.client.batch",
-    "tidelog.client.job_query",
-    "tidelog.client.newjob",
-    "tidelog.client.schedule",
+    "tidelog.client.lists.job_query",
+    "tidelog.client.building.newjob",
+    "tidelog.client.building.schedule",
     "tidelog.client.sync",
-    "tidelog.client.workflow",
-    "tidelog.client.job_request",
+    "tidelog.client.building.workflow",
+    "tidelog.client.building.job_request",
     "tidelog.retry",
-    "tidelog.scheduling.recurrence",
+    "tidelog.handler.recurrence",
     "tidelog.observer.context",
     "tidelog.observer.errors",
-    "tidelog.redaction",
+    "tidelog.util.redaction",
     "tidelog.settings",
-    "tidelog.why.answer",
-    "tidelog.why.timeline",
+    "tidelog.explain.why.answer",
+    "tidelog.explain.why.timeline",
     "tidelog.handler.context",
     "tidelog.handler.signature",
     "tidelog.handler.failure",
     "tidelog.handler.step_gate",
     "tidelog.handler.waits",
-    "tidelog.worker.registry",
+    "tidelog.roles.worker.registry",
     "tidelog.client.values",
     "tidelog_events.errors",
     "tidelog_events.record",

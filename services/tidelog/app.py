@@ -8,18 +8,18 @@ from datetime import timedelta
 from typing import NoReturn
 
 from tidelog.client.background import ClientThread
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import PriorityName, TagLike
+from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, shown
-from tidelog.client.exchange import Exchange
-from tidelog.client.job_request import JobRequest
-from tidelog.client.newjob import PriorityName, TagLike
-from tidelog.client.schedule import Schedule
+from tidelog.client.sending.exchange import Exchange
 from tidelog.client.sync import SyncClient
-from tidelog.compat import warn_renamed
 from tidelog.encryption import Encryption
 from tidelog.encryption.data_keys import MemoryDataKeys
 from tidelog.handler.definitions import JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
+from tidelog.handler.schedules import ScheduleRegistry, check_app_name
 from tidelog.handler.signature import DefinitionError
 from tidelog.log.address import open_log
 from tidelog.observer.definition import (
@@ -32,11 +32,11 @@ from tidelog.observer.definition import (
     declare_observer,
 )
 from tidelog.observer.errors import BadObserver
-from tidelog.redaction import DEFAULT_REDACTOR
 from tidelog.retry import Retry, policy_of
-from tidelog.scheduling.declared import ScheduleRegistry, check_app_name
+from tidelog.roles.worker.registry import JobRegistry, Middleware
 from tidelog.settings import Settings, current_project
-from tidelog.worker.registry import JobRegistry, Middleware
+from tidelog.util.compat import warn_renamed
+from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.retry import DEFAULT_RETRY
 from tidelog_events.specs import DEFAULT_PRIORITY

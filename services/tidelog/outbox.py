@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from inspect import iscoroutinefunction
 from typing import Any, Final, Protocol, Unpack, overload
 
-from tidelog.client.encrypting import encrypted_for_outbox
-from tidelog.client.job_request import JobRequest
-from tidelog.client.newjob import JobOptions, NewJob, new_job
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import JobOptions, NewJob, new_job
+from tidelog.client.sending.encrypting import encrypted_for_outbox
 from tidelog.encryption import Encryption
 from tidelog_events.jsontext import dumps
 from tidelog_events.wire import to_wire

@@ -32,7 +32,7 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
-from tidelog.core.retention import Retention
+from tidelog.core.state.retention import Retention
 from tidelog.log.kafka.options import (
     SESSION_SECONDS,
     Compression,

@@ -13,8 +13,8 @@ import pytest
 from tests.cli.running import Installation, wait_until
 from typer.testing import CliRunner
 
+from tidelog.admin.doctor.examine import NAMES
 from tidelog.cli.commands import app
-from tidelog.doctor.examine import NAMES
 
 
 def test_init_creates_topics_and_schema_once(embedded: Installation) -> None:

@@ -20,18 +20,18 @@ from tests.monitor.test_assistants import call
 from tests.testing.test_steps import unknown
 
 from tidelog import App, JobContext, NewJob, Schedule, returning
-from tidelog.check import deploy, sample
-from tidelog.clock import wall_clock
+from tidelog.admin.check import deploy, sample
 from tidelog.encryption import Encryption, Keys
 from tidelog.monitor import connections
-from tidelog.monitor.access import Access
 from tidelog.monitor.app import monitor_app
+from tidelog.monitor.security.access import Access
 from tidelog.monitor.tools import mcp_server
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.runtime.connections import open_client
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.worker_role import open_worker
 from tidelog.settings import Settings
-from tidelog.worker.settings import WorkerSettings
+from tidelog.util.clock import wall_clock
 
 PRIVATE = "ann_secret"
 KEYS = Keys({"k": os.urandom(32)}, current="k")

@@ -8,7 +8,7 @@ import orjson
 from tests.cli.running import Installation, wait_until
 from tests.cli.test_schedules import NEW_YEAR, put
 
-from tidelog.client.schedule import Schedule
+from tidelog.client.building.schedule import Schedule
 
 LOG = "--from-log"
 FAMILY = ("naps/slow", "greetings/quick", "greetings/child")

@@ -16,8 +16,8 @@ from tests.cli.running import Installation, is_alive, wait_until
 
 from tidelog import App, JobContext
 from tidelog.cli.exits import ExitCode
+from tidelog.roles.worker.lifespan import Lifespan, LifespanFailed
 from tidelog.testing import Harness
-from tidelog.worker.lifespan import Lifespan, LifespanFailed
 
 
 class Pool:

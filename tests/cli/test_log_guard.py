@@ -10,7 +10,7 @@ from logging.config import dictConfig, fileConfig
 
 import pytest
 from tests.cli.running import Installation
-from tests.worker.installation import running_installation
+from tests.roles.worker.installation import running_installation
 
 from tidelog import NewJob, Retry
 from tidelog.cli.log_guard import guard_logging

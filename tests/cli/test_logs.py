@@ -10,7 +10,7 @@ import pytest
 
 from tidelog.cli.console import print_json, print_message
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
-from tidelog.formatting import escape, escape_lines
+from tidelog.util.formatting import escape, escape_lines
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from tests.cli.running import SECONDS, Installation, wait_until
-from tests.observer.stage import START
+from tests.roles.observer.stage import START
 
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition

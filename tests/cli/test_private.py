@@ -10,7 +10,7 @@ import pytest
 from tests.cli.running import Installation, begin, is_alive, wait_until
 from tests.providers.postgres import server_folder
 
-from tidelog.engine.store import Store
+from tidelog.roles.engine.store import Store
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ import pytest
 from tests.cli.running import Installation
 
 from tidelog import App
-from tidelog.check.shapes import Shapes
+from tidelog.admin.check.shapes import Shapes
 
 app = App()
 SHAPES = Shapes(1, "2026-01-31T09:00:00Z", is_complete=True, not_checked=[], jobs=[])

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 from tests.cli.running import Installation, wait_until
-from tests.projection.story import Story, batch_of
-from tests.projection.tables import Rows, Tables
+from tests.projections.story import Story, batch_of
+from tests.projections.tables import Rows, Tables
 
+from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
-from tidelog.client.schedule import Schedule
 from tidelog.log.address import open_log
 from tidelog.log.topics import Topics
 from tidelog_events.zones import ZoneDatabase

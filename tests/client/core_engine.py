@@ -7,12 +7,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 
-from tests.memory_log import MemoryLog, MemoryStore
+from tests.log.memory import MemoryLog, MemoryStore
 
-from tidelog.clock import wall_clock
 from tidelog.core.decide import decide
 from tidelog.core.decision import OutgoingReply
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
     Isolation,
@@ -26,6 +25,7 @@ from tidelog.log.port import (
     Writer,
 )
 from tidelog.log.topics import Topics
+from tidelog.util.clock import wall_clock
 from tidelog_events.codec import encode_reply, values_in
 from tidelog_events.commands import Command
 from tidelog_events.identity import Partition, partition_of

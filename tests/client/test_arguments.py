@@ -23,7 +23,7 @@ from tidelog.client.errors import (
     UnknownParent,
     WaitTimeout,
 )
-from tidelog.client.job_query import matching_tags
+from tidelog.client.lists.job_query import matching_tags
 from tidelog.testing import Harness
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import partition_of

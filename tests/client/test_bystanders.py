@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 from tests.client.core_engine import REPLY_PARTITIONS, TOPICS, until
-from tests.memory_log.log import MemoryReader
+from tests.log.memory.log import MemoryReader
 
 from tidelog.client.client import Client
 from tidelog.log.port import LogUnavailable, NewRecord
-from tidelog.worker.worker import new_worker_id
+from tidelog.roles.worker.worker import new_worker_id
 from tidelog_events.identity import partition_of
 
 

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 from tests.client.core_engine import PARTITIONS, REPLY_PARTITIONS, TOPICS, running_engine
-from tests.memory_log import MemoryLog
+from tests.log.memory import MemoryLog
 
 from tidelog import Client, SyncClient
 from tidelog.client.background import ClientThread

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from tidelog import App
+from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, NotCancellable, NotRequeueable, ScheduleNotFound
-from tidelog.client.schedule import Schedule
 from tidelog.testing import Harness
 from tidelog_events.replies import Result
 

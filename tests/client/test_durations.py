@@ -10,8 +10,8 @@ import pytest
 
 import tidelog
 from tidelog import App, JobContext, JobState, Retry, Signal
-from tidelog.client.job_query import BulkOptions
-from tidelog.client.newjob import JobOptions
+from tidelog.client.building.newjob import JobOptions
+from tidelog.client.lists.job_query import BulkOptions
 from tidelog.testing import Harness, WorkerSettings
 
 REFERENCE = Path(__file__).parents[2] / "scripts" / "docs_site" / "api"

@@ -10,6 +10,7 @@ import pytest
 from tests.client.core_engine import CoreEngine, ProbedLog, running_engine
 
 from tidelog.app import App
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.errors import (
     Duplicate,
@@ -19,7 +20,6 @@ from tidelog.client.errors import (
     UnknownParent,
     WireNameTooLong,
 )
-from tidelog.client.newjob import NewJob
 from tidelog.handler.definitions import JobRequest, Retry
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import from_datetime

@@ -8,9 +8,10 @@ from dataclasses import replace
 
 import pytest
 from tests.client.core_engine import OUTAGE, PARTITIONS, TOPICS, CoreEngine, ProbedLog, running_engine, until
-from tests.conformance.cluster import read_to_end
-from tests.memory_log import MemoryLog
+from tests.log.conformance.cluster import read_to_end
+from tests.log.memory import MemoryLog
 
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.errors import (
     MAX_ATOMIC_JOBS,
@@ -24,11 +25,10 @@ from tidelog.client.errors import (
     ReplyTimeout,
     UnknownParent,
 )
-from tidelog.client.many import generations
-from tidelog.client.newjob import NewJob
-from tidelog.clock import wall_clock
+from tidelog.client.sending.many import generations
 from tidelog.handler.definitions import JobRequest
 from tidelog.log.port import Fenced, LogError, LogUnavailable, NewRecord, OutcomeUnknown
+from tidelog.util.clock import wall_clock
 from tidelog_events.codec import encode_command, values_in
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND

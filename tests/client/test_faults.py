@@ -10,6 +10,8 @@ from collections.abc import Awaitable
 import pytest
 from tests.client.core_engine import PARTITIONS, TOPICS, CoreEngine, ProbedLog, running_engine, until
 
+from tidelog.client.building.newjob import NewJob
+from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
 from tidelog.client.errors import (
     BatchIncomplete,
@@ -18,9 +20,7 @@ from tidelog.client.errors import (
     ReplyTimeout,
     SendUnconfirmed,
 )
-from tidelog.client.newjob import NewJob
-from tidelog.client.schedule import Schedule
-from tidelog.client.sender import MAX_APPEND_RECORDS, Sender
+from tidelog.client.sending.sender import MAX_APPEND_RECORDS, Sender
 from tidelog.log.port import LogError, LogUnavailable, NewRecord, OutcomeUnknown, UnknownTopic
 from tidelog_events.identity import partition_of
 

@@ -6,9 +6,9 @@ import logging
 
 import pytest
 from tests.client.core_engine import REPLY_PARTITIONS, TOPICS, ProbedLog
-from tests.memory_log import MemoryLog, MemoryStore
+from tests.log.memory import MemoryLog, MemoryStore
 
-from tidelog.client.inbox import Inbox, InboxNotStarted
+from tidelog.client.sending.inbox import Inbox, InboxNotStarted
 from tidelog.log.port import LogUnavailable, NewRecord, UnknownTopic
 from tidelog_events.codec import encode_reply
 from tidelog_events.identity import ClientId, CommandId, Partition, Sequence, partition_of

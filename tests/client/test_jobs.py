@@ -8,7 +8,7 @@ import pytest
 
 from tidelog import App, Retry
 from tidelog.client.errors import InvalidCommand
-from tidelog.client.job_query import BulkResult
+from tidelog.client.lists.job_query import BulkResult
 from tidelog.testing import Harness
 from tidelog_events.replies import Result
 

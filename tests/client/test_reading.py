@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from tests.client.core_engine import PARTITIONS, TOPICS, CoreEngine, ProbedLog, until
 
+from tidelog.client.building.schedule import Schedule
+from tidelog.client.building.workflow import Workflow
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, NoProjection, ProjectionBehind, WaitTimeout
-from tidelog.client.schedule import Schedule
-from tidelog.client.workflow import Workflow
 from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, partition_of
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleRecord, ScheduleView

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from tests.client.core_engine import OUTAGE, TOPICS, CoreEngine, ProbedLog, running_engine, until
 from tests.client.test_reading import Table
 
+from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
-from tidelog.client.schedule import Schedule
-from tidelog.scheduling.declared import ScheduleSync
+from tidelog.handler.schedules import ScheduleSync
 from tidelog_events.commands import PutSchedule, RemoveSchedule
 
 NIGHTLY = Schedule("billing/nightly", "0 3 * * *", "send-invoice")

@@ -16,7 +16,7 @@ from tests.core.case_syntax import expand, lines_of, mismatch, short
 from tests.core.log_checker import LogChecker, fields_of
 
 from tidelog.core.replay import BadInput, Replay
-from tidelog.core.retention import Retention
+from tidelog.core.state.retention import Retention
 from tidelog_events.codec import decode_transition
 from tidelog_events.identity import Partition
 from tidelog_events.record import JobRecord

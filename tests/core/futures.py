@@ -15,9 +15,9 @@ from tests.core import playing
 
 from tidelog.core.decide import decide, fire_timers
 from tidelog.core.decision import Decision
-from tidelog.core.entities import Job
-from tidelog.core.state import PartitionState
-from tidelog.core.turns import Turns
+from tidelog.core.state.entities import Job
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.turns import Turns
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, parse_command
 from tidelog_events.states import JobState

@@ -13,7 +13,7 @@ from tests.core.schedule_checker import ScheduleChecker
 from tests.core.step_checker import LoggedSteps
 from tests.fold import Folded
 
-from tidelog.core.retention import Retention
+from tidelog.core.state.retention import Retention
 from tidelog_events.causes import CancelCause
 from tidelog_events.identity import (
     CommandId,

@@ -17,12 +17,12 @@ from tidelog.core.changelog import (
     restore,
     take_changes,
 )
-from tidelog.core.checkpoint import collect_deferred
 from tidelog.core.decision import Decision
-from tidelog.core.retention import Retention
-from tidelog.core.state import PartitionState
-from tidelog.engine.store import Store
+from tidelog.core.state.checkpoint import collect_deferred
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.retention import Retention
 from tidelog.log.port import Log, TopicPartition
+from tidelog.roles.engine.store import Store
 from tidelog_events.cron import BUNDLED, ZoneDatabase
 from tidelog_events.identity import JobId, Partition
 from tidelog_events.instants import LAST_INSTANT, Instant

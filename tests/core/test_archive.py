@@ -10,7 +10,7 @@ from tests.core.playing import cancel, claim, dead, enqueue, report, requeue, re
 from tests.core.stored import ArchivedPartition
 
 from tidelog.core.decide import decide, fire_timers
-from tidelog.core.retention import Retention
+from tidelog.core.state.retention import Retention
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.parsing import parse_command

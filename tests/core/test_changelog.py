@@ -24,9 +24,9 @@ from tests.core.stored import StoredPartition, events_of
 
 from tidelog.core.changelog import InputPositions, UnreadableState, decode_job, restore, take_changes
 from tidelog.core.decide import decide, fire_timers, receive
-from tidelog.core.entities import Job
 from tidelog.core.messages import LinkParent
-from tidelog.core.retention import Retention
+from tidelog.core.state.entities import Job
+from tidelog.core.state.retention import Retention
 from tidelog_events.identity import JobId, Partition, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.jsontext import JsonBytes

@@ -24,8 +24,8 @@ from tests.core.playing import (
 )
 
 from tidelog.core.decide import decide
-from tidelog.core.queue import ORDER_FIELDS
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.queue import ORDER_FIELDS
 from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.identity import Partition, QueueName
 from tidelog_events.instants import Instant

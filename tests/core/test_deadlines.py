@@ -7,7 +7,7 @@ from tests.core import playing
 from tests.core.stored import events_of
 
 from tidelog.core.decide import decide, fire_timers
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command

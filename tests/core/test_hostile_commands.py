@@ -25,7 +25,7 @@ from tests.events.samples import COMMANDS
 from tidelog.core.changelog import take_changes
 from tidelog.core.decide import decide
 from tidelog.core.decision import OutgoingReply
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.codec import encode_reply, encode_transition
 from tidelog_events.commands import COMMANDS_BY_TYPE

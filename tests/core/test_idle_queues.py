@@ -3,7 +3,7 @@
 from tests.core.playing import cancel, claim, enqueue, pause
 
 from tidelog.core.decide import decide, fire_timers
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command

@@ -26,9 +26,9 @@ from tests.fold import Folded
 from tidelog.core.changelog import InputPositions
 from tidelog.core.decide import decide, end_parked_waits, fire_timers
 from tidelog.core.decision import Decision, OutgoingReply
-from tidelog.core.entities import Job
-from tidelog.core.retention import Retention
-from tidelog.core.state import PartitionState
+from tidelog.core.state.entities import Job
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.retention import Retention
 from tidelog_events.identity import CommandId, JobId, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant, Micros, format_instant
 from tidelog_events.parsing import Invalid, parse_command

@@ -19,9 +19,9 @@ from tests.core.stored import StoredPartition
 
 from tidelog.core.decide import commands_decided, decide, end_parked_waits, fire_timers, receive
 from tidelog.core.decision import Decision, OutgoingReply
-from tidelog.core.entities import Job
 from tidelog.core.messages import decode_message, encode_message, target_of
-from tidelog.core.retention import Retention
+from tidelog.core.state.entities import Job
+from tidelog.core.state.retention import Retention
 from tidelog_events.identity import CommandId, JobId, partition_of, queue_of
 from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.jsontext import Json

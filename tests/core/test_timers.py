@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidelog.core.timers import Timers
+from tidelog.core.state.timers import Timers
 from tidelog_events.instants import Instant
 
 INSTANTS = st.integers(0, 9).map(Instant)

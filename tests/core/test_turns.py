@@ -52,7 +52,7 @@ def test_a_grant_visits_no_other_keys_and_idle_keys_leave_nothing_behind():
 
 
 def test_only_the_keys_that_were_idle_for_the_shortest_time_are_remembered(monkeypatch):
-    monkeypatch.setattr("tidelog.core.turns._MAX_IDLE_KEYS", 1)
+    monkeypatch.setattr("tidelog.core.state.turns._MAX_IDLE_KEYS", 1)
     script = playing.Script()
     script.do(0, {"type": "set_fairness", "queue": "q", "fair": True})
     script.do_all(0, [playing.enqueue(f"q/{key}1", concurrency_key=key) for key in "abc"])
@@ -78,7 +78,7 @@ def test_cancelled_jobs_do_not_pile_up_behind_one_that_waits():
 
 
 def test_a_job_behind_a_long_backlog_is_written_at_once(monkeypatch):
-    monkeypatch.setattr("tidelog.core.checkpoint._MAX_EVENTS", 6)
+    monkeypatch.setattr("tidelog.core.state.checkpoint._MAX_EVENTS", 6)
     state = StoredPartition().state
     decide(state, parse_command({"type": "set_fairness", "queue": "q", "fair": True}), Instant(0), ())
     for number in range(4):

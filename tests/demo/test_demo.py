@@ -18,9 +18,9 @@ from tests.cli.running import Process, wait_until
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
+from tidelog.cli.demo import run
+from tidelog.cli.demo.run import DemoResult, Plan, check, find_files, make_plan
 from tidelog.cli.exits import ExitCode
-from tidelog.demo import run
-from tidelog.demo.run import DemoResult, Plan, check, find_files, make_plan
 from tidelog_events.bounds import MAX_PARENTS
 
 

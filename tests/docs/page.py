@@ -36,7 +36,7 @@ from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
 from tidelog.client.background import ClientThread
-from tidelog.monitor.access import AccessRules
+from tidelog.monitor.security.access import AccessRules
 from tidelog.settings import Settings
 from tidelog_events.commands import COMMANDS_BY_TYPE
 

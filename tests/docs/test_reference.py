@@ -8,11 +8,11 @@ from scripts.docs_site import state_diagram
 from scripts.docs_site.pages import FOLDER, PAGES, generate
 from scripts.docs_site.tables import relations
 from tests.docs.blocks import ROOT
-from tests.projection.tables import Tables
+from tests.projections.tables import Tables
 
 from tidelog import Client, JobContext, ObserverContext, ReasonCode
+from tidelog.explain.why import TimeKind
 from tidelog.testing import Harness
-from tidelog.why import TimeKind
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.replies import Result
 from tidelog_events.states import LEGAL_STEPS

@@ -27,8 +27,8 @@ from tidelog import (
     Signal,
     Workflow,
 )
-from tidelog.client.checking import check_command
-from tidelog.client.encrypting import open_cipher
+from tidelog.client.building.checking import check_command
+from tidelog.client.sending.encrypting import open_cipher
 from tidelog.encryption import Encryption, Keys, KeyStoreUnavailable, MemoryKeyStore
 from tidelog.encryption.envelope import Place
 from tidelog.handler.attempt_log import split_detail
@@ -216,7 +216,7 @@ class Customer(BaseModel):
 async def test_errors_quote_no_value_in_the_log_in_log_records_or_in_spans(caplog, monkeypatch):
     spans, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
-    monkeypatch.setattr("tidelog.worker.tracing.current_tracer", lambda: provider.get_tracer("test"))
+    monkeypatch.setattr("tidelog.roles.worker.tracing.current_tracer", lambda: provider.get_tracer("test"))
     caplog.set_level(logging.DEBUG, "tidelog")
     app, details = shop(), {}
     own_log = logging.getLogger("encrypted-shop")

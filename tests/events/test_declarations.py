@@ -14,8 +14,8 @@ from tests.core.playing import Script, claim, enqueue
 from tests.events.samples import TRANSITIONS
 
 from tidelog import Client, NewJob
-from tidelog.client.newjob import JobOptions
-from tidelog.core.entities import HeldCommand
+from tidelog.client.building.newjob import JobOptions
+from tidelog.core.state.entities import HeldCommand
 from tidelog.monitor.operations import OPERATIONS
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition

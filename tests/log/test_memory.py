@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.conformance.cluster import SECONDS, append, read_count, record, values
-from tests.memory_log import MemoryLog, MemoryStore
+from tests.log.conformance.cluster import SECONDS, append, read_count, record, values
+from tests.log.memory import MemoryLog, MemoryStore
 
 from tidelog.log.port import TopicPartition, TopicSpec
 

@@ -8,17 +8,17 @@ from contextlib import asynccontextmanager
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from tests.conformance.cluster import MemoryCluster
+from tests.at_work import at_work
 from tests.core.playing import claim, enqueue, limit, pause, put_schedule, report, success
-from tests.engine.faults import Fault, FaultyLog, once
-from tests.engine.house import House, eventually
-from tests.roles import at_work
+from tests.log.conformance.cluster import MemoryCluster
+from tests.roles.engine.faults import Fault, FaultyLog, once
+from tests.roles.engine.house import House, eventually
 
-from tidelog.core.demand import estimate_tokens
-from tidelog.engine.metrics import EngineMetrics
+from tidelog.core.state.demand import estimate_tokens
 from tidelog.log.port import Log
 from tidelog.metrics.definitions import COMMANDS_BEHIND
 from tidelog.metrics.serving import latest, read_unread, reading
+from tidelog.roles.engine.metrics import EngineMetrics
 from tidelog_events.wire import WireObject
 from tidelog_projections.tables.statistics import OTHER
 

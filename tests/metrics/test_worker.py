@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from prometheus_client import REGISTRY
 from tests.metrics.test_engine import value
-from tests.worker.grants import granted
-from tests.worker.installation import SECONDS, running_installation
+from tests.roles.worker.grants import granted
+from tests.roles.worker.installation import SECONDS, running_installation
 
 from tidelog import Retry
-from tidelog.worker.metrics import WorkerMetrics
+from tidelog.roles.worker.metrics import WorkerMetrics
 from tidelog_events.identity import JobId
 from tidelog_events.transitions import DeadLettered
 from tidelog_projections.tables.statistics import OTHER

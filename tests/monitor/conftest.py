@@ -16,8 +16,8 @@ import pytest
 from tests.cli.running import SECONDS, Installation
 from tests.providers.postgres import server_folder
 
-from tidelog.monitor.access import AccessFile
 from tidelog.monitor.app import monitor_app
+from tidelog.monitor.security.access import AccessFile
 from tidelog.settings import Settings
 
 

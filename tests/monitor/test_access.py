@@ -32,9 +32,9 @@ from tidelog.metrics import definitions
 from tidelog.metrics.definitions import MAX_HISTOGRAMS
 from tidelog.metrics.serving import Limited, histogram
 from tidelog.monitor import static
-from tidelog.monitor.access import Access, AccessFile, Grants, MonitorError, Scope
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.signing import Signer
+from tidelog.monitor.security.access import Access, AccessFile, Grants, MonitorError, Scope
+from tidelog.monitor.security.signing import Signer
 from tidelog.settings import Settings, SettingsError
 
 SAME_SITE = {"Sec-Fetch-Site": "same-origin"}

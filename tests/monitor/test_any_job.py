@@ -16,19 +16,19 @@ from types import SimpleNamespace
 import httpx
 import pytest
 from fastapi import FastAPI
-from tests.projection.story import DAY, Story, batch_of, records_of
+from tests.projections.story import DAY, Story, batch_of, records_of
 
+from tidelog.admin.doctor.findings import Finding, Health
 from tidelog.cli.admin import initialise
-from tidelog.clock import wall_clock
-from tidelog.doctor.findings import Finding, Health
 from tidelog.log.port import NewRecord
-from tidelog.monitor.access import AccessFile
 from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.pages.job_list import FILTERS
-from tidelog.monitor.signing import Signer, sign_in_link
+from tidelog.monitor.security.access import AccessFile
+from tidelog.monitor.security.signing import Signer, sign_in_link
 from tidelog.runtime.connections import open_log
 from tidelog.settings import Settings
+from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.errors import QueryTimeout
@@ -194,7 +194,7 @@ async def test_jobs_that_were_cancelled_because_of_others_say_so_and_can_wait_ag
 async def test_the_monitor_keeps_nothing_of_jobs_that_have_run(
     projection: Projection, monitor: FastAPI, browser: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tidelog.monitor.live.POLL_SECONDS", 0.001)
+    monkeypatch.setattr("tidelog.monitor.rendering.live.POLL_SECONDS", 0.001)
     story, batches = Story(), []
     for number in range(18):
         for key in range(100):
@@ -369,8 +369,8 @@ async def test_slow_pages_are_rendered_less_often(monitor: FastAPI, monkeypatch:
         now, renderings = now + 5, renderings + 1
         return ""
 
-    monkeypatch.setattr("tidelog.monitor.live.time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr("tidelog.monitor.live.IDLE_SECONDS", 0.001)
+    monkeypatch.setattr("tidelog.monitor.rendering.live.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr("tidelog.monitor.rendering.live.IDLE_SECONDS", 0.001)
     tab = monitor.state.live.stream("slow", "ann", render, str, interval=0)
     while now < 100:
         await anext(tab)
@@ -388,8 +388,8 @@ async def test_one_stall_does_not_delay_later_updates(monitor: FastAPI, monkeypa
         now += 5 if len(began) == 2 else 0
         return ""
 
-    monkeypatch.setattr("tidelog.monitor.live.time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr("tidelog.monitor.live.IDLE_SECONDS", 0.001)
+    monkeypatch.setattr("tidelog.monitor.rendering.live.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr("tidelog.monitor.rendering.live.IDLE_SECONDS", 0.001)
     tab = monitor.state.live.stream("stalled", "ann", render, str, interval=0)
     while len(began) < 3:
         now += 1
@@ -428,7 +428,7 @@ async def test_a_session_has_four_live_pages_however_many_it_opens_at_once(
     async def render() -> str:
         return ""
 
-    monkeypatch.setattr("tidelog.monitor.live.IDLE_SECONDS", 0.001)
+    monkeypatch.setattr("tidelog.monitor.rendering.live.IDLE_SECONDS", 0.001)
     tabs = [monitor.state.live.stream("page", "ann", render, str, interval=0) for _ in range(7)]
     for tab in tabs:
         await anext(tab)

@@ -11,7 +11,7 @@ import orjson
 import pytest
 from tests.monitor.conftest import Browse, Site
 
-from tidelog.monitor.access import AccessFile, Scope
+from tidelog.monitor.security.access import AccessFile, Scope
 
 LATER = {"wire_name": "greet", "due_time": "2100-01-01T00:00:00Z"}
 

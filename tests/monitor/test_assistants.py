@@ -11,8 +11,8 @@ from mcp import Client
 from mcp_types import TextContent
 from tests.monitor.conftest import Site
 
-from tidelog.monitor.access import Access, Grants
 from tidelog.monitor.app import monitor_app
+from tidelog.monitor.security.access import Access, Grants
 from tidelog.monitor.tools import MAX_REPLY_BYTES, mcp_server
 from tidelog.settings import Settings
 

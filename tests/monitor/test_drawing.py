@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from tidelog.monitor.drawing import Outcomes, activity_chart, attempts
+from tidelog.monitor.rendering.drawing import Outcomes, activity_chart, attempts
 from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState

@@ -13,23 +13,23 @@ import pytest
 import uvicorn
 from mcp import Client
 from tests.cli.running import SECONDS
-from tests.conformance.cluster import until
-from tests.engine.house import eventually
+from tests.log.conformance.cluster import until
 from tests.monitor.test_any_job import browse
 from tests.monitor.test_assistants import call
-from tests.projection.story import Story, batch_of, records_of
+from tests.projections.story import Story, batch_of, records_of
+from tests.roles.engine.house import eventually
 
 from tidelog.cli.admin import initialise
-from tidelog.clock import wall_clock
-from tidelog.monitor.access import Access, Grants
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.error_texts import visible_error
-from tidelog.monitor.page import ROUTES
+from tidelog.monitor.rendering.page import ROUTES
+from tidelog.monitor.security.access import Access, Grants
+from tidelog.monitor.security.error_texts import visible_error
 from tidelog.monitor.tools import mcp_server
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.runtime.connections import open_log
 from tidelog.settings import Settings
-from tidelog.shell import suggest
+from tidelog.util.clock import wall_clock
+from tidelog.util.shell import suggest
 from tidelog_events.instants import SECOND, format_instant
 from tidelog_projections.projection import Projection
 

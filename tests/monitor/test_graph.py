@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations
 
-from tidelog.monitor.graph import HEIGHT, WIDTH, draw
+from tidelog.monitor.rendering.graph import HEIGHT, WIDTH, draw
 from tidelog_events.workflow_record import StepGroup
 
 

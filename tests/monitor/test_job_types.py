@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.monitor.conftest import Site
 
-from tidelog.monitor.access import Grants, MonitorError, Scope
+from tidelog.monitor.security.access import Grants, MonitorError, Scope
 
 LATER = {"queue": "typed", "due_time": "2100-01-01T00:00:00Z"}
 

@@ -5,14 +5,14 @@ from html import unescape
 
 import pytest
 from tests.monitor.test_any_job import browse
-from tests.projection.story import Story, batch_of
+from tests.projections.story import Story, batch_of
 
-from tidelog.client.payload_search import payload_test
+from tidelog.client.lists.payload_search import payload_test
 from tidelog.encryption.envelope import Key, Place
-from tidelog.monitor.access import Access
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.arguments import shorten
-from tidelog.monitor.json_markup import json_markup
+from tidelog.monitor.rendering.arguments import shorten
+from tidelog.monitor.rendering.json_markup import json_markup
+from tidelog.monitor.security.access import Access
 from tidelog.settings import Settings
 from tidelog_events.jsontext import loads
 from tidelog_projections.projection import Projection

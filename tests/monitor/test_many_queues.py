@@ -8,12 +8,12 @@ import re
 import pytest
 from bench.monitor import Explained, most_buffers
 from tests.monitor.test_any_job import browse
-from tests.projection.story import DAY, Story, batch_of
+from tests.projections.story import DAY, Story, batch_of
 
 from tidelog.cli.admin import initialise
-from tidelog.clock import wall_clock
 from tidelog.monitor.app import monitor_app
 from tidelog.settings import Settings
+from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.postgres.connection import Postgres
 from tidelog_projections.projection import Projection

@@ -4,13 +4,13 @@ import re
 
 from tests.monitor.test_any_job import browse
 from tests.monitor.test_pages import form_of
-from tests.projection.story import Story, batch_of
+from tests.projections.story import Story, batch_of
 
-from tidelog.clock import wall_clock
-from tidelog.doctor.findings import Finding, Health, Remedy
-from tidelog.monitor.access import Access
+from tidelog.admin.doctor.findings import Finding, Health, Remedy
 from tidelog.monitor.app import monitor_app
+from tidelog.monitor.security.access import Access
 from tidelog.settings import Settings
+from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND
 from tidelog_projections.projection import Projection
 

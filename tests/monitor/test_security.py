@@ -12,11 +12,11 @@ from starlette.requests import Request
 from starlette.types import Message
 from tests.monitor.conftest import Browse, Site
 
-from tidelog.monitor import limits
-from tidelog.monitor.access import AccessFile, Scope
 from tidelog.monitor.connections import Connections
-from tidelog.monitor.page import ROUTES
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.page import ROUTES
+from tidelog.monitor.security import limits
+from tidelog.monitor.security.access import AccessFile, Scope
 
 MARKUP = "<img src=x onerror=alert(1)>\"'"
 SQL = "'; DROP TABLE tidelog.jobs; --\0%\\"

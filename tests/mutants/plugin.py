@@ -94,7 +94,7 @@ class Mutating:
         for name in sorted(names, key=lambda name: (self._seconds[name], name)):
             file = self._items[name].path
             taken[file] += 1
-            nearness = 1 + 3 * (file.parent.name == mutant.path.parts[2]) + 6 * (mutant.path.stem in name)
+            nearness = 1 + 3 * (file.parent.name in mutant.path.parts[2:-1]) + 6 * (mutant.path.stem in name)
             costs[name] = self._seconds[name] * taken[file] ** 0.5 / nearness
         return [self._items[name] for name in sorted(costs, key=costs.get)]
 

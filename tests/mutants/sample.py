@@ -11,7 +11,7 @@ import libcst
 from libcst.metadata import MetadataWrapper, PositionProvider
 from mutmut.mutation.mutators import mutation_operators
 
-PACKAGES = ("core", "engine", "worker", "client")
+PACKAGES = ("core", "roles/engine", "roles/worker", "client")
 GENERATED = Path("services/tidelog/client/sync.py")
 
 

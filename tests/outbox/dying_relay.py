@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, Producer
 from tidelog.log.topics import Topics
-from tidelog.projector.relay import Relay
+from tidelog.roles.projector.relay import Relay
 
 
 async def main(log_address: str, outbox: str, prefix: str, when: str) -> None:

@@ -18,10 +18,10 @@ from django.db.utils import ConnectionHandler
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
-from tests.conformance.cluster import read_to_end
+from tests.log.conformance.cluster import read_to_end
 
 from tidelog import Retry, Signal
-from tidelog.client.newjob import NewJob
+from tidelog.client.building.newjob import NewJob
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.topics import Topics
 from tidelog.outbox import enqueue

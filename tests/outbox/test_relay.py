@@ -9,14 +9,14 @@ import sys
 
 import asyncpg
 import pytest
-from tests.conformance.cluster import SECONDS
-from tests.roles import at_work
+from tests.at_work import at_work
+from tests.log.conformance.cluster import SECONDS
 
-from tidelog.engine import Engine
 from tidelog.log.port import Log, LogUnavailable, TopicPartition
 from tidelog.log.postgres.outbox import Outbox
 from tidelog.log.topics import Topics
-from tidelog.projector.relay import Relay
+from tidelog.roles.engine import Engine
+from tidelog.roles.projector.relay import Relay
 from tidelog_events.codec import decode_transition
 from tidelog_events.transitions import Enqueued
 

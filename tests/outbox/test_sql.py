@@ -7,13 +7,13 @@ from datetime import datetime, timedelta
 
 import asyncpg
 import pytest
-from tests.conformance.cluster import SECONDS, read_to_end
+from tests.log.conformance.cluster import SECONDS, read_to_end
 
 from tidelog.log.port import TopicPartition
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.outbox import Outbox
 from tidelog.log.topics import Topics
-from tidelog.projector import rebuild
+from tidelog.roles.projector import rebuild
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import partition_of
 from tidelog_events.retry import RetryPolicy

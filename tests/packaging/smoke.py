@@ -146,7 +146,7 @@ async def jwt():
     from cryptography.hazmat.primitives.asymmetric import ec
     from jwt import algorithms, encode
 
-    from tidelog.monitor.jwt_verifier import JwtVerifier
+    from tidelog.monitor.security.jwt_verifier import JwtVerifier
 
     key = ec.generate_private_key(ec.SECP256R1())
     public = {**algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True), "kid": "1"}
@@ -164,7 +164,7 @@ async def jwt():
 async def mcp():
     from mcp import Client
 
-    from tidelog.monitor.access import Access, Grants
+    from tidelog.monitor.security.access import Access, Grants
     from tidelog.monitor.tools import mcp_server
 
     with monitor_api() as api:

@@ -17,10 +17,10 @@ from tests.cli.running import SECONDS, Installation
 from tests.packaging.tools import BUILD_FILES, ROOT, run
 from tests.providers.postgres import server_folder
 
+from tidelog.admin.doctor.examine import NAMES, ON_REQUEST
 from tidelog.cli.commands import app
-from tidelog.doctor.examine import NAMES, ON_REQUEST
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.settings import Settings
-from tidelog.worker.settings import WorkerSettings
 
 COMPOSE = ROOT / "docker-compose.yml"
 WITH_KAFKA = ROOT / "docker-compose.kafka.yml"

@@ -11,7 +11,7 @@ from functools import partial
 import psycopg
 import pytest
 from tests.cli.running import Installation
-from tests.conformance.cluster import append, fold, read_to_end, record
+from tests.log.conformance.cluster import append, fold, read_to_end, record
 from tests.releases.stored import Release
 
 from tidelog.cli.exits import exit_code

@@ -9,16 +9,16 @@ from contextlib import closing
 
 import psycopg
 import pytest
+from tests.at_work import at_work
 from tests.cli.running import Installation, wait_until
 from tests.releases.stored import Release
-from tests.roles import at_work
 
 from tidelog.client.client import Client
-from tidelog.engine import Engine
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
 from tidelog.log.scan import scan
 from tidelog.log.topics import Topics
+from tidelog.roles.engine import Engine
 
 
 @pytest.fixture

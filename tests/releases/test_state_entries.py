@@ -9,7 +9,7 @@ import pytest
 from tests.releases.stored import RELEASES
 
 from tidelog.core.changelog import POSITION_KEY, _Position, is_job_key
-from tidelog.core.state import PartitionState
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.wire import decode, encode
 
 STATE = PartitionState(0, partitions=1)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tidelog.core.retention import Retention
+from tidelog.core.state.retention import Retention
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity
 from tidelog.settings import Settings, SettingsError
 from tidelog_events.instants import SECOND, Micros

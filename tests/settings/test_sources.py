@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from tidelog import Settings, SettingsError
-from tidelog.monitor.access import AccessFile
+from tidelog.monitor.security.access import AccessFile
 
 
 @pytest.fixture(autouse=True)

@@ -49,7 +49,7 @@ class Disks:
         self.is_inspected = False  # the invariants read past damage, so that they repair nothing
 
     def replacements(self):
-        """The names to replace in `tidelog.engine.store`."""
+        """The names to replace in `tidelog.roles.engine.store`."""
         database = partial(_Database, self)
         database.destroy = self._destroy
         return {

@@ -11,7 +11,7 @@ from math import inf
 from pathlib import Path
 from random import Random
 
-from tests.memory_log import MemoryStore
+from tests.log.memory import MemoryStore
 from tests.simulation import jobs
 from tests.simulation.conditions import Conditions, Fault
 from tests.simulation.disk import Disks
@@ -22,15 +22,15 @@ from tests.simulation.network import Connection, Network
 from tests.simulation.scheduler import Host, Process, Scheduler
 
 from tidelog.client.client import Client
-from tidelog.client.exchange import Exchange
-from tidelog.core.retention import Retention
-from tidelog.engine import Engine, EngineSettings, ProcessorSettings
+from tidelog.client.sending.exchange import Exchange
+from tidelog.core.state.retention import Retention
 from tidelog.log.port import LogUnavailable
 from tidelog.log.topics import Topics
-from tidelog.observer.observer import Observer, ObserverSettings, run_observer
-from tidelog.worker.driver import WorkerHangs
-from tidelog.worker.settings import WorkerSettings
-from tidelog.worker.worker import Worker
+from tidelog.roles.engine import Engine, EngineSettings, ProcessorSettings
+from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
+from tidelog.roles.worker.driver import WorkerHangs
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.worker import Worker
 from tidelog_events.identity import partition_of
 from tidelog_events.instants import from_seconds
 

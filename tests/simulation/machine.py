@@ -21,10 +21,10 @@ from pkgutil import resolve_name
 from tests.simulation.scheduler import Loop, outcome_of, settle
 
 from tidelog.core.replay import START
-from tidelog.engine import store, takeover
 from tidelog.handler import failure
-from tidelog.threads import LoopThread
-from tidelog.worker import pump
+from tidelog.roles.engine import store, takeover
+from tidelog.roles.worker import pump
+from tidelog.util.threads import LoopThread
 from tidelog_events.instants import SECOND
 
 EPOCH = START / SECOND

@@ -10,8 +10,8 @@ import asyncio
 from dataclasses import dataclass, field
 from functools import partial
 
-from tests.memory_log.log import MemoryLog, MemoryReader
-from tests.memory_log.store import MemoryStore
+from tests.log.memory.log import MemoryLog, MemoryReader
+from tests.log.memory.store import MemoryStore
 from tests.simulation.conditions import Conditions, Fault
 from tests.simulation.scheduler import outcome_of, settle
 

@@ -24,10 +24,10 @@ from tests.simulation.plan import Action
 from tests.simulation.sabotages import SABOTAGES
 from tests.simulation.states import Projection, differences_from_log, differences_in_future, restored_from_log
 
-from tidelog.clock import wall_clock
-from tidelog.engine import processor
-from tidelog.engine.store import StoreFailed
 from tidelog.observer.dead_letters import request_redrive
+from tidelog.roles.engine import processor
+from tidelog.roles.engine.store import StoreFailed
+from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, from_seconds
 
 _SETTLE_SECONDS = 300.0
@@ -96,11 +96,11 @@ class _Run(logging.Handler):
         setup = self._plan.setup
         checkpoint = from_seconds(setup.checkpoint)
         constants = {
-            "tidelog.core.checkpoint:_INTERVAL": checkpoint,
-            "tidelog.core.checkpoint:_MAX_INTERVAL": 2 * checkpoint,
-            "tidelog.engine.store:_SLICE": setup.store_slice,
-            "tidelog.client.exchange:_CHUNK_RECORDS": setup.chunk,
-            "tidelog.core.signals:_MAX_REACHED": setup.chunk,
+            "tidelog.core.state.checkpoint:_INTERVAL": checkpoint,
+            "tidelog.core.state.checkpoint:_MAX_INTERVAL": 2 * checkpoint,
+            "tidelog.roles.engine.store:_SLICE": setup.store_slice,
+            "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
+            "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
             **{f"tidelog.core.{name}:_MIN_STALE": setup.min_stale for name in ("queue", "timers", "turns")},
         }
         with (

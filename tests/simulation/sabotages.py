@@ -5,22 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tests.memory_log import MemoryStore
+from tests.log.memory import MemoryStore
 from tests.simulation.ledger import Invariant
 from tests.simulation.machine import replaced
 
 from tidelog.client.client import Client
-from tidelog.client.exchange import Request
-from tidelog.core import changelog, checkpoint, dependencies, steps
-from tidelog.core.key_rates import KeyBuckets
-from tidelog.core.order_lines import OrderLines
-from tidelog.core.retention import RetainedJobs
-from tidelog.core.timers import Timers
-from tidelog.engine import intake, processor, takeover
-from tidelog.observer.delivery import Deliveries
-from tidelog.observer.job_lookup import PartitionJobs
-from tidelog.observer.partition import DeliveryPosition, PartitionConsumer
-from tidelog.worker import outcomes
+from tidelog.client.sending.exchange import Request
+from tidelog.core import changelog
+from tidelog.core.rules import dependencies, steps
+from tidelog.core.state import checkpoint
+from tidelog.core.state.key_rates import KeyBuckets
+from tidelog.core.state.order_lines import OrderLines
+from tidelog.core.state.retention import RetainedJobs
+from tidelog.core.state.timers import Timers
+from tidelog.roles.engine import intake, processor, takeover
+from tidelog.roles.observer.delivery import Deliveries
+from tidelog.roles.observer.job_lookup import PartitionJobs
+from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
+from tidelog.roles.worker import outcomes
 from tidelog_projections.tables.fold import Changes
 
 

@@ -11,8 +11,8 @@ from tests.core.stored import delayed_events
 from tests.simulation.machine import replaced
 
 from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key, restore
-from tidelog.core.entities import PURGED_JOBS, Job, id_digest
-from tidelog.core.journal import Journal
+from tidelog.core.state.entities import PURGED_JOBS, Job, id_digest
+from tidelog.core.state.journal import Journal
 from tidelog_events.record import RECORD_FIELDS
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.cli.running import SECONDS, Installation
-from tests.postgres.proxy import Proxy
+from tests.log.postgres.proxy import Proxy
 from tests.providers.postgres import server_folder
 
 from tidelog import Settings

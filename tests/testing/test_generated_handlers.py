@@ -21,9 +21,9 @@ import pytest
 from pydantic import BaseModel
 
 from tidelog import App, JobContext, Retry, SignalTimeout
+from tidelog.roles.worker.driver_port import LeaseKey, StopReason
+from tidelog.roles.worker.runner import Runner
 from tidelog.testing import Harness
-from tidelog.worker.driver_port import LeaseKey, StopReason
-from tidelog.worker.runner import Runner
 
 HOUR = 3_600
 END = 2**14 * HOUR

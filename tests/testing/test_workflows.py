@@ -8,8 +8,8 @@ import pytest
 
 from tidelog import App, JobContext, JobState, Retry, TooManyParents, Workflow
 from tidelog.cli.workflow import draw
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing import Harness
-from tidelog.worker.settings import WorkerSettings
 
 app = App()
 WORKER = WorkerSettings(queues=("default", "crm", "warehouse"))

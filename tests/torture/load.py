@@ -17,6 +17,7 @@ from tests.torture.audit import Audit
 from tests.torture.jobs import QUEUES, RETRY, SIGNAL, Kind, follow_ups_of
 
 from tidelog import Retry
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.errors import (
     BatchIncomplete,
@@ -26,10 +27,9 @@ from tidelog.client.errors import (
     NotSkippable,
     ReplyTimeout,
 )
-from tidelog.client.newjob import NewJob
-from tidelog.clock import pause
 from tidelog.encryption import KeyStoreUnavailable
 from tidelog.log.port import LogUnavailable
+from tidelog.util.clock import pause
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
 from tidelog_events.states import DependencyMode

@@ -31,9 +31,9 @@ from tests.torture.load import Mix
 from tests.torture.progress import Progress, measuring_progress
 from tests.torture.run import Deployment, NotSettled, Options, run_audited
 
-from tidelog.clock import gather
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, LogError, LogUnavailable, TopicPartition, TopicSpec
+from tidelog.util.clock import gather
 
 _KAFKA_BOUND: Final = 30.0
 """Seconds after Kafka has elected other leaders."""

@@ -17,7 +17,7 @@ from tests.torture.jobs import QUEUES, RETRY, Kind
 from tests.torture.run import Deployment
 
 from tidelog import App, Client, NewJob
-from tidelog.clock import pause
+from tidelog.util.clock import pause
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
 

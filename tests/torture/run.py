@@ -33,12 +33,12 @@ from tests.torture.targets import Kafka, Postgres, Role, running, running_postgr
 
 from tidelog.app import App
 from tidelog.cli.admin import initialise
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
-from tidelog.client.newjob import NewJob
-from tidelog.clock import gather
 from tidelog.log.address import open_log
 from tidelog.log.port import Log
 from tidelog.settings import Settings
+from tidelog.util.clock import gather
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId
 from tidelog_projections.projection import Projection

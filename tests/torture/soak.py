@@ -26,7 +26,7 @@ from rich.table import Table
 from tests.torture.load import Mix
 from tests.torture.run import ROLE_FAULTS, Deployment, Options, arguments, execute
 
-from tidelog.clock import wall_clock
+from tidelog.util.clock import wall_clock
 from tidelog_events.identity import Partition
 from tidelog_events.identity import Sequence as Number
 from tidelog_projections.projection import Projection

@@ -15,8 +15,8 @@ from typing import Any, Final
 from tests.providers.kafka_broker import Broker
 from tests.providers.postgres import server_folder
 
-from tidelog.clock import pause
 from tidelog.runtime.supervisor import RoleProcess
+from tidelog.util.clock import pause
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 _ROOT: Final = Path(__file__).parents[2]

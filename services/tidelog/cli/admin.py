@@ -17,10 +17,10 @@ from tidelog.cli.options import JsonOption
 from tidelog.cli.progress import rebuild_with_bar
 from tidelog.cli.retention import set_retention
 from tidelog.runtime.connections import open_log, open_projection
-from tidelog.shell import suggest
+from tidelog.util.shell import suggest
 
 if TYPE_CHECKING:
-    from tidelog.doctor.findings import Finding
+    from tidelog.admin.doctor.findings import Finding
     from tidelog.log.port import Log, TopicDescription, TopicSpec
     from tidelog.log.topics import TopicDifference
     from tidelog.settings import Settings
@@ -98,7 +98,7 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
         LogError, ProjectionError: the log or Postgres cannot be used.
     """
     from tidelog.cli.old_log import import_sqlite_log, rebuild_if_of_another_log
-    from tidelog.private import protect_own_folder
+    from tidelog.util.private import protect_own_folder
     from tidelog_projections.postgres.embedded import embedded_folder
 
     async with open_log(settings, create=True) as log:
@@ -204,9 +204,9 @@ async def doctor(
 
     Exit codes: 0 no errors, 1 errors, 3 the log or Postgres does not answer.
     """
-    from tidelog.doctor.examine import Target, examine
-    from tidelog.doctor.findings import Health
-    from tidelog.views import DoctorView
+    from tidelog.admin.doctor.examine import Target, examine
+    from tidelog.admin.doctor.findings import Health
+    from tidelog.admin.views import DoctorView
 
     settings = read_settings()
     checks = _parse_checks(only)
@@ -228,7 +228,7 @@ def _line(finding: Finding) -> str:
 
 
 def _parse_checks(only: str | None) -> Sequence[str]:
-    from tidelog.doctor.examine import NAMES, ON_REQUEST
+    from tidelog.admin.doctor.examine import NAMES, ON_REQUEST
 
     if only is None:
         return NAMES
@@ -245,9 +245,9 @@ def _parse_checks(only: str | None) -> Sequence[str]:
 
 async def workers(as_json: JsonOption = False) -> None:
     """List workers active in the last 7 days, most recently seen first."""
-    from tidelog.clock import wall_clock
-    from tidelog.formatting import ago
     from tidelog.inspection.active_workers import NO_WORKERS, all_active_workers
+    from tidelog.util.clock import wall_clock
+    from tidelog.util.formatting import ago
 
     settings, active = read_settings(), NO_WORKERS
     async with open_projection(settings) as projection:
@@ -297,7 +297,7 @@ async def rebuild(
 
 
 async def _refuse_empty_log(log: Log, settings: Settings, projection: Projection) -> None:
-    from tidelog.projector.records import has_had_jobs
+    from tidelog.roles.projector.records import has_had_jobs
     from tidelog_projections.errors import ProjectionRefused
 
     has_jobs = await projection.postgres.run(lambda c: c.fetchval("SELECT EXISTS (SELECT FROM tidelog.jobs)"))

@@ -37,10 +37,10 @@ from tidelog.cli.options import (
 )
 from tidelog.cli.progress import ProgressBar
 from tidelog.runtime.connections import open_client, open_projection
-from tidelog.shell import suggest
+from tidelog.util.shell import suggest
 
 if TYPE_CHECKING:
-    from tidelog.client.job_query import BulkResult, JobFilters
+    from tidelog.client.lists.job_query import BulkResult, JobFilters
     from tidelog.encryption import Encryption
     from tidelog.settings import Settings
 
@@ -181,7 +181,7 @@ async def _rerun_one(
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    from tidelog.client.checking import check_job_id
+    from tidelog.client.building.checking import check_job_id
     from tidelog.client.errors import Duplicate
     from tidelog_events.identity import queue_of
 
@@ -218,7 +218,7 @@ async def _change_all(
     options: Mapping[str, object],
 ) -> BulkResult:
     """Apply an action to all jobs that match, and show the progress on a terminal."""
-    from tidelog.client.job_query import ACTIONS, narrow, read_filters
+    from tidelog.client.lists.job_query import ACTIONS, narrow, read_filters
     from tidelog_projections.read.jobs import count
 
     wanted = narrow(read_filters(**filters), ACTIONS[name])
@@ -242,7 +242,7 @@ def _print_changes(result: BulkResult, done: str, *, as_json: bool, dry_run: boo
         print_json({**asdict(result), "skipped": skipped})
         return
     if dry_run:
-        from tidelog.formatting import plural
+        from tidelog.util.formatting import plural
 
         refused = f", {result.refused:,} refused" if result.refused else ""
         print_line(f"{plural(result.matched - result.refused, 'job')} would be {done}{refused}")

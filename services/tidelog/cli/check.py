@@ -17,7 +17,7 @@ from tidelog.runtime.connections import open_log, open_projection
 from tidelog_events.spellings import decode_text
 
 if TYPE_CHECKING:
-    from tidelog.check.shapes import Shapes
+    from tidelog.admin.check.shapes import Shapes
 
 
 async def check(
@@ -43,8 +43,8 @@ async def check(
 
     Runs no handler, and prints no payload. Exits with 1 if there is a finding.
     """
-    from tidelog.check.deploy import DAYS, CheckTarget, check_deploy
-    from tidelog.client.encrypting import open_cipher
+    from tidelog.admin.check.deploy import DAYS, CheckTarget, check_deploy
+    from tidelog.client.sending.encrypting import open_cipher
 
     if against is not None and (save is not None or queue or days != DAYS):
         raise UsageError("--against excludes --save, --queue and --days. Use them when you save the file.")
@@ -81,7 +81,7 @@ async def check(
 def _read_shapes(path: Path) -> Shapes:
     import msgspec
 
-    from tidelog.check.shapes import Shapes
+    from tidelog.admin.check.shapes import Shapes
 
     try:
         return msgspec.json.decode(decode_text(path.read_bytes()), type=Shapes)

@@ -106,11 +106,11 @@ async def demo(
         raise UsageError("--port needs --incident: only that demonstration has a dashboard.")
     ignore_django_project()
     if incident:
-        from tidelog.demo.incident import run_incident
+        from tidelog.cli.demo.incident import run_incident
 
         await run_incident(port)
         return
-    from tidelog.demo.run import run_demo
+    from tidelog.cli.demo.run import run_demo
 
     if not await run_demo(folder, keep=keep, kafka=log):
         raise typer.Exit(ExitCode.FAILED)

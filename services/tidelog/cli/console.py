@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from tidelog.cli.logs import json_handler
-from tidelog.formatting import escape, escape_json, escape_lines, indent_lines
+from tidelog.util.formatting import escape, escape_json, escape_lines, indent_lines
 
 if TYPE_CHECKING:
     from rich.console import Console

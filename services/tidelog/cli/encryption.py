@@ -12,8 +12,8 @@ from tidelog.cli.console import print_json, print_line, print_message, print_res
 from tidelog.cli.exits import CommandFailed, ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import ActorOption, AppArgument, JsonOption, TimeoutOption
-from tidelog.formatting import plural
 from tidelog.runtime.connections import open_projection
+from tidelog.util.formatting import plural
 
 if TYPE_CHECKING:
     from tidelog.app import App
@@ -43,7 +43,7 @@ async def decrypted(
     found: JobDiagnostics, encryption: Encryption | None, settings: Settings
 ) -> tuple[JobDiagnostics, list[Undecryptable]]:
     """A job that is decrypted as far as the application has the keys, and why the rest is not."""
-    from tidelog.client.encrypting import open_cipher
+    from tidelog.client.sending.encrypting import open_cipher
     from tidelog.encryption.rows import decrypt
 
     async with open_cipher(encryption, settings.postgres) as cipher:
@@ -74,8 +74,8 @@ async def erase(
     The audit records it, even if there is no such key: a lost key then counts as erased.
     --app is only needed if the application has its own store for data keys.
     """
-    from tidelog.client.checking import check_actor, check_data_key
-    from tidelog.client.encrypting import open_key_store
+    from tidelog.client.building.checking import check_actor, check_data_key
+    from tidelog.client.sending.encrypting import open_key_store
     from tidelog.encryption import cipher
 
     settings, encryption = settings_and_encryption(app)

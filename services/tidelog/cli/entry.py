@@ -14,8 +14,8 @@ import typer
 from tidelog.cli.console import print_json, print_line, print_message
 from tidelog.cli.exits import ExitCode, UsageError, exit_code, result_of
 from tidelog.cli.loading import note_unread_project
-from tidelog.formatting import first_few
-from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog.util.formatting import first_few
+from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.cli")

@@ -49,13 +49,13 @@ def exit_code(error: TidelogError) -> int:
     from tidelog.log import port
     from tidelog.log.address import UnusableAddress
     from tidelog.log.kafka.options import WrongKafkaOptions
-    from tidelog.monitor.access import MonitorError
+    from tidelog.monitor.security.access import MonitorError
     from tidelog.observer.errors import UnknownObserver
+    from tidelog.roles.worker.dispatch import BadDispatch
+    from tidelog.roles.worker.driver import WorkerHangs
+    from tidelog.roles.worker.lifespan import LifespanFailed
+    from tidelog.roles.worker.settings import BadWorkerSettings
     from tidelog.settings import SettingsError
-    from tidelog.worker.dispatch import BadDispatch
-    from tidelog.worker.driver import WorkerHangs
-    from tidelog.worker.lifespan import LifespanFailed
-    from tidelog.worker.settings import BadWorkerSettings
     from tidelog_projections import errors as projections
 
     failed = (

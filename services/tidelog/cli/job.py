@@ -23,7 +23,7 @@ from tidelog.cli.encryption import AppOption, decrypted, settings_and_encryption
 from tidelog.cli.exits import CommandFailed, ExitCode
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
 from tidelog.runtime.connections import open_client, open_log, open_projection
-from tidelog.shell import suggest
+from tidelog.util.shell import suggest
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
@@ -37,8 +37,8 @@ _NUMBERS: Final = ("#", "attempt")
 
 async def job(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption = False) -> None:
     """Show a job with its parents, its last error and the traceback. With --app, it is decrypted."""
-    from tidelog.client.checking import check_job_id
-    from tidelog.views import job_view
+    from tidelog.admin.views import job_view
+    from tidelog.client.building.checking import check_job_id
     from tidelog_events.identity import queue_of
 
     settings, encryption = settings_and_encryption(app)
@@ -69,7 +69,7 @@ async def batch(
     as_json: JsonOption = False,
 ) -> None:
     """Show how far a batch is: its members, and how they ended."""
-    from tidelog.client.checking import check_job_id
+    from tidelog.client.building.checking import check_job_id
     from tidelog_events.identity import queue_of
     from tidelog_events.wire import to_wire
 
@@ -135,8 +135,8 @@ def job_not_found(job_id: JobId) -> CommandFailed:
 
 async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
     """Explain why a job is not running. If it has started or ended, also where its time went."""
-    from tidelog.client.checking import check_job_id
-    from tidelog.why import ReasonCode, ask_timeline, ask_why
+    from tidelog.client.building.checking import check_job_id
+    from tidelog.explain.why import ReasonCode, ask_timeline, ask_why
 
     settings = read_settings()
     valid_id = check_job_id(job_id)
@@ -178,7 +178,7 @@ async def history(
 
     Prints the last 64 steps, or with --from-log all events.
     """
-    from tidelog.client.checking import check_job_id
+    from tidelog.client.building.checking import check_job_id
 
     settings = read_settings()
     valid_id = check_job_id(job_id)
@@ -189,7 +189,7 @@ async def history(
 
 
 async def _history_from_postgres(settings: Settings, job_id: JobId, *, as_json: bool) -> None:
-    from tidelog.views import history_view
+    from tidelog.admin.views import history_view
     from tidelog_events.identity import queue_of
 
     async with open_projection(settings) as projection:

@@ -215,10 +215,10 @@ async def jobs(
 
     Archived jobs are sorted by the time when they were purged.
     """
+    from tidelog.admin.views import archived_job_view
     from tidelog.client.invalid import InvalidCommand
-    from tidelog.client.job_query import read_filters
-    from tidelog.client.payload_search import payload_test
-    from tidelog.views import archived_job_view
+    from tidelog.client.lists.job_query import read_filters
+    from tidelog.client.lists.payload_search import payload_test
     from tidelog_events.wire import to_wire
     from tidelog_projections.read import archive
     from tidelog_projections.read.queries import page_with_records

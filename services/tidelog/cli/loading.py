@@ -14,7 +14,7 @@ from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final
 
 from tidelog.cli.exits import UsageError
-from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:

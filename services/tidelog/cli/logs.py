@@ -14,8 +14,8 @@ from typing import Final
 
 import orjson
 
-from tidelog.formatting import escape, escape_json, escape_lines, indent_lines
-from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog.util.formatting import escape, escape_json, escape_lines, indent_lines
+from tidelog.util.redaction import DEFAULT_REDACTOR
 
 _KAFKA_CLIENT: Final = "aiokafka"
 _REPEAT_SECONDS: Final = 30.0

@@ -24,10 +24,10 @@ from tidelog.cli.options import (
     parse_time,
 )
 from tidelog.runtime.stopping import stop_on_signals
-from tidelog.shell import suggest
+from tidelog.util.shell import suggest
 
 if TYPE_CHECKING:
-    from tidelog.check.report import Application
+    from tidelog.admin.check.report import Application
     from tidelog.runtime.roles import Role
     from tidelog.settings import Settings
 
@@ -101,8 +101,8 @@ def link(host: HostOption = DEFAULT_HOST, port: PortOption = DEFAULT_PORT) -> No
 
 
 async def _link(host: str, port: int) -> None:
-    from tidelog.monitor.access import AccessFile
-    from tidelog.monitor.signing import Signer, sign_in_link
+    from tidelog.monitor.security.access import AccessFile
+    from tidelog.monitor.security.signing import Signer, sign_in_link
 
     settings = read_settings()
     access_file = AccessFile(settings.monitor_access)
@@ -131,7 +131,7 @@ def token(
 
 
 async def _token(name: str, scopes: str, expires: str | None) -> None:
-    from tidelog.monitor.access import AccessFile
+    from tidelog.monitor.security.access import AccessFile
 
     settings = read_settings()
     until = None if expires is None else parse_time("--expires", expires)
@@ -149,7 +149,7 @@ async def mcp(
 
     With more scopes, it can also control them.
     """
-    from tidelog.monitor.access import Access, Grants
+    from tidelog.monitor.security.access import Access, Grants
 
     try:
         from mcp.server.stdio import stdio_server

@@ -17,9 +17,9 @@ from tidelog.cli.progress import ProgressBar
 from tidelog.runtime.stopping import stop_on_signals
 
 if TYPE_CHECKING:
+    from tidelog.admin.move.move import MoveProgress
     from tidelog.log.port import Log
     from tidelog.log.postgres.moving import MovingLog
-    from tidelog.move.move import MoveProgress
     from tidelog.settings import Settings
 
 _KAFKA: Final = "kafka://"
@@ -44,10 +44,10 @@ async def move_log(
     Can be repeated after any failure: until the switch, the old log remains in use. Afterwards it forwards
     the commands of processes that still use the old log, until all are restarted with the new TIDELOG_LOG.
     """
+    from tidelog.admin.move import forward_commands
+    from tidelog.admin.move import move_log as move
     from tidelog.log.address import open_log
     from tidelog.log.postgres.moving import MovingLog
-    from tidelog.move import forward_commands
-    from tidelog.move import move_log as move
     from tidelog.settings import Settings
 
     if not address.startswith(_KAFKA):

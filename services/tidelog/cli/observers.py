@@ -27,10 +27,10 @@ from tidelog.cli.options import (
     duration_option,
     parse_time,
 )
-from tidelog.formatting import plural
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import run_when_available
 from tidelog.runtime.stopping import stop_on_signals
+from tidelog.util.formatting import plural
 
 if TYPE_CHECKING:
     from tidelog.observer.definition import Start
@@ -81,9 +81,9 @@ def observers(context: typer.Context, as_json: JsonOption = False) -> None:
 
 
 async def _list(*, as_json: bool) -> None:
-    from tidelog.clock import wall_clock
+    from tidelog.admin.views import ObserverView
     from tidelog.observer.status import observer_statuses
-    from tidelog.views import ObserverView
+    from tidelog.util.clock import wall_clock
 
     settings = read_settings()
     async with open_log(settings) as log:
@@ -132,9 +132,9 @@ def redrive(
 
 
 async def _redrive(observer_id: str, *, actor: str, limit: int | None, as_json: bool) -> None:
-    from tidelog.clock import wall_clock
     from tidelog.observer.dead_letters import request_redrive
     from tidelog.observer.status import consumer_group
+    from tidelog.util.clock import wall_clock
 
     settings = read_settings()
     topics = settings.topics
@@ -168,7 +168,7 @@ def seek(
 
 
 async def _seek(observer_id: str, start: str, *, as_json: bool) -> None:
-    from tidelog.observer.offsets import reset_offsets
+    from tidelog.roles.observer.offsets import reset_offsets
 
     to: Start
     match start:
@@ -196,7 +196,7 @@ def forget(observer_id: ObserverIdArgument, as_json: JsonOption = False) -> None
 
 
 async def _forget(observer_id: str, *, as_json: bool) -> None:
-    from tidelog.observer.offsets import delete_offsets
+    from tidelog.roles.observer.offsets import delete_offsets
 
     settings = read_settings()
     async with open_log(settings) as log:

@@ -20,8 +20,8 @@ from tidelog_events.states import JobState
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from tidelog.client.job_query import JobFilters
-    from tidelog.client.newjob import PriorityName
+    from tidelog.client.building.newjob import PriorityName
+    from tidelog.client.lists.job_query import JobFilters
     from tidelog.retry import Retry
     from tidelog_events.identity import QueueName
     from tidelog_events.jsontext import Json
@@ -229,7 +229,7 @@ def given_filters(
     until: str | None,
 ) -> JobFilters:
     """The filters that were given, as arguments of `Client.jobs`."""
-    from tidelog.client.job_query import matching_tags
+    from tidelog.client.lists.job_query import matching_tags
 
     given: JobFilters = {
         "states": [_parse_state(state) for state in states or ()],

@@ -27,9 +27,9 @@ def outbox(context: typer.Context, as_json: JsonOption = False) -> None:
 
 
 async def _list(*, as_json: bool) -> None:
-    from tidelog.clock import wall_clock
-    from tidelog.doctor.outbox import outbox_statuses
-    from tidelog.formatting import span
+    from tidelog.admin.doctor.outbox import outbox_statuses
+    from tidelog.util.clock import wall_clock
+    from tidelog.util.formatting import span
 
     settings = read_settings()
     found = await outbox_statuses(settings)

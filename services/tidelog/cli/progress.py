@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
     from tidelog.log.port import Log
-    from tidelog.projector.rebuild import RebuildProgress
+    from tidelog.roles.projector.rebuild import RebuildProgress
     from tidelog.settings import Settings
     from tidelog_projections.projection import Projection
 
@@ -61,7 +61,7 @@ class ProgressBar:
 
 async def rebuild_with_bar(log: Log, settings: Settings, projection: Projection) -> RebuildProgress:
     """Rebuild the tables, and show how far that is."""
-    from tidelog.projector.rebuild import rebuild
+    from tidelog.roles.projector.rebuild import rebuild
 
     with ProgressBar("partitions") as bar:
 

@@ -23,15 +23,15 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.spellings import parse_rate
 
 if TYPE_CHECKING:
+    from tidelog.admin.views import QueueView
     from tidelog.settings import Settings
-    from tidelog.views import QueueView
 
 _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 
 
 async def queues(as_json: JsonOption = False) -> None:
     """List queues with their settings and the number of jobs in each state."""
-    from tidelog.views import QueueView
+    from tidelog.admin.views import QueueView
 
     settings = read_settings()
     async with open_projection(settings) as projection:

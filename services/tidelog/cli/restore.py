@@ -11,7 +11,7 @@ from tidelog.cli.console import print_line, print_message, print_table
 from tidelog.cli.exits import UsageError
 from tidelog.cli.progress import rebuild_with_bar
 from tidelog.runtime.connections import open_log, open_projection
-from tidelog.shell import suggest
+from tidelog.util.shell import suggest
 
 _KAFKA: Final = "kafka://"
 
@@ -43,9 +43,9 @@ async def restore(
 
     Copies it into new topics with TIDELOG_PREFIX, and rebuilds the tables. Stop all processes first.
     """
+    from tidelog.admin.move.restore import Restore
     from tidelog.log.address import open_log as open_address
     from tidelog.log.topics import Topics
-    from tidelog.move.restore import Restore
     from tidelog_events.errors import TidelogError
     from tidelog_events.instants import format_instant
 

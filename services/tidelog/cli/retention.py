@@ -11,8 +11,8 @@ from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_message, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption
-from tidelog.formatting import first_few, seconds
 from tidelog.runtime.connections import open_log, open_projection
+from tidelog.util.formatting import first_few, seconds
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
@@ -79,10 +79,10 @@ async def set_retention(log: Log, settings: Settings, wanted: float) -> None:
 
 async def _check_processed(log: Log, settings: Settings, wanted: float) -> None:
     """Raise `CommandFailed` if this retention would delete anything now that a reader still needs."""
-    from tidelog.clock import wall_clock
     from tidelog.log.port import TopicPartition
     from tidelog.observer.dead_letters import letters_partition
     from tidelog.observer.status import observer_statuses
+    from tidelog.util.clock import wall_clock
     from tidelog_events.instants import SECOND
 
     topics, oldest = settings.topics, wall_clock() / SECOND - wanted

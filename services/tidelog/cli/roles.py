@@ -44,8 +44,8 @@ from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
     from tidelog.app import App
+    from tidelog.roles.worker.settings import WorkerSettings
     from tidelog.settings import Settings
-    from tidelog.worker.settings import WorkerSettings
 
 logger = logging.getLogger("tidelog.cli")
 
@@ -193,8 +193,8 @@ async def worker(
                     arguments, processes, stop, grace_seconds=grace_seconds, metrics_folder=folder
                 )
         return
+    from tidelog.roles.worker.retirement import WorkerLimits, WorkerRetired
     from tidelog.runtime.worker_role import open_worker
-    from tidelog.worker.retirement import WorkerLimits, WorkerRetired
 
     metrics_enabled = serve_metrics(metrics, "worker") or metrics_file is not None
     async with stop_on_signals(lifeline) as stop:
@@ -317,8 +317,8 @@ async def _run_and_reload(role: str, options: Mapping[str, object], lifeline: in
 async def _initialise(settings: Settings, lifeline: int | None) -> None:
     """Do what `tidelog init` does. If the log has to be moved first, wait for that."""
     from tidelog.cli.admin import initialise
-    from tidelog.clock import pause
     from tidelog.log.port import LogNotMoved
+    from tidelog.util.clock import pause
 
     async with stop_on_signals(lifeline) as stop:
         for attempt in count():
@@ -378,7 +378,7 @@ def _worker_settings(
     quarantine_after: float,
     max_hanging: int = 16,
 ) -> WorkerSettings:
-    from tidelog.worker.settings import WorkerSettings
+    from tidelog.roles.worker.settings import WorkerSettings
 
     if queues is not None and weights is not None:
         raise UsageError("Use either --queues or --weights, not both.")

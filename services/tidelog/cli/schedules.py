@@ -96,8 +96,8 @@ def _overdue(schedule: ScheduleView) -> str:
 
 async def schedule(schedule_id: ScheduleIdArgument, as_json: JsonOption = False) -> None:
     """Show a schedule and the last 64 ticks that it skipped."""
-    from tidelog.client.checking import check_schedule_id
-    from tidelog.views import schedule_view
+    from tidelog.admin.views import schedule_view
+    from tidelog.client.building.checking import check_schedule_id
     from tidelog_events.identity import queue_of
 
     settings = read_settings()

@@ -24,8 +24,8 @@ from tidelog.runtime.connections import open_client, open_projection
 
 async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption = False) -> None:
     """Show the steps, sleeps and signals that a job has recorded. With --app, they are decrypted."""
-    from tidelog.client.checking import check_job_id
-    from tidelog.client.encrypting import open_cipher
+    from tidelog.client.building.checking import check_job_id
+    from tidelog.client.sending.encrypting import open_cipher
     from tidelog.encryption.rows import readable
     from tidelog_events.identity import queue_of
 

@@ -11,11 +11,11 @@ from tidelog.cli.console import format_time, print_json, print_line, print_table
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.options import JsonOption, parse_queue, parse_time
 from tidelog.cli.progress import ProgressBar
-from tidelog.formatting import plural, seconds
 from tidelog.runtime.connections import open_log, open_projection
+from tidelog.util.formatting import plural, seconds
 
 if TYPE_CHECKING:
-    from tidelog.whatif.answer import Waits, WhatIf
+    from tidelog.explain.whatif.answer import Waits, WhatIf
 
 
 async def what_if(
@@ -49,9 +49,9 @@ async def what_if(
 
     It simulates the recorded jobs, and changes nothing. Settings that you do not give stay as they were.
     """
-    from tidelog.clock import wall_clock
-    from tidelog.whatif import answer
-    from tidelog.whatif.question import BadQuestion, Question, parse_changes
+    from tidelog.explain.whatif import answer
+    from tidelog.explain.whatif.question import BadQuestion, Question, parse_changes
+    from tidelog.util.clock import wall_clock
     from tidelog_events.instants import from_datetime
 
     name, now = parse_queue(queue), wall_clock()

@@ -7,12 +7,12 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self, Unpack
 
-from tidelog.client.dispatcher import Dispatcher
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import JobOptions, NewJob, new_job
 from tidelog.client.errors import NotOpen
-from tidelog.client.job_request import JobRequest
-from tidelog.client.many import submit_many, submit_one, without_blocking
-from tidelog.client.newjob import JobOptions, NewJob, new_job
-from tidelog.shell import suggest
+from tidelog.client.sending.dispatcher import Dispatcher
+from tidelog.client.sending.many import submit_many, submit_one, without_blocking
+from tidelog.util.shell import suggest
 from tidelog_events.commands import CloseBatch
 from tidelog_events.replies import Result
 

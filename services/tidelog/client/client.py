@@ -10,8 +10,6 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 
-from tidelog.client.dispatcher import Dispatcher
-from tidelog.client.exchange import Exchange
 from tidelog.client.methods.enqueueing import EnqueueMethods
 from tidelog.client.methods.forwarding import ForwardingMethods
 from tidelog.client.methods.job_control import JobMethods
@@ -21,13 +19,15 @@ from tidelog.client.methods.schedules import ScheduleMethods
 from tidelog.client.methods.signalling import SignalMethods
 from tidelog.client.methods.workflows import WorkflowMethods
 from tidelog.client.reading import LazyProjection, ProjectionOpener, Reads
+from tidelog.client.sending.dispatcher import Dispatcher
+from tidelog.client.sending.exchange import Exchange
 from tidelog.client.waiting import wait_in_thread
 from tidelog.encryption import Encryption, KeyStore
 from tidelog.encryption.cipher import Cipher
 from tidelog.encryption.data_keys import DataKeys, data_keys_of
+from tidelog.explain.why import Timeline, Why, ask_timeline, ask_why
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
-from tidelog.why import Timeline, Why, ask_timeline, ask_why
 from tidelog_events.identity import (
     ClientId,
     JobId,

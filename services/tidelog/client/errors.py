@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar, Final
 
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.invalid import CommandRefused as CommandRefused
 from tidelog.client.invalid import InvalidCommand as InvalidCommand
 from tidelog.client.invalid import PayloadTooLarge as PayloadTooLarge
 from tidelog.client.invalid import TooManyParents as TooManyParents
 from tidelog.client.invalid import WireNameTooLong as WireNameTooLong
 from tidelog.client.invalid import shown as shown
-from tidelog.client.newjob import NewJob
-from tidelog.compat import NoOutput
-from tidelog.shell import suggest
+from tidelog.util.compat import NoOutput
+from tidelog.util.shell import suggest
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
 from tidelog_events.record import JobRecord

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from tidelog.client.errors import ClientClosed, NoProjection, ProjectionBehind
-from tidelog.clock import gather
+from tidelog.util.clock import gather
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView

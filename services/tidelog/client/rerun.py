@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final
 
-from tidelog.client.dispatcher import Dispatcher
+from tidelog.client.building.ids import new_id, now
 from tidelog.client.errors import Conflict, InvalidCommand, unexpected_reply
-from tidelog.client.ids import new_id, now
 from tidelog.client.reading import ReadModel
+from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.encryption.cipher import Cipher, find_erased
 from tidelog.encryption.data_keys import DataKeys
-from tidelog.shell import suggest
+from tidelog.util.shell import suggest
 from tidelog_events.bounds import MAX_TAG_CHARS, MAX_TAGS
 from tidelog_events.causes import data_key_erased
 from tidelog_events.commands import Enqueue

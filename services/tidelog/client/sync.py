@@ -9,17 +9,17 @@ from types import TracebackType
 from typing import Protocol, Self, Unpack
 
 from tidelog.client.blocking import BlockingClient
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import JobOptions, NewJob
+from tidelog.client.building.schedule import Schedule
+from tidelog.client.building.workflow import Repair, Workflow
 from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
-from tidelog.client.job_query import BulkOptions, BulkResult, JobFilters
-from tidelog.client.job_request import JobRequest
-from tidelog.client.many import OnDuplicate
+from tidelog.client.lists.job_query import BulkOptions, BulkResult, JobFilters
 from tidelog.client.methods.job_control import CancelResult
 from tidelog.client.methods.signalling import SignalResult
-from tidelog.client.newjob import JobOptions, NewJob
-from tidelog.client.schedule import Schedule
-from tidelog.client.workflow import Repair, Workflow
-from tidelog.why import Timeline, Why
+from tidelog.client.sending.many import OnDuplicate
+from tidelog.explain.why import Timeline, Why
 from tidelog_events.commands import Command, Enqueue
 from tidelog_events.identity import DEFAULT_QUEUE, ClientId
 from tidelog_events.record import JobRecord

@@ -18,7 +18,7 @@ from importlib import import_module
 from typing import Any, Final, Generic, TypeVar
 
 from tidelog.client.errors import DEFAULT_TIMEOUT, ClientBlocked, ClientClosed
-from tidelog.threads import is_running
+from tidelog.util.threads import is_running
 
 GRACE_SECONDS: Final = 1.0
 """How much longer than its timeout a call waits, so that the client can raise its own, more exact error."""

@@ -13,12 +13,12 @@ from zlib import crc32
 
 import msgspec
 
-from tidelog.core.archive import Archive
-from tidelog.core.entities import REMOTE_DEPENDENTS, Job, PendingEnqueue, RemoteDependent, Table
 from tidelog.core.evolve import index_job, index_live_job, index_timeouts
 from tidelog.core.messages import LinkParent
-from tidelog.core.retention import Retention
-from tidelog.core.state import PartitionState
+from tidelog.core.state.archive import Archive
+from tidelog.core.state.entities import REMOTE_DEPENDENTS, Job, PendingEnqueue, RemoteDependent, Table
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.retention import Retention
 from tidelog_events.cron import BUNDLED, ZoneDatabase
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence, partition_of, queue_of

@@ -8,19 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidelog.core import batches, control, pauses, schedules, signals, steps
-from tidelog.core.claim import claim, end_waits, serve_parked, wake_due_queues
-from tidelog.core.deadlines import drop_overdue_jobs
 from tidelog.core.decision import Decision, Position, Rules
-from tidelog.core.dependencies import (
-    dependent_ended,
-    dependent_requeued,
-    link_parent,
-    reply_to_deferred_links,
-)
-from tidelog.core.enqueue import enqueue, expire_pending_enqueues, parent_ended, parent_linked
-from tidelog.core.followups import follow_up, follow_ups_sent
-from tidelog.core.lease import expire_leases, heartbeat
 from tidelog.core.messages import (
     DependentEnded,
     DependentRequeued,
@@ -31,10 +19,22 @@ from tidelog.core.messages import (
     ParentLinked,
     PartitionMessage,
 )
-from tidelog.core.outcome import report
-from tidelog.core.schedules import tick_schedules
-from tidelog.core.signals import expire_signals
-from tidelog.core.state import PartitionState
+from tidelog.core.rules import batches, control, pauses, schedules, signals, steps
+from tidelog.core.rules.claim import claim, end_waits, serve_parked, wake_due_queues
+from tidelog.core.rules.deadlines import drop_overdue_jobs
+from tidelog.core.rules.dependencies import (
+    dependent_ended,
+    dependent_requeued,
+    link_parent,
+    reply_to_deferred_links,
+)
+from tidelog.core.rules.enqueue import enqueue, expire_pending_enqueues, parent_ended, parent_linked
+from tidelog.core.rules.followups import follow_up, follow_ups_sent
+from tidelog.core.rules.lease import expire_leases, heartbeat
+from tidelog.core.rules.outcome import report
+from tidelog.core.rules.schedules import tick_schedules
+from tidelog.core.rules.signals import expire_signals
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.commands import Claim, Command, Enqueue, Heartbeat, Report
 from tidelog_events.identity import partition_of
 from tidelog_events.instants import Instant

@@ -8,11 +8,11 @@ from typing import Any, TypeAlias, TypedDict
 
 import msgspec
 
-from tidelog.core.entities import HeldCommand, Job
 from tidelog.core.evolve import evolve
 from tidelog.core.messages import DependentEnded, DependentRequeued, PartitionMessage
-from tidelog.core.queue import Queue
-from tidelog.core.state import PartitionState
+from tidelog.core.state.entities import HeldCommand, Job
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.queue import Queue
 from tidelog_events.bounds import MAX_REPLY_BYTES
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import Command

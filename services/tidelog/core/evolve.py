@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from tidelog.core.checkpoint import outlasts_checkpoint
-from tidelog.core.entities import Job
-from tidelog.core.gates import GATES, PARENTS, SIGNAL
-from tidelog.core.queue import ORDER_FIELDS, Queue
-from tidelog.core.rate import TokenBucket
-from tidelog.core.schedule_index import ScheduleEntry
-from tidelog.core.state import PartitionState
-from tidelog.core.turns import Turns
+from tidelog.core.state.checkpoint import outlasts_checkpoint
+from tidelog.core.state.entities import Job
+from tidelog.core.state.gates import GATES, PARENTS, SIGNAL
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.queue import ORDER_FIELDS, Queue
+from tidelog.core.state.rate import TokenBucket
+from tidelog.core.state.schedule_index import ScheduleEntry
+from tidelog.core.state.turns import Turns
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated
 from tidelog_events.states import (
     AWAITING_PARENT,

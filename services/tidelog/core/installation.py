@@ -11,10 +11,10 @@ from collections.abc import Iterator
 
 from tidelog.core.decide import decide, end_parked_waits, fire_timers, partition_for, receive
 from tidelog.core.decision import Decision, Output, Position
-from tidelog.core.entities import Job
 from tidelog.core.messages import PartitionMessage, target_of
-from tidelog.core.retention import Retention
-from tidelog.core.state import PartitionState
+from tidelog.core.state.entities import Job
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.retention import Retention
 from tidelog_events.commands import Command
 from tidelog_events.identity import JobId, Partition, QueueName, partition_of, queue_of
 from tidelog_events.instants import FIRST_INSTANT, Instant

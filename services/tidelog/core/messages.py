@@ -50,7 +50,7 @@ class DependencyMessage(PartitionMessage):
 
     child_id: JobId
     child_partition: Partition
-    pending_number: int = msgspec.field(name="admission")  # its old name: see `tidelog.core.state`
+    pending_number: int = msgspec.field(name="admission")  # its old name: see `tidelog.core.state.partition`
     parent_id: JobId
 
     @property

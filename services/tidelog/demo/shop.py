@@ -16,7 +16,7 @@ from typing import Final
 from zlib import crc32
 
 from tidelog import App, CallNext, JobContext, NewJob, Retry, Workflow
-from tidelog.clock import pause
+from tidelog.util.clock import pause
 
 NOW: Final = time.time()
 _OUTAGE: Final = (NOW - 1_500, NOW - 240)

@@ -18,7 +18,7 @@ from django.http import HttpRequest
 from django.urls import NoReverseMatch, get_script_prefix, reverse
 
 from tidelog.django.project import project_app
-from tidelog.monitor.access import Access, Grants, Scope
+from tidelog.monitor.security.access import Access, Grants, Scope
 from tidelog_events.extras import install_hint
 
 if TYPE_CHECKING:

@@ -19,11 +19,11 @@ from django.urls import get_resolver
 from django.utils import timezone
 
 from tidelog import outbox
-from tidelog.client.checking import check_data_key
+from tidelog.client.building.checking import check_data_key
+from tidelog.client.building.ids import now
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
-from tidelog.client.ids import now
 from tidelog.client.invalid import InvalidCommand
-from tidelog.client.newjob import NewJob
 from tidelog.django.configuration import is_in_databases, is_testing, outbox_aliases
 from tidelog.django.discovery import import_job_modules
 from tidelog.django.project import project_app
@@ -41,7 +41,7 @@ from tidelog.encryption.rows import decrypt, raise_error
 from tidelog.handler.definitions import declare
 from tidelog.handler.signature import DefinitionError
 from tidelog.retry import Retry
-from tidelog.transactions import Transaction, TransactionState, atomic_blocks, follow
+from tidelog.util.transactions import Transaction, TransactionState, atomic_blocks, follow
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.record import JobRecord
 from tidelog_events.specs import DEFAULT_PRIORITY

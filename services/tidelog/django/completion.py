@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string
 from tidelog.app import App
 from tidelog.django.discovery import all_job_modules
 from tidelog.django.project import project_app
-from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog.util.redaction import DEFAULT_REDACTOR
 
 logger = logging.getLogger("tidelog.django")
 

@@ -14,8 +14,8 @@ from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from tidelog.redaction import DEFAULT_REDACTOR
 from tidelog.settings import Project, Settings, SettingsError
+from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_projections.errors import InvalidAddress
 from tidelog_projections.postgres.address import PostgresAddress, is_postgres
 from tidelog_projections.postgres.providers import provide

@@ -17,8 +17,8 @@ from django.apps import apps
 from django.utils.module_loading import module_has_submodule
 
 from tidelog.django.configuration import excluded_apps
-from tidelog.redaction import DEFAULT_REDACTOR
 from tidelog.settings import SettingsError
+from tidelog.util.redaction import DEFAULT_REDACTOR
 
 _MODULES: Final = ("jobs", "tasks")
 _PACKAGE_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from django.db import models
 
-from tidelog.monitor.access import Scope
+from tidelog.monitor.security.access import Scope
 
 PERMISSIONS: Final = tuple((scope.value, f"Has the scope {scope}") for scope in Scope)
 """The migration uses them too, so a new scope needs none: `migrate` creates missing permissions."""

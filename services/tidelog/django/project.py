@@ -10,8 +10,8 @@ from typing import Final
 from tidelog.app import App
 from tidelog.django.configuration import configured
 from tidelog.django.discovery import import_job_modules
-from tidelog.redaction import DEFAULT_REDACTOR
 from tidelog.settings import SettingsError
+from tidelog.util.redaction import DEFAULT_REDACTOR
 
 _logger = logging.getLogger("tidelog.django")
 

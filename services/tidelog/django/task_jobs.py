@@ -13,7 +13,7 @@ from traceback import format_exception
 from typing import Any, Final
 
 from tidelog.app import App
-from tidelog.client.ids import now
+from tidelog.client.building.ids import now
 from tidelog.django.backend import Backend, find_tasks
 from tidelog.django.project import project_app
 from tidelog.django.task_api import (
@@ -29,9 +29,9 @@ from tidelog.django.task_results import NO_EXCEPTION, django_time, new_result
 from tidelog.handler.context import JobContext
 from tidelog.handler.signature import DefinitionError
 from tidelog.handler.tracebacks import attach_error
-from tidelog.redaction import WithoutMessages
 from tidelog.retry import Retry
-from tidelog.worker.forecast import Forecast, forecast
+from tidelog.roles.worker.forecast import Forecast, forecast
+from tidelog.util.redaction import WithoutMessages
 from tidelog_events.identity import queue_name
 
 _ENDED: Final = {Forecast.SUCCEEDS: TaskResultStatus.SUCCESSFUL, Forecast.FAILS: TaskResultStatus.FAILED}

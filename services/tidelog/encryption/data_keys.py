@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from tidelog.encryption.keys import Encryption
 from tidelog.encryption.stores import KeyStore, KeyStoreUnavailable, MemoryKeyStore
-from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_events.errors import TidelogError
 from tidelog_projections.tables import data_keys as table
 from tidelog_projections.tables.data_keys import StoredKey

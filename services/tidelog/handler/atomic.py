@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from tidelog.handler.django_connections import connections_in_atomic
-from tidelog.transactions import TransactionState, follow
+from tidelog.util.transactions import TransactionState, follow
 
 _READ: Final = re.compile(
     r"""[\s(]*+(?:

@@ -17,9 +17,9 @@ from contextvars import ContextVar
 from functools import cache
 from typing import Any, Final, TypeAlias
 
-from tidelog.formatting import at, indent_lines
 from tidelog.handler.failure import keep_head_and_tail, scanned
-from tidelog.redaction import Redact, RedactionFailed, apply
+from tidelog.util.formatting import at, indent_lines
+from tidelog.util.redaction import Redact, RedactionFailed, apply
 from tidelog_events.bounds import MAX_TEXT_BYTES
 from tidelog_events.instants import Instant
 

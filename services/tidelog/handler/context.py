@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Type
 
 from typing_extensions import TypeVar
 
-from tidelog.clock import wall_clock
-from tidelog.compat import context_attribute
 from tidelog.encryption import DataKeyErased, KeyStoreUnavailable, Undecryptable
 from tidelog.encryption.rows import raise_error
 from tidelog.handler.failure import MAX_SCANNED_CHARS
-from tidelog.redaction import DEFAULT_REDACTOR, Redact, redacted
 from tidelog.retry import is_last
+from tidelog.util.clock import wall_clock
+from tidelog.util.compat import context_attribute
+from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, redacted
 from tidelog_events.bounds import (
     MAX_EXACT_INTEGER,
     MAX_FOLLOW_UPS,
@@ -37,9 +37,9 @@ from tidelog_events.spellings import in_seconds
 from tidelog_events.wire import Tag
 
 if TYPE_CHECKING:
+    from tidelog.client.building.job_request import JobRequest
+    from tidelog.client.building.newjob import FollowUpOptions
     from tidelog.client.client import Client
-    from tidelog.client.job_request import JobRequest
-    from tidelog.client.newjob import FollowUpOptions
     from tidelog.client.sync import SyncClient
     from tidelog.handler.steps import Steps
     from tidelog_events.record import JobRecord

@@ -7,7 +7,7 @@ from functools import update_wrapper
 from inspect import Signature
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
-from tidelog.client.job_request import JobRequest, SecretJobRequest
+from tidelog.client.building.job_request import JobRequest, SecretJobRequest
 from tidelog.encryption import Encryption
 from tidelog.handler.context import JobContext
 from tidelog.handler.secrets import WithSecrets

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final
 
-from tidelog.transactions import atomic_blocks
+from tidelog.util.transactions import atomic_blocks
 
 _logger: Final = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from operator import attrgetter
 from types import FrameType, TracebackType
 from typing import Final, NamedTuple
 
-from tidelog.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply, apply_to_message
 from tidelog.retry import BY_POLICY, NextDue
+from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply, apply_to_message
 from tidelog_events.bounds import MAX_TEXT_BYTES, cut_text
 from tidelog_events.instants import (
     MAX_SECONDS,

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Protocol, TypeVar
 
 from tidelog.handler.cursor import ReadCursor
-from tidelog.redaction import Redact
+from tidelog.util.redaction import Redact
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import StepReply

@@ -7,9 +7,9 @@ import traceback
 from dataclasses import dataclass
 from typing import Final
 
-from tidelog.formatting import escape_lines
 from tidelog.handler.failure import MAX_SCANNED_CHARS, message_of, notes_of, shortened
-from tidelog.redaction import Redact, apply, apply_to_message
+from tidelog.util.formatting import escape_lines
+from tidelog.util.redaction import Redact, apply, apply_to_message
 
 _MAX_EXCEPTIONS: Final = 100
 """Of a chain, and in its groups."""

@@ -11,10 +11,10 @@ from itertools import chain
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from tidelog.clock import Clock, gather, wall_clock
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Record, TopicPartition
 from tidelog.log.scan import scan
+from tidelog.util.clock import Clock, gather, wall_clock
 from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition, QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant

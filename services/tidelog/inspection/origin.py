@@ -15,7 +15,7 @@ from tidelog.log.scan import newest_values
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.log.watch import is_another
-from tidelog.shell import suggest
+from tidelog.util.shell import suggest
 
 _MANUAL: Final = "(docs/how-to/restoring-kafka.md)"
 

@@ -5,7 +5,7 @@ To write an adapter:
 - Implement `Log`, `Producer`, `Writer`, `Reader` and `Member`. `tidelog.log.adapter` has the checks, error
   messages and base classes that adapters share.
 - Open it in `tidelog.log.address`.
-- Add a `Cluster` for it to `tests/conformance/cluster.py`. That suite tests the promises on this page.
+- Add a `Cluster` for it to `tests/log/conformance/cluster.py`. That suite tests the promises on this page.
 
 These rules hold for every method:
 

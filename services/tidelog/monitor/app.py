@@ -18,22 +18,22 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from tidelog.check.report import Application
+from tidelog.admin.check.report import Application
 from tidelog.encryption import Encryption
 from tidelog.metrics.serving import CONTENT_TYPE, latest
-from tidelog.monitor import actions, deploy_check, pages, what_if  # noqa: F401  they add their routes
-from tidelog.monitor.access import Access, AccessFile, MonitorError, Scope
+from tidelog.monitor import pages  # noqa: F401  they add their routes
 from tidelog.monitor.api import V1
 from tidelog.monitor.api.common import DEFINITIONS, DESCRIPTION
 from tidelog.monitor.api.feed import Feeds
 from tidelog.monitor.api.idempotency import IdempotencyKeys
 from tidelog.monitor.connections import Connections
-from tidelog.monitor.gate import API, Authorize, Gate, allows_anonymous, require
-from tidelog.monitor.live import Live
 from tidelog.monitor.mcp import McpEndpoint
-from tidelog.monitor.page import ROUTES, error_response
 from tidelog.monitor.problems import problem_of
-from tidelog.monitor.sessions import Sessions
+from tidelog.monitor.rendering.live import Live
+from tidelog.monitor.rendering.page import ROUTES, error_response
+from tidelog.monitor.security.access import Access, AccessFile, MonitorError, Scope
+from tidelog.monitor.security.gate import API, Authorize, Gate, allows_anonymous, require
+from tidelog.monitor.security.sessions import Sessions
 from tidelog.monitor.static import serve_static
 from tidelog.monitor.streams import Streams
 from tidelog.settings import Settings
@@ -41,7 +41,7 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.extras import install_hint
 
 if TYPE_CHECKING:
-    from tidelog.monitor.jwt_verifier import JwtVerifier
+    from tidelog.monitor.security.jwt_verifier import JwtVerifier
 
 __all__ = ["Access", "monitor_app"]
 
@@ -149,7 +149,7 @@ def _jwt_verifier(settings: Settings) -> JwtVerifier | None:
     if settings.monitor_jwt_keys is None:
         return None
     try:
-        from tidelog.monitor.jwt_verifier import JwtVerifier
+        from tidelog.monitor.security.jwt_verifier import JwtVerifier
     except ModuleNotFoundError as error:
         raise MonitorError(
             f"TIDELOG_MONITOR_JWT_KEYS needs {error.name}, which is not installed. {install_hint('jwt')}"

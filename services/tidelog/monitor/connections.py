@@ -9,16 +9,15 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Final, Generic, TypeVar
 
-from tidelog.check.deploy import CheckTarget, check_deploy
-from tidelog.check.report import Application
-from tidelog.check.result import DeployCheck
+from tidelog.admin.check.deploy import CheckTarget, check_deploy
+from tidelog.admin.check.report import Application
+from tidelog.admin.check.result import DeployCheck
+from tidelog.admin.doctor.engines import PartitionStatus, partition_statuses
+from tidelog.admin.doctor.examine import NAMES, Target, examine
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health
+from tidelog.admin.doctor.queues import FAILURES
 from tidelog.client.client import Client
-from tidelog.client.encrypting import CommandT, encrypted_command
-from tidelog.clock import wall_clock
-from tidelog.doctor.engines import PartitionStatus, partition_statuses
-from tidelog.doctor.examine import NAMES, Target, examine
-from tidelog.doctor.findings import CheckContext, Finding, Health
-from tidelog.doctor.queues import FAILURES
+from tidelog.client.sending.encrypting import CommandT, encrypted_command
 from tidelog.encryption import Encryption
 from tidelog.encryption.cipher import Cipher
 from tidelog.encryption.data_keys import data_keys_of
@@ -29,6 +28,7 @@ from tidelog.log.address import open_log
 from tidelog.log.port import Log, LogError
 from tidelog.monitor.timelines import Timelines
 from tidelog.settings import Settings, current_project
+from tidelog.util.clock import wall_clock
 from tidelog_events.commands import Command, Enqueue, PutSchedule, SignalJob
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition, Sequence

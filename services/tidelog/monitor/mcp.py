@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from starlette.requests import Request
 
-from tidelog.monitor.access import NOTHING, Scope
 from tidelog.monitor.api.bodies import MAX_COMMAND_BYTES, check_size
-from tidelog.monitor.gate import refuse, visit_of
-from tidelog.monitor.limits import read_body, replay
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.security.access import NOTHING, Scope
+from tidelog.monitor.security.gate import refuse, visit_of
+from tidelog.monitor.security.limits import read_body, replay
 from tidelog_events.extras import install_hint
 
 if TYPE_CHECKING:

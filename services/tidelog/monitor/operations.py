@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
-from tidelog.client.checking import check_command, check_job_id
+from tidelog.client.building.checking import check_command, check_job_id
 from tidelog.client.errors import UNUSED_SIGNAL, WITHOUT_EFFECT, Duplicate, InvalidCommand, ScheduleNotFound
 from tidelog.client.rerun import checked_copy
-from tidelog.clock import wall_clock
-from tidelog.monitor.access import Access, Scope
-from tidelog.monitor.gate import refuse
 from tidelog.monitor.problems import STATUS_OF_RESULT, Problem
+from tidelog.monitor.security.access import Access, Scope
+from tidelog.monitor.security.gate import refuse
 from tidelog.observer.dead_letters import request_redrive
 from tidelog.observer.errors import UnknownObserver
 from tidelog.observer.status import consumer_group
+from tidelog.util.clock import wall_clock
 from tidelog_events import commands
 from tidelog_events.commands import Command, JobCommand, ScheduleCommand
 from tidelog_events.identity import queue_of
@@ -25,7 +25,7 @@ from tidelog_events.replies import EnqueueReply, InvalidReply, Reply, Result, Si
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tidelog.client.job_query import BulkAction
+    from tidelog.client.lists.job_query import BulkAction
     from tidelog.monitor.connections import Connections
     from tidelog_events.jsontext import Json
 

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Final
 
 import uvicorn
 
-from tidelog.monitor.access import AccessFile, MonitorError
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.signing import Signer, sign_in_link
+from tidelog.monitor.security.access import AccessFile, MonitorError
+from tidelog.monitor.security.signing import Signer, sign_in_link
 
 if TYPE_CHECKING:
-    from tidelog.check.report import Application
+    from tidelog.admin.check.report import Application
     from tidelog.settings import Settings
 
 _STOP_SECONDS: Final = 3

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.responses import StreamingResponse
 
-from tidelog.clock import pause
-from tidelog.monitor.gate import visit_of
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.security.gate import visit_of
+from tidelog.util.clock import pause
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterator

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from tidelog.explain.why import Timeline, ask_timeline
 from tidelog.inspection.lag import wait_until_fresh
 from tidelog.monitor.problems import Problem
-from tidelog.why import Timeline, ask_timeline
 from tidelog_events.identity import JobId, queue_of
 
 if TYPE_CHECKING:

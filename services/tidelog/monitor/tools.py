@@ -25,8 +25,8 @@ from mcp_types import (
     ToolAnnotations,
 )
 
-from tidelog.monitor.access import Access, Scope
-from tidelog.monitor.gate import CALLER, escape_dots, visit_of
+from tidelog.monitor.security.access import Access, Scope
+from tidelog.monitor.security.gate import CALLER, escape_dots, visit_of
 from tidelog_events.bounds import cut_text
 from tidelog_events.wire import encode
 

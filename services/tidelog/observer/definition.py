@@ -14,7 +14,7 @@ from tidelog.handler.django_connections import around_async_handler
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, UnknownObserver
-from tidelog.redaction import DEFAULT_REDACTOR, Redact, WithoutMessages
+from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, WithoutMessages
 from tidelog_events.identity import InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS, NotAnInstant, from_datetime
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy

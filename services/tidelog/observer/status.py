@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from tidelog.formatting import plural
 from tidelog.inspection.lag import committed_lag
 from tidelog.log.port import GroupDescription, Log, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.observer.dead_letters import open_letters
 from tidelog.observer.errors import ObserverRunning, UnknownObserver
+from tidelog.util.formatting import plural
 from tidelog_events.instants import SECOND, Instant
 
 _READ_SECONDS: Final = 10.0

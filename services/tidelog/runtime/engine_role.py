@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from tidelog.engine import Engine, ProcessorSettings
-from tidelog.private import create_folder
+from tidelog.roles.engine import Engine, ProcessorSettings
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings, SettingsError
+from tidelog.util.private import create_folder
 
 logger = logging.getLogger("tidelog.cli")
 
@@ -71,9 +71,9 @@ async def open_engine(
         if not metrics_enabled:
             yield engine.run
             return
-        from tidelog.engine.metrics import EngineMetrics
         from tidelog.metrics.definitions import COMMANDS_BEHIND
         from tidelog.metrics.serving import read_unread, reading
+        from tidelog.roles.engine.metrics import EngineMetrics
 
         engine.metrics = EngineMetrics(engine)
         with reading(engine.metrics.read, read_unread(COMMANDS_BEHIND, log, lambda: engine.next_offsets)):

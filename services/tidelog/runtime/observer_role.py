@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
-from tidelog.client.encrypting import open_cipher
+from tidelog.client.sending.encrypting import open_cipher
 from tidelog.observer.definition import ObserverDefinition
-from tidelog.observer.observer import Observer, ObserverSettings, run_observer
-from tidelog.observer.offsets import start_offsets
+from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
+from tidelog.roles.observer.offsets import start_offsets
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import Role, on_own_loop, require_topics
 from tidelog.settings import Settings
@@ -72,7 +72,7 @@ async def _open_observer(
             yield run
             return
         from tidelog.metrics.serving import reading
-        from tidelog.observer.metrics import read_observer
+        from tidelog.roles.observer.metrics import read_observer
 
         with reading(lambda: () if observer is None else read_observer(definition.observer_id, observer)):
             yield run

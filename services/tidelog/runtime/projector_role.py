@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
-from tidelog.clock import gather
-from tidelog.projector.projector import Projector
-from tidelog.projector.relay import Relay
+from tidelog.roles.projector.projector import Projector
+from tidelog.roles.projector.relay import Relay
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings
+from tidelog.util.clock import gather
 from tidelog_projections.postgres.address import is_postgres
 from tidelog_projections.postgres.embedded import require_server
 
@@ -50,7 +50,7 @@ async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncI
                 return
             from tidelog.metrics.definitions import EVENTS_BEHIND
             from tidelog.metrics.serving import read_unread, reading
-            from tidelog.projector.metrics import read_projector
+            from tidelog.roles.projector.metrics import read_projector
 
             with reading(
                 partial(read_projector, projecting),

@@ -13,8 +13,8 @@ from typing import Final
 
 from watchfiles import Change, awatch
 
-from tidelog.formatting import first_few
 from tidelog.runtime.supervisor import EXIT_RETIRED, KILL_SECONDS, RoleProcess
+from tidelog.util.formatting import first_few
 from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.cli")

@@ -16,9 +16,9 @@ from contextlib import (
 )
 from typing import TYPE_CHECKING, Any, Final
 
-from tidelog.clock import pause
 from tidelog.log.port import LogNotFound, LogUnavailable, UnknownTopic
-from tidelog.threads import LoopThread
+from tidelog.util.clock import pause
+from tidelog.util.threads import LoopThread
 from tidelog_events.errors import TidelogError
 from tidelog_projections.errors import ProjectionUnavailable
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final, Self
 
-from tidelog.clock import Backoff
+from tidelog.util.clock import Backoff
 from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.cli")

@@ -12,18 +12,18 @@ from functools import partial
 
 from tidelog.app import App
 from tidelog.client.client import Client
-from tidelog.client.exchange import Exchange
+from tidelog.client.sending.exchange import Exchange
+from tidelog.handler.schedules import ScheduleSync
 from tidelog.log.address import open_log as open_address
+from tidelog.roles.worker.driver import WorkerHangs
+from tidelog.roles.worker.lifespan import Lifespan
+from tidelog.roles.worker.retirement import NO_LIMITS, WorkerLimits
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.worker import Worker
 from tidelog.runtime.connections import open_client, open_log
 from tidelog.runtime.roles import Role, beside, on_own_loop, require_topics
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.supervisor import report_ready
-from tidelog.scheduling.declared import ScheduleSync
-from tidelog.worker.driver import WorkerHangs
-from tidelog.worker.lifespan import Lifespan
-from tidelog.worker.retirement import NO_LIMITS, WorkerLimits
-from tidelog.worker.settings import WorkerSettings
-from tidelog.worker.worker import Worker
 from tidelog_events.identity import JobId
 from tidelog_projections.projection import Projection
 
@@ -55,7 +55,7 @@ async def open_worker(
 
     metrics = None
     if metrics_enabled:
-        from tidelog.worker.metrics import WorkerMetrics
+        from tidelog.roles.worker.metrics import WorkerMetrics
 
         metrics = WorkerMetrics(settings.concurrency)
     app_settings = app.settings

@@ -1,10 +1,10 @@
 """Test your application on virtual time, in memory (contract section 8)."""
 
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing.failures import AttemptFailed, HarnessError, Raised
 from tidelog.testing.harness import Harness
 from tidelog.testing.observers import ObserverFailure
 from tidelog.testing.sync import SyncHarness
-from tidelog.worker.settings import WorkerSettings
 
 __all__ = [
     "AttemptFailed",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 
-from tidelog.client.checking import check_job_id
+from tidelog.client.building.checking import check_job_id
 from tidelog.encryption.cipher import Cipher
 from tidelog.testing.encryption import readable_now
 from tidelog.testing.engine import Ledger

@@ -14,7 +14,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from tidelog.testing.virtual_time import VirtualAttempt, current_attempt
-from tidelog.threads import LoopThread, Work
+from tidelog.util.threads import LoopThread, Work
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from hashlib import blake2b
 from operator import gt, lt
 from typing import Any
 
-from tidelog.client.exchange import Request
+from tidelog.client.sending.exchange import Request
 from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.virtual_time import VirtualAttempt, current_attempt
 from tidelog_events.identity import (

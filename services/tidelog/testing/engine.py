@@ -11,8 +11,8 @@ import orjson
 
 from tidelog.core.decision import OutgoingReply, Output
 from tidelog.core.installation import Installation
-from tidelog.core.retention import Retention
-from tidelog.transactions import Transaction, TransactionState
+from tidelog.core.state.retention import Retention
+from tidelog.util.transactions import Transaction, TransactionState
 from tidelog_events.codec import decode_reply, encode_reply
 from tidelog_events.identity import ClientId, JobId, QueueName, ScheduleId
 from tidelog_events.instants import Instant, Micros, format_instant

@@ -18,12 +18,12 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from tidelog.handler.context import CancelSignal
+from tidelog.roles.worker.driver_port import Ended, HandlerEvent, LeaseKey
+from tidelog.roles.worker.runner import HandlerExecutor
 from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks
-from tidelog.threads import DaemonThreads, Work
-from tidelog.worker.driver_port import Ended, HandlerEvent, LeaseKey
-from tidelog.worker.runner import HandlerExecutor
+from tidelog.util.threads import DaemonThreads, Work
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Grant
 from tidelog_events.spellings import in_seconds

@@ -10,22 +10,22 @@ from math import inf
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from tidelog.app import App
-from tidelog.client.checking import check_job_id
+from tidelog.client.building.checking import check_job_id
+from tidelog.client.building.ids import ids_from, push_source, remove_source
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
-from tidelog.client.encrypting import encrypted_schedule
-from tidelog.client.ids import ids_from, push_source, remove_source
-from tidelog.client.newjob import NewJob
+from tidelog.client.sending.encrypting import encrypted_schedule
+from tidelog.handler.schedules import actor_of
 from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
-from tidelog.scheduling.declared import actor_of
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing.assertions import Assertions
 from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised
 from tidelog.testing.observers import ObserverFailure
 from tidelog.testing.settings import remember_of
 from tidelog.testing.simulation import Simulation
-from tidelog.transactions import follow
-from tidelog.worker.settings import WorkerSettings
+from tidelog.util.transactions import follow
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import queue_name
 from tidelog_events.instants import from_datetime, from_seconds, later, to_datetime

@@ -8,16 +8,21 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
+from tidelog.client.building.ids import ids_from
 from tidelog.client.client import Client
-from tidelog.client.dispatcher import Dispatcher
-from tidelog.client.ids import ids_from
 from tidelog.client.reading import Reads
+from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.waiting import wait_in_thread
 from tidelog.encryption import Encryption
 from tidelog.encryption.cipher import Cipher
 from tidelog.encryption.data_keys import MemoryDataKeys
+from tidelog.explain.why.accounting import Span, account
+from tidelog.explain.why.timeline import Timeline
 from tidelog.log.topics import Topics
 from tidelog.observer.definition import ObserverRegistry
+from tidelog.roles.worker.lifespan import Lifespan
+from tidelog.roles.worker.registry import JobRegistry
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing.caller import CallerThread
 from tidelog.testing.client import VirtualChannel, VirtualIds, VirtualReadModel
 from tidelog.testing.engine import VirtualEngine
@@ -26,12 +31,7 @@ from tidelog.testing.handlers import VirtualExecutor
 from tidelog.testing.observers import ObserverFailure, VirtualObservers
 from tidelog.testing.virtual_time import VirtualTimers, current_attempt, install, uninstall
 from tidelog.testing.worker import VirtualWorker
-from tidelog.threads import is_running
-from tidelog.why.accounting import Span, account
-from tidelog.why.timeline import Timeline
-from tidelog.worker.lifespan import Lifespan
-from tidelog.worker.registry import JobRegistry
-from tidelog.worker.settings import WorkerSettings
+from tidelog.util.threads import is_running
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, Micros, from_seconds, later
 from tidelog_events.states import JobState

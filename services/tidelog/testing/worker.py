@@ -16,13 +16,13 @@ from math import inf
 from msgspec.structs import replace
 
 from tidelog.client.client import Client
+from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.driver_port import Answered, Event
+from tidelog.roles.worker.registry import JobRegistry
+from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing.engine import VirtualEngine
 from tidelog.testing.handlers import VirtualExecutor
-from tidelog.worker.driver import Driver
-from tidelog.worker.driver_port import Answered, Event
-from tidelog.worker.registry import JobRegistry
-from tidelog.worker.runner import Runner
-from tidelog.worker.settings import WorkerSettings
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim
 from tidelog_events.identity import ClientId, QueueName, WorkerId

@@ -120,7 +120,7 @@ def routes():
 async def _tools(app):
     from mcp import Client
 
-    from tidelog.monitor.access import Access
+    from tidelog.monitor.security.access import Access
     from tidelog.monitor.tools import mcp_server
 
     async with Client(mcp_server(app, Access.of("tester", "all"))) as client:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Self, TypeAlias, TypeVar
 
-from tidelog.client.dispatcher import Dispatcher
 from tidelog.client.reading import Reads
+from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.encryption import KeyStoreUnavailable
 from tidelog.encryption.data_keys import DataKeys
 from tidelog.encryption.rows import Refuse, attempt_refusal, decrypt, guarded, readable
-from tidelog.why import Timeline, Why
+from tidelog.explain.why import Timeline, Why
 from tidelog_events.identity import (
     JobId,
     Partition,

@@ -8,23 +8,23 @@ from functools import partial
 from typing import Unpack
 
 from tidelog.client.batch import Batch
-from tidelog.client.checking import (
+from tidelog.client.building.checking import (
     check_job_id,
 )
-from tidelog.client.encrypting import encrypted_jobs
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import JobOptions, NewJob, new_job
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
 )
-from tidelog.client.job_request import JobRequest
-from tidelog.client.many import (
+from tidelog.client.methods.base import ClientBase
+from tidelog.client.sending.encrypting import encrypted_jobs
+from tidelog.client.sending.many import (
     OnDuplicate,
     check_on_duplicate,
     submit_many,
     submit_one,
     without_blocking,
 )
-from tidelog.client.methods.base import ClientBase
-from tidelog.client.newjob import JobOptions, NewJob, new_job
 from tidelog_events.commands import (
     CloseBatch,
 )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from tidelog.client.encrypting import encrypted_command
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
 )
 from tidelog.client.methods.base import ClientBase
+from tidelog.client.sending.encrypting import encrypted_command
 from tidelog_events.commands import (
     Command,
     Enqueue,

@@ -5,23 +5,23 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias, cast, get_args
 
-from tidelog.client.checking import (
+from tidelog.client.building.checking import (
     check_actor,
     check_data_key,
     check_job_id,
 )
+from tidelog.client.building.newjob import due_instant
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
     Duplicate,
     InvalidCommand,
 )
-from tidelog.client.many import (
+from tidelog.client.methods.base import ClientBase
+from tidelog.client.rerun import checked_copy, enqueue_copy
+from tidelog.client.sending.many import (
     OnDuplicate,
     check_on_duplicate,
 )
-from tidelog.client.methods.base import ClientBase
-from tidelog.client.newjob import due_instant
-from tidelog.client.rerun import checked_copy, enqueue_copy
 from tidelog.encryption.cipher import erase
 from tidelog_events.commands import (
     Cancel,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from tidelog.client.checking import (
+from tidelog.client.building.checking import (
     check_command,
 )
 from tidelog.client.errors import (

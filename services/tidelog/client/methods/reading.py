@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Unpack
 
-from tidelog.client.checking import (
+from tidelog.client.building.checking import (
     check_job_id,
     check_queue,
     check_schedule_id,
@@ -15,10 +15,10 @@ from tidelog.client.errors import (
     NoProjection,
     WaitTimeout,
 )
-from tidelog.client.job_query import JobFilters, JobList, read_filters
+from tidelog.client.lists.job_query import JobFilters, JobList, read_filters
 from tidelog.client.methods.base import ClientBase
 from tidelog.encryption.envelope import Envelope
-from tidelog.why import Timeline, Why
+from tidelog.explain.why import Timeline, Why
 from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView

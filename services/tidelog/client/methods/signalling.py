@@ -5,11 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, Literal, TypeAlias, cast, get_args
 
-from tidelog.client.checking import (
+from tidelog.client.building.checking import (
     check_command,
     check_queue,
 )
-from tidelog.client.encrypting import encrypted_signal
+from tidelog.client.building.newjob import request_of
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
     InvalidCommand,
@@ -17,7 +17,7 @@ from tidelog.client.errors import (
     unexpected_reply,
 )
 from tidelog.client.methods.base import ClientBase
-from tidelog.client.newjob import request_of
+from tidelog.client.sending.encrypting import encrypted_signal
 from tidelog.encryption.envelope import Place
 from tidelog_events.bounds import MAX_STEP_BYTES
 from tidelog_events.commands import (

@@ -6,16 +6,16 @@ from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial
 
+from tidelog.client.building.workflow import Repair, Workflow
 from tidelog.client.errors import (
     DEFAULT_TIMEOUT,
     WITHOUT_EFFECT,
 )
-from tidelog.client.many import (
+from tidelog.client.methods.base import ClientBase
+from tidelog.client.sending.many import (
     generations,
     submit_many,
 )
-from tidelog.client.methods.base import ClientBase
-from tidelog.client.workflow import Repair, Workflow
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import (
     Cancel,

@@ -36,7 +36,6 @@ from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
-from tidelog.clock import gather
 from tidelog.log.adapter import (
     check_specs,
     group_in_use,
@@ -75,6 +74,7 @@ from tidelog.log.port import (
     TopicPartition,
     TopicSpec,
 )
+from tidelog.util.clock import gather
 
 _RETRY_SECONDS: Final = 0.05
 _FENCED: Final = "currently fenced"

@@ -17,7 +17,7 @@ from tidelog.log.kafka.assignor import StickyAssignor
 from tidelog.log.kafka.client import last_refusal
 from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connection, logger, stop
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError, TopicPartition
-from tidelog.threads import LoopThread
+from tidelog.util.threads import LoopThread
 from tidelog_events.bounds import cut_text
 
 _HEARTBEAT_MS = 500

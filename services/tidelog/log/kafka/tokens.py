@@ -14,7 +14,7 @@ from aiokafka.conn import AIOKafkaConnection, OAuthAuthenticator
 from aiokafka.errors import KafkaError
 
 from tidelog.log.kafka.options import KafkaSecurity, TokenProvider, WrongKafkaOptions
-from tidelog.redaction import DEFAULT_REDACTOR
+from tidelog.util.redaction import DEFAULT_REDACTOR
 
 _TOKEN_SECONDS: Final = 8.0
 """Less than a client waits for a connection, so that the error names the provider."""

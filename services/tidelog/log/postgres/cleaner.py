@@ -13,12 +13,12 @@ from collections.abc import Callable
 from dataclasses import astuple, dataclass
 from typing import Final, NamedTuple
 
-from tidelog.clock import Reminder
 from tidelog.log.port import LogError
 from tidelog.log.postgres.blocks import Content, DamagedBlock
 from tidelog.log.postgres.reader import publish
 from tidelog.log.postgres.repacking import RecordsChanged, Repacker
 from tidelog.log.postgres.session import Session
+from tidelog.util.clock import Reminder
 
 logger = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
-from tidelog.clock import Reminder
 from tidelog.log.adapter import SignalledMember, assign, process_name
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError, LogUnavailable
 from tidelog.log.postgres.session import SCHEMA, STATEMENT_SECONDS, Session, transaction
 from tidelog.log.postgres.topics import Topic
+from tidelog.util.clock import Reminder
 from tidelog_events.bounds import cut_text
 
 if TYPE_CHECKING:

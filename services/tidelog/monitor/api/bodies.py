@@ -14,8 +14,8 @@ import msgspec
 
 from tidelog.client.errors import MAX_ATOMIC_JOBS
 from tidelog.log.port import MAX_RECORD_BYTES
-from tidelog.monitor.limits import read_body
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.security.limits import read_body
 from tidelog_events.bounds import MAX_JSON_DEPTH, MAX_PAYLOAD_BYTES
 from tidelog_events.jsontext import Json, NotJson, loads
 from tidelog_events.replies import Result

@@ -13,12 +13,11 @@ from typing import Annotated, Any, Final
 from fastapi import Query, Request
 from starlette.responses import Response
 
-from tidelog.client.checking import check_command
+from tidelog.client.building.checking import check_command
+from tidelog.client.building.ids import new_id
 from tidelog.client.errors import MAX_ATOMIC_JOBS, BatchTooLarge, CommandRefused, Duplicate, InvalidCommand
-from tidelog.client.ids import new_id
 from tidelog.client.rerun import MAX_GENERATION
 from tidelog.log.port import RecordTooLarge
-from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.api.bodies import json_body, json_text, parse, split_array
 from tidelog.monitor.api.common import (
     PATH_PATTERNS,
@@ -34,9 +33,10 @@ from tidelog.monitor.api.common import (
     schema_of,
 )
 from tidelog.monitor.api.idempotency import REUSED, IdempotencyKeys
-from tidelog.monitor.limits import MAX_BODY_BYTES
 from tidelog.monitor.operations import OPERATIONS, execute, prepare, prepare_rerun, submit
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.security.access import Access, Scope
+from tidelog.monitor.security.limits import MAX_BODY_BYTES
 from tidelog_events import commands
 from tidelog_events.codec import REPLIES
 from tidelog_events.commands import Command, Enqueue, TriggerSchedule

@@ -10,12 +10,12 @@ from fastapi import APIRouter, Depends, Path, Request, Security
 from fastapi.security import HTTPBearer, SecurityScopes
 from starlette.responses import Response
 
-from tidelog.clock import gather
-from tidelog.monitor.access import NOTHING, Access, Scope
 from tidelog.monitor.api.bodies import json_text, parse
 from tidelog.monitor.connections import Connections
-from tidelog.monitor.gate import API, refuse, require, visit_of
 from tidelog.monitor.problems import MEDIA_TYPE, Problem
+from tidelog.monitor.security.access import NOTHING, Access, Scope
+from tidelog.monitor.security.gate import API, refuse, require, visit_of
+from tidelog.util.clock import gather
 from tidelog_events import schemas
 from tidelog_events.identity import JOB_ID_PATTERN, KNOWN_JOB_ID_PATTERN, QUEUE_PATTERN
 from tidelog_events.instants import Instant

@@ -9,12 +9,12 @@ from typing import Annotated
 from fastapi import Query, Request
 from starlette.responses import Response
 
-from tidelog.client.checking import check_data_key
+from tidelog.client.building.checking import check_data_key
 from tidelog.encryption import cipher
 from tidelog.encryption.envelope import MAX_DATA_KEY_CHARS
-from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.api.common import V1, connections_of, json_response, permitted, returns
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.security.access import Access, Scope
 
 _logger = logging.getLogger(__name__)
 

@@ -13,12 +13,12 @@ from typing import Annotated, Final
 from fastapi import Header, Query, Request
 from starlette.responses import StreamingResponse
 
-from tidelog.client.checking import check_queue
+from tidelog.client.building.checking import check_queue
 from tidelog.log.port import LogError, TopicPartition
-from tidelog.monitor.access import Access
 from tidelog.monitor.api.common import PATH_PATTERNS, V1, Viewer, connections_of
 from tidelog.monitor.api.feed import Event, Feeds
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.security.access import Access
 from tidelog.monitor.streams import EventStream
 from tidelog_events.identity import partition_of
 

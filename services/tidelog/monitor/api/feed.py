@@ -16,15 +16,15 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from tidelog.log.port import LogError, LogUnavailable, Reader, Record, TopicPartition
-from tidelog.monitor.visible import visible
+from tidelog.monitor.security.visible import visible
 from tidelog_events.jsontext import NotJson, loads
 from tidelog_events.wire import WireObject, encode
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from tidelog.monitor.access import Access, Grants
     from tidelog.monitor.connections import Connections
+    from tidelog.monitor.security.access import Access, Grants
 
 _logger = logging.getLogger(__name__)
 

@@ -13,14 +13,13 @@ from fastapi import Depends, Query, Request
 from pydantic import Field
 from starlette.responses import Response
 
-from tidelog.client.checking import check_queue
+from tidelog.admin.views import ActivityView, QueueView
+from tidelog.client.building.checking import check_queue
 from tidelog.client.errors import InvalidCommand
-from tidelog.client.job_query import ACTIONS, RERUN, BulkAction, BulkResult, matching_tags, read_filters
-from tidelog.client.payload_search import payload_test
+from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, BulkResult, matching_tags, read_filters
+from tidelog.client.lists.payload_search import payload_test
 from tidelog.client.rerun import MAX_GENERATION
-from tidelog.clock import wall_clock
-from tidelog.core.demand import demand, estimate_tokens
-from tidelog.monitor.access import Access, Scope
+from tidelog.core.state.demand import demand, estimate_tokens
 from tidelog.monitor.api.common import (
     PATH_PATTERNS,
     V1,
@@ -31,11 +30,12 @@ from tidelog.monitor.api.common import (
     permitted,
     returns,
 )
-from tidelog.monitor.error_texts import visible_errors
-from tidelog.monitor.gate import require, visit_of
 from tidelog.monitor.operations import scope_of
 from tidelog.monitor.problems import Problem
-from tidelog.views import ActivityView, QueueView
+from tidelog.monitor.security.access import Access, Scope
+from tidelog.monitor.security.error_texts import visible_errors
+from tidelog.monitor.security.gate import require, visit_of
+from tidelog.util.clock import wall_clock
 from tidelog_events.bounds import MAX_TAG_CHARS
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant, to_datetime

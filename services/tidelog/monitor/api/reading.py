@@ -9,11 +9,17 @@ from typing import Annotated
 from fastapi import Query, Request
 from starlette.responses import Response
 
-from tidelog.client.checking import check_job_id, check_schedule_id
-from tidelog.clock import wall_clock
-from tidelog.doctor.engines import PartitionStatus
+from tidelog.admin.doctor.engines import PartitionStatus
+from tidelog.admin.views import (
+    DoctorView,
+    ObserverView,
+    Time,
+    history_view,
+    job_view,
+    schedule_view,
+)
+from tidelog.client.building.checking import check_job_id, check_schedule_id
 from tidelog.inspection.active_workers import WorkerStatus
-from tidelog.monitor.access import Access, Scope
 from tidelog.monitor.api.common import (
     V1,
     Key,
@@ -26,19 +32,13 @@ from tidelog.monitor.api.common import (
     permitted,
     returns,
 )
-from tidelog.monitor.error_texts import visible_errors
 from tidelog.monitor.operations import redrive_dead_letters
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.visible import ask_timeline_as, ask_why_as, may_view, visible
+from tidelog.monitor.security.access import Access, Scope
+from tidelog.monitor.security.error_texts import visible_errors
+from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_view, visible
 from tidelog.observer.status import observer_statuses
-from tidelog.views import (
-    DoctorView,
-    ObserverView,
-    Time,
-    history_view,
-    job_view,
-    schedule_view,
-)
+from tidelog.util.clock import wall_clock
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.record import JobRecord

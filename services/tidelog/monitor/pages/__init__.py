@@ -1,8 +1,10 @@
 """The pages, a module for each. Importing them adds their routes."""
 
 from tidelog.monitor.pages import (
+    actions,
     audit,
     bulk,
+    deploy_check,
     failures,
     job,
     job_list,
@@ -13,13 +15,16 @@ from tidelog.monitor.pages import (
     sign_in,
     system,
     upcoming,
+    what_if,
     workers,
     workflows,
 )
 
 __all__ = [
+    "actions",
     "audit",
     "bulk",
+    "deploy_check",
     "failures",
     "job",
     "job_list",
@@ -30,6 +35,7 @@ __all__ = [
     "sign_in",
     "system",
     "upcoming",
+    "what_if",
     "workers",
     "workflows",
 ]

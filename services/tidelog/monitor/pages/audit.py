@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog_projections.read import audit, jobs
 from tidelog_projections.read.audit import AuditFilter
 

@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.responses import Response
 
-from tidelog.client.bulk_snapshot import BulkSnapshot
+from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand
-from tidelog.client.ids import new_id
-from tidelog.client.job_query import ACTIONS, RERUN, BulkAction, narrow
-from tidelog.formatting import plural
-from tidelog.monitor.access import Scope
-from tidelog.monitor.gate import require
+from tidelog.client.lists.bulk_snapshot import BulkSnapshot
+from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, narrow
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
-from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.pages.job_list import arguments_of, filters_in_words, read_tab, selected
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.page import Page, Variables, action, page
+from tidelog.monitor.security.access import Scope
+from tidelog.monitor.security.gate import require
+from tidelog.util.formatting import plural
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Result

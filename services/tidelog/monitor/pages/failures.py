@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidelog.clock import wall_clock
-from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.util.clock import wall_clock
 from tidelog_projections.read import jobs
 from tidelog_projections.tables import failures
 from tidelog_projections.tables.failures import FailureState

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from starlette.responses import RedirectResponse, Response
 
-from tidelog.client.checking import check_job_id
+from tidelog.client.building.checking import check_job_id
 from tidelog.client.errors import CommandRefused, Duplicate
-from tidelog.clock import wall_clock
 from tidelog.encryption.envelope import DataKeyErased, Envelope
 from tidelog.encryption.rows import decrypt
 from tidelog.handler.attempt_log import split_detail
-from tidelog.monitor.access import Scope
-from tidelog.monitor.drawing import attempts, marks
-from tidelog.monitor.json_markup import json_markup
 from tidelog.monitor.operations import prepare_rerun, submit
-from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.visible import ask_timeline_as, ask_why_as, may_view
+from tidelog.monitor.rendering.drawing import attempts, marks
+from tidelog.monitor.rendering.json_markup import json_markup
+from tidelog.monitor.rendering.page import Page, Variables, action, page
+from tidelog.monitor.security.access import Scope
+from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_view
+from tidelog.util.clock import wall_clock
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections.read import queries
 from tidelog_projections.read.archive import newest_archived

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from starlette.datastructures import QueryParams
 
-from tidelog.client.job_query import ACTIONS
-from tidelog.client.payload_search import payload_test
-from tidelog.clock import wall_clock
-from tidelog.monitor.access import Scope
+from tidelog.client.lists.job_query import ACTIONS
+from tidelog.client.lists.payload_search import payload_test
 from tidelog.monitor.api.lists import job_filter
-from tidelog.monitor.arguments import ShortArguments, shorten
-from tidelog.monitor.error_texts import visible_error
-from tidelog.monitor.gate import require
 from tidelog.monitor.operations import scope_of
-from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.arguments import ShortArguments, shorten
+from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.monitor.security.access import Scope
+from tidelog.monitor.security.error_texts import visible_error
+from tidelog.monitor.security.gate import require
+from tidelog.util.clock import wall_clock
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import jobs, payloads

@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog.clock import wall_clock
 from tidelog.inspection.active_workers import all_active_workers
 from tidelog.log.port import LogError
-from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.pages.queues import busiest, chart_of, chart_start
 from tidelog.monitor.problems import problem_of
+from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.util.clock import wall_clock
 from tidelog_events.states import JobState
 from tidelog_projections.errors import ProjectionError, QueryTimeout
 from tidelog_projections.read import audit, jobs, queues

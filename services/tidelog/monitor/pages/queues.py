@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog.client.checking import check_queue
-from tidelog.clock import wall_clock
-from tidelog.monitor.access import Scope
-from tidelog.monitor.drawing import ActivityChart, activity_chart
-from tidelog.monitor.page import Page, Variables, page
+from tidelog.client.building.checking import check_queue
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.drawing import ActivityChart, activity_chart
+from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.monitor.security.access import Scope
+from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import audit, jobs, queues

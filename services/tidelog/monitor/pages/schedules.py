@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tidelog.client.checking import check_schedule_id
+from tidelog.client.building.checking import check_schedule_id
 from tidelog.monitor.api.reading import next_runs
-from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog_events.identity import QueueName
 from tidelog_projections.read import jobs
 from tidelog_projections.read.jobs import JobFilter

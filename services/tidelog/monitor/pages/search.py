@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.responses import RedirectResponse, Response
 
-from tidelog.monitor.page import Page, Variables, page
+from tidelog.monitor.rendering.page import Page, Variables, page
 from tidelog_projections.read.search import search
 
 

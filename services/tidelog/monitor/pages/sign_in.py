@@ -6,10 +6,10 @@ import secrets
 
 from starlette.responses import RedirectResponse, Response
 
-from tidelog.monitor.gate import address_of
-from tidelog.monitor.page import Page, Variables, action, local_part, page
-from tidelog.monitor.sessions import Sessions
-from tidelog.monitor.signing import SESSION_SECONDS
+from tidelog.monitor.rendering.page import Page, Variables, action, local_part, page
+from tidelog.monitor.security.gate import address_of
+from tidelog.monitor.security.sessions import Sessions
+from tidelog.monitor.security.signing import SESSION_SECONDS
 from tidelog_projections.read.queries import use_link
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from tidelog.clock import wall_clock
-from tidelog.doctor.findings import Health
-from tidelog.formatting import plural
+from tidelog.admin.doctor.findings import Health
 from tidelog.log.port import LogError
-from tidelog.monitor.access import Scope
 from tidelog.monitor.operations import redrive_dead_letters
-from tidelog.monitor.page import Page, Variables, action, page
+from tidelog.monitor.rendering.page import Page, Variables, action, page
+from tidelog.monitor.security.access import Scope
 from tidelog.observer.status import observer_statuses
+from tidelog.util.clock import wall_clock
+from tidelog.util.formatting import plural
 from tidelog_projections.errors import ProjectionError
 
 

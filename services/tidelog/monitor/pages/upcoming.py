@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog.clock import wall_clock
-from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.pages.job_list import arguments_of
 from tidelog.monitor.pages.queues import busiest
+from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.util.clock import wall_clock
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
 
     from tidelog.inspection.active_workers import ActiveWorkers
-    from tidelog.monitor.arguments import ShortArguments
+    from tidelog.monitor.rendering.arguments import ShortArguments
     from tidelog_projections.postgres.connection import Connection
     from tidelog_projections.read.jobs import JobCount
     from tidelog_projections.read.queues import QueueLoad

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidelog.clock import wall_clock
 from tidelog.inspection.active_workers import WorkerStatus
-from tidelog.monitor.page import Page, Variables, page
 from tidelog.monitor.pages.job_list import with_arguments
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.util.clock import wall_clock
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState

@@ -6,11 +6,11 @@ from typing import Final
 
 from starlette.responses import Response
 
-from tidelog.formatting import plural
-from tidelog.monitor.access import Scope
-from tidelog.monitor.graph import HEIGHT, WIDTH, draw, part_of
-from tidelog.monitor.page import Page, Variables, action, page
 from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.graph import HEIGHT, WIDTH, draw, part_of
+from tidelog.monitor.rendering.page import Page, Variables, action, page
+from tidelog.monitor.security.access import Scope
+from tidelog.util.formatting import plural
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.workflow_record import StepGroup
 from tidelog_projections.tables import workflows

@@ -30,7 +30,7 @@ from orders.models import Order, Receipt
 from tidelog import App, Retry, Settings, SettingsError, TidelogError, outbox
 from tidelog.django import harness, project
 from tidelog.encryption import Encryption, Keys
-from tidelog.monitor.access import Scope
+from tidelog.monitor.security.access import Scope
 
 
 def plain_function(): ...

@@ -1,0 +1,193 @@
+"""`check_deploy`: checks an application against an installation, or against the shapes saved from one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec.structs import replace
+
+from tidelog.admin.check.decoding import Misfit
+from tidelog.admin.check.report import NO_ENCRYPTION, Application, CheckTally
+from tidelog.admin.check.result import DeployCheck
+from tidelog.admin.check.sample import DAY, INDEXED_DAYS, Sampler
+from tidelog.admin.check.shapes import JobShape, Shapes, example_of
+from tidelog.encryption.cipher import Cipher, place_of_step
+from tidelog.encryption.envelope import DataKeyErased, DataKeyMissing, Envelope, Place, Undecryptable
+from tidelog.log.port import Log
+from tidelog.log.topics import Topics
+from tidelog.util.clock import wall_clock
+from tidelog.util.formatting import first_few, plural
+from tidelog_events.identity import QueueName
+from tidelog_events.instants import Instant, format_instant
+from tidelog_events.jsontext import JsonBytes, from_python
+from tidelog_events.states import JobState
+from tidelog_events.steps import StepValue
+from tidelog_projections.projection import Projection
+from tidelog_projections.read import jobs
+from tidelog_projections.read.payloads_in_use import last_enqueues, live_jobs, schedule_payloads
+
+DAYS: Final = 35
+
+
+@dataclass(frozen=True, slots=True)
+class CheckTarget:
+    """Where the jobs are, and how much of them to read.
+
+    Attributes:
+        cipher: that of the application, if it has encryption.
+        queues: those that its workers serve besides the declared ones.
+        days: how far the sample of the log goes back.
+        seconds: when to stop with an incomplete result.
+        save: is called with the shapes of the jobs.
+        quotes_keys: whether a finding may name a key of a payload that the handler does not have.
+    """
+
+    log: Log
+    topics: Topics
+    projection: Projection
+    cipher: Cipher | None
+    queues: Collection[str] = ()
+    days: int = DAYS
+    quotes_keys: bool = field(default=True, kw_only=True)
+    seconds: float | None = None
+    save: Callable[[Shapes], object] | None = None
+
+
+async def check_deploy(
+    app: Application, against: CheckTarget | Shapes, *, ignored: Collection[str] = ()
+) -> DeployCheck:
+    """Decode the jobs that the workers of an application will get. No handler runs, but validators do.
+
+    Args:
+        app: the new code.
+        against: the jobs.
+        ignored: job types whose past jobs in the log do not count.
+
+    Raises:
+        LogError, ProjectionError, KeyStoreUnavailable: a service does not respond.
+    """
+    if isinstance(against, Shapes):
+        return _check_shapes(CheckTally(app, ignored, is_shape=True), against)
+    report = CheckTally(app, ignored, saves_shapes=against.save is not None, quotes_keys=against.quotes_keys)
+    report.check_declared_schedules()
+    reader, is_complete = _Reader(app, against, report), False
+    limit = asyncio.timeout(against.seconds)
+    try:
+        async with limit:
+            await reader.read_tables()
+            is_complete = await reader.read_log()
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        report.notes.append(
+            f"What could not be read in {against.seconds:g} s. `tidelog check` has no such limit."
+        )
+    result = report.result(is_complete=is_complete)
+    if against.save is not None:
+        shapes = [shape for _, known in sorted(report.shapes.items()) for _, shape in sorted(known.items())]
+        against.save(Shapes(1, format_instant(wall_clock()), is_complete, result.not_checked, shapes))
+    return result
+
+
+def _check_shapes(report: CheckTally, shapes: Shapes) -> DeployCheck:
+    report.notes += [
+        f"Jobs after {shapes.saved_at}, when the file was saved.",
+        "Values: members of enums, formats such as UUIDs and dates, bounds, validators, and encryption keys.",
+        *shapes.not_checked,
+    ]
+    report.check_declared_schedules()
+    for job in shapes.jobs:
+        steps = [
+            StepValue(name=s.name, kind=s.kind, value=from_python(example_of(s.value))) for s in job.steps
+        ]
+        report.check(job, from_python(example_of(job.payload)), steps)
+    return report.result(is_complete=shapes.is_complete)
+
+
+class _Reader:
+    """Reads and decrypts the jobs of an application: those in its queues, and those of its types anywhere."""
+
+    def __init__(self, app: Application, installation: CheckTarget, report: CheckTally) -> None:
+        self._app = app
+        self._installation = installation
+        self._report = report
+        self._queues = {*app.registry.queues, *installation.queues}
+        self._wire_names = {definition.wire_name for definition in app.registry}
+
+    async def read_tables(self) -> None:
+        """Check the schedules, and the jobs that have not ended. One that runs may get another attempt."""
+        read, after = self._installation.projection.read, ""
+        while schedules := await read(schedule_payloads, after):
+            for after, queue, wire_name, payload in schedules:
+                await self._check(JobShape("schedule", queue, wire_name, None, schedule_id=after), payload)
+        job = None
+        while page := await read(live_jobs, job):
+            for job in page:
+                await self._check(JobShape("waiting", job.queue, job.wire_name, None), job.payload, job.steps)
+
+    async def read_log(self) -> bool:
+        """Check the sample. Returns False if it stopped at its limit."""
+        installation, now = self._installation, wall_clock()
+        if not (days := installation.days):
+            return True
+        read = installation.projection.read
+        index = await read(last_enqueues, Instant(now - min(days, INDEXED_DAYS) * DAY))
+        declared = [(definition.queue, definition.wire_name) for definition in self._app.registry]
+        sampler = Sampler(installation.log, installation.topics.transitions, self._is_own)
+        async with aclosing(sampler.jobs(self._queues, declared, index, now, days)) as parts:
+            async for events in parts:
+                states = await read(jobs.states, [event.job_id for event in events]) if events else {}
+                for event in events:
+                    # A waiting job is checked already, and a quarantined one did not fit the old code either.
+                    state = states.get(event.job_id)
+                    if state is None or (state.is_terminal and state is not JobState.QUARANTINED):
+                        job = JobShape("log", event.queue, event.wire_name, None, at=format_instant(event.at))
+                        await self._check(job, event.payload)
+        if unseen := sorted(self._wire_names - {wire_name for _, wire_name in sampler.newest}):
+            period = plural(days, "day")
+            self._report.notes.append(f"Job types without a job in the log of {period}: {first_few(unseen)}.")
+        if sampler.is_cut:
+            self._report.notes.append(f"The rest of the log, after {sampler.records:,} events.")
+        return not sampler.is_cut
+
+    def _is_own(self, queue: QueueName | str, wire_name: str) -> bool:
+        return queue in self._queues or wire_name in self._wire_names
+
+    async def _check(self, job: JobShape, payload: JsonBytes, steps: Sequence[StepValue] = ()) -> None:
+        report = self._report
+        if not self._is_own(job.queue, job.wire_name):
+            report.skip("Jobs and schedules in queues that the application does not declare", job.queue, job)
+            return
+        if job.queue not in self._queues:
+            report.skip("Whether a worker serves these queues, which have jobs of its types", job.queue, job)
+        try:
+            payload = await self._decrypt(job, payload, Place("payload", job.queue, job.wire_name))
+            steps = [
+                replace(
+                    s, value=await self._decrypt(job, s.value, place_of_step(s, job.queue, job.wire_name))
+                )
+                for s in steps
+            ]
+        except DataKeyErased:
+            report.skip("Jobs whose data key was erased, which no release can run", job.wire_name, job)
+        except DataKeyMissing:
+            report.skip("Jobs whose data key is missing, which wait with any release", job.wire_name, job)
+        except Undecryptable:
+            if job.schedule_id not in self._app.schedules:
+                lacking = Misfit("the keys of the application cannot decrypt them")
+                report.add(job, lacking if self._installation.cipher else NO_ENCRYPTION)
+                report.skip("The values of jobs that cannot be decrypted", job.wire_name, job)
+        else:
+            report.check(job, payload, steps)
+
+    async def _decrypt(self, job: JobShape, text: JsonBytes, place: Place) -> JsonBytes:
+        if (envelope := Envelope.parse(text)) is None:
+            return text
+        job.is_encrypted = True
+        if (cipher := self._installation.cipher) is None:
+            raise Undecryptable(NO_ENCRYPTION.cause)
+        return JsonBytes((await cipher.key_of(envelope)).decrypt(envelope, place))

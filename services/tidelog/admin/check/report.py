@@ -1,0 +1,181 @@
+"""Checks jobs one by one, and sums up what was found and what could not be checked."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final, Protocol
+
+import msgspec
+
+from tidelog.admin.check.decoding import Decoder, Misfit
+from tidelog.admin.check.result import DeployCheck, DeployFinding
+from tidelog.admin.check.shapes import JobShape, StepShape, shape_of
+from tidelog.encryption import Encryption
+from tidelog.handler.schedules import ScheduleRegistry
+from tidelog.roles.worker.registry import JobRegistry, UnroutableJob
+from tidelog.util.formatting import first_few, plural
+from tidelog_events.jsontext import loads
+from tidelog_events.steps import FAILURE_NAME, StepValue
+
+NO_ENCRYPTION: Final = Misfit("they are encrypted, and the application has no encryption")
+_MAX_SHAPES: Final = 500
+"""For each job type."""
+
+
+class Application(Protocol):
+    """What a check needs of an `App`."""
+
+    registry: JobRegistry
+    schedules: ScheduleRegistry
+    encryption: Encryption | None
+
+
+class CheckTally:
+    """The state of one check. The `JobShape` of each call says where a job comes from.
+
+    Attributes:
+        shapes: those of the checked jobs, with `saves_shapes`.
+        notes: sentences about what was not checked.
+    """
+
+    def __init__(
+        self,
+        app: Application,
+        ignored: Collection[str],
+        *,
+        is_shape: bool = False,
+        saves_shapes: bool = False,
+        quotes_keys: bool = True,
+    ) -> None:
+        self._app = app
+        self._ignored = ignored
+        self._is_shape = is_shape
+        self._saves_shapes = saves_shapes
+        self._quotes_keys = quotes_keys
+        self._decoders: dict[tuple[str, bool], Decoder] = {}
+        self._findings: dict[tuple[str, Misfit], DeployFinding] = {}
+        self._counts: Counter[str] = Counter()
+        self._skipped: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self.shapes: defaultdict[str, dict[bytes, JobShape]] = defaultdict(dict)
+        self.notes: list[str] = []
+
+    def check_declared_schedules(self) -> None:
+        """They replace the stored ones with their ids, when a new worker starts."""
+        for schedule in self._app.schedules:
+            if schedule.queue in self._app.registry.queues or self._decoder(schedule.wire_name, False):
+                job = JobShape(
+                    "schedule", schedule.queue, schedule.wire_name, None, schedule_id=schedule.schedule_id
+                )
+                self._counts[job.source] += 1
+                self.add(job, self._problem(job, schedule.command().payload, (), is_shape=False))
+
+    def check(self, job: JobShape, payload: bytes, steps: Sequence[StepValue] = ()) -> None:
+        """Check a stored job with its decrypted values."""
+        if self._saves_shapes:
+            self._save(job, payload, steps)
+        if job.schedule_id not in self._app.schedules:
+            self._counts[job.source] += job.count
+            is_unreadable = job.is_encrypted and self._app.encryption is None
+            self.add(
+                job, NO_ENCRYPTION if is_unreadable else self._problem(job, payload, steps, self._is_shape)
+            )
+
+    def add(self, job: JobShape, problem: Misfit | None) -> None:
+        """Count a job towards the finding of its problem, if it has one."""
+        if problem is None or (job.source == "log" and job.wire_name in self._ignored):
+            return
+        if not problem.is_certain:
+            self.skip(
+                "What depends on values, which the file lacks", f"{job.wire_name}: {problem.cause}", job
+            )
+            return
+        finding = self._findings.setdefault(
+            (job.wire_name, problem), DeployFinding(job.wire_name, problem.outcome, problem.cause)
+        )
+        if job.queue not in finding.queues:
+            finding.queues.append(job.queue)
+        if job.schedule_id is not None:
+            finding.schedules.append(job.schedule_id)
+        elif job.at is not None:
+            finding.last_enqueued = max(job.at, finding.last_enqueued or "")
+        else:
+            finding.waiting += job.count
+
+    def skip(self, reason: str, subject: str, job: JobShape) -> None:
+        """Count something that is not checked."""
+        self._skipped[reason][subject] += job.count
+
+    def result(self, *, is_complete: bool) -> DeployCheck:
+        """The findings, those with the most waiting jobs first."""
+        findings = sorted(
+            self._findings.values(), key=lambda each: (-each.waiting, each.wire_name, each.cause)
+        )
+        for finding in findings:
+            finding.message = finding.sentence()
+        skipped = [
+            f"{reason}: {first_few([f'{subject} ({count:,})' for subject, count in subjects.most_common()])}."
+            for reason, subjects in self._skipped.items()
+        ]
+        waiting, steps, schedules, sampled = (
+            self._counts[n] for n in ("waiting", "steps", "schedule", "log")
+        )
+        summary = (
+            f"{plural(len(findings), 'finding') if findings else 'No findings'} in "
+            f"{plural(waiting, 'waiting job')}, {plural(steps, 'step')}, {plural(schedules, 'schedule')} and "
+            f"{plural(sampled, 'job')} from the log.{'' if is_complete else ' The check is incomplete.'}"
+        )
+        notes = [*self.notes, *skipped]
+        return DeployCheck(
+            not findings, is_complete, summary, findings, notes, waiting, steps, schedules, sampled
+        )
+
+    def _decoder(self, wire_name: str, is_shape: bool) -> Decoder | None:
+        if (wire_name, is_shape) not in self._decoders:
+            try:
+                self._decoders[wire_name, is_shape] = Decoder(
+                    self._app.registry.find(wire_name), is_shape=is_shape
+                )
+            except UnroutableJob:
+                return None
+        return self._decoders[wire_name, is_shape]
+
+    def _problem(
+        self, job: JobShape, payload: bytes, steps: Sequence[StepValue], is_shape: bool
+    ) -> Misfit | None:
+        """The first problem that a worker would meet. A certain one comes before the others."""
+        decoder = self._decoder(job.wire_name, is_shape)
+        if decoder is None:
+            return Misfit("the application has no handler for this job type")
+        problems = [decoder.check_payload(payload, quotes_keys=self._quotes_keys and not job.is_encrypted)]
+        problems.append(decoder.check_types(has_steps=bool(steps)))
+        for step in steps:
+            if calls := decoder.calls_of(step):
+                self._counts["steps"] += job.count
+                problems.append(decoder.check_step(step, calls))
+            elif not FAILURE_NAME.fullmatch(step.name):
+                self.skip("Steps whose type only a running handler knows", job.wire_name, job)
+        return max(filter(None, problems), key=lambda each: each.is_certain, default=None)
+
+    def _save(self, job: JobShape, payload: bytes, steps: Sequence[StepValue]) -> None:
+        decoder = self._decoder(job.wire_name, False)
+        names = decoder.names if decoder else ()
+        step_shapes = [
+            StepShape(calls[0].name, step.kind, shape_of(loads(step.value), names))
+            for step in steps
+            if decoder and (calls := decoder.calls_of(step))
+        ]
+        shape = msgspec.structs.replace(
+            job,
+            payload=shape_of(loads(payload), names),
+            steps=list({repr(step): step for step in step_shapes}.values()),
+            at=None,
+            count=0,
+        )
+        known, key = self.shapes[job.wire_name], msgspec.json.encode(shape)
+        if key not in known and len(known) >= _MAX_SHAPES:
+            self.skip(f"Not saved, since their type has {_MAX_SHAPES} other shapes", job.wire_name, job)
+            return
+        shape = known.setdefault(key, shape)
+        shape.count += 1
+        shape.at = job.at and max(job.at, shape.at or "")

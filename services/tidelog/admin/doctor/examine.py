@@ -1,0 +1,234 @@
+"""Runs the checks concurrently, each with a timeout. The checks of the services and of this host are here."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Self
+
+from tidelog.admin.doctor import engines, growth, outbox, queues, readers, topics
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health, no_outboxes
+from tidelog.log.address import open_log
+from tidelog.log.kafka.options import KafkaReplication
+from tidelog.log.port import Log, LogDescription, LogOutdated, LogUnavailable
+from tidelog.log.topics import Topics
+from tidelog.util.clock import Clock, gather, wall_clock
+from tidelog.util.formatting import plural
+from tidelog.util.liveness import silent_seconds
+from tidelog_events.errors import TidelogError
+from tidelog_projections.errors import ProjectionRefused
+from tidelog_projections.postgres.migration import SCHEMA_VERSION
+from tidelog_projections.read.inspection import Inspection, inspect
+
+if TYPE_CHECKING:
+    from tidelog.log.postgres.outbox import OutboxStatus
+    from tidelog.settings import Settings
+
+_LOG: Final = "log"
+_POSTGRES: Final = "postgres"
+_WORKER: Final = "worker"
+_SILENT_SECONDS: Final = 60.0
+_CONNECT_SECONDS: Final = 3.0
+"""How long to retry to connect to Postgres."""
+
+
+async def check_workers(_: CheckContext) -> list[Finding]:
+    """The worker processes of this host, for a container's health check."""
+    found = silent_seconds()
+    if not found:
+        advice = "Start one: `tidelog worker MODULE:APP`."
+        return [Finding(_WORKER, Health.ERROR, "no worker runs on this host", advice)]
+    return [
+        Finding(_WORKER, Health.OK, f"worker {worker_id} responds")
+        if silent < _SILENT_SECONDS
+        else Finding(
+            _WORKER,
+            Health.ERROR,
+            f"worker {worker_id} has not responded for {silent:.0f} s",
+            "Restart its process.",
+        )
+        for worker_id, silent in sorted(found.items())
+    ]
+
+
+_CHECKS: Final[Mapping[str, Callable[[CheckContext], Awaitable[list[Finding]]]]] = {
+    topics.TOPICS: topics.check_topics,
+    growth.GROWTH: growth.check_growth,
+    engines.OWNERS: engines.check_owners,
+    readers.LAG: readers.check_lag,
+    readers.PROJECTION: readers.check_projection,
+    queues.QUEUES: queues.check_queues,
+    queues.FAILURES: queues.check_failures,
+    queues.SCHEDULES: queues.check_schedules,
+    readers.OBSERVERS: readers.check_observers,
+    outbox.OUTBOX: outbox.check_outboxes,
+    engines.CLOCK: engines.check_clocks,
+    topics.REJECTS: topics.check_rejects,
+    _WORKER: check_workers,
+}
+ON_REQUEST: Final = (_WORKER,)
+"""Checks of this host, not of the installation: they run only when named."""
+NAMES: Final = (_LOG, _POSTGRES, *(name for name in _CHECKS if name not in ON_REQUEST))
+"""All other checks, in the order of the report."""
+_NEED_POSTGRES: Final = frozenset(
+    {_POSTGRES, readers.PROJECTION, engines.CLOCK, topics.REJECTS}
+    | {queues.QUEUES, queues.FAILURES, queues.SCHEDULES}
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The installation to examine.
+
+    Attributes:
+        open_log: opens the log; must not create one.
+        inspect: looks at Postgres; must not create a schema.
+        topics, partitions, replication: from the settings.
+        outboxes: reads what waits in the databases whose jobs are forwarded to the log.
+        clock: this host's clock.
+        service_seconds: timeout for the first reply of the log and of Postgres.
+        check_seconds: timeout of each check.
+    """
+
+    open_log: Callable[[], AbstractAsyncContextManager[Log]]
+    inspect: Callable[[], Awaitable[Inspection]]
+    topics: Topics
+    partitions: int
+    replication: KafkaReplication | None
+    outboxes: Callable[[], Awaitable[Sequence[OutboxStatus]]] = no_outboxes
+    clock: Clock = wall_clock
+    service_seconds: float = 15.0
+    check_seconds: float = 30.0
+
+    @classmethod
+    def of(cls, settings: Settings) -> Self:
+        """The installation with these settings."""
+        return cls(
+            open_log=lambda: _opened(settings),
+            inspect=lambda: inspect(settings.postgres, retry_seconds=_CONNECT_SECONDS),
+            topics=settings.topics,
+            partitions=settings.partitions,
+            replication=None if settings.kafka is None else settings.kafka.replication,
+            outboxes=lambda: outbox.outbox_statuses(settings),
+        )
+
+
+@asynccontextmanager
+async def _opened(settings: Settings) -> AsyncIterator[Log]:
+    async with await open_log(settings.log, kafka=settings.kafka, create=False) as log:
+        yield log
+
+
+async def examine(target: Target, only: Collection[str]) -> list[Finding]:
+    """Run the named checks. A service that they need and that does not answer is reported too."""
+    needs_postgres = not _NEED_POSTGRES.isdisjoint(only)
+    async with AsyncExitStack() as stack:
+        (log, log_finding), (postgres, postgres_finding) = await asyncio.gather(
+            _open_log(stack, target),
+            _inspect_postgres(target) if needs_postgres else _skip(),
+        )
+        findings = [log_finding] if _LOG in only or log_finding.unreachable else []
+        if postgres_finding is not None and (_POSTGRES in only or postgres_finding.health is not Health.OK):
+            findings.append(postgres_finding)
+        if log is None:
+            return findings
+        context = CheckContext(
+            log=log,
+            topics=target.topics,
+            partitions=target.partitions,
+            replication=target.replication,
+            postgres=postgres,
+            outboxes=target.outboxes,
+            clock=target.clock,
+        )
+        names = [name for name in _CHECKS if name in only]
+        for found in await gather(_check(name, context, target.check_seconds) for name in names):
+            findings += found
+        # Checks that meet the log of an earlier release report that as a finding of the log. One is enough.
+        of_log = [finding for finding in findings if finding.check == _LOG]
+        return of_log[-1:] + [finding for finding in findings if finding.check != _LOG]
+
+
+async def _check(name: str, context: CheckContext, seconds: float) -> list[Finding]:
+    try:
+        async with asyncio.timeout(seconds):
+            return await _CHECKS[name](context)
+    except LogOutdated as error:
+        return [Finding(_LOG, Health.ERROR, str(error))]
+    except (TidelogError, TimeoutError) as error:
+        return [_failed(name, error, f"this check did not finish within {seconds:g} s")]
+
+
+async def _open_log(stack: AsyncExitStack, target: Target) -> tuple[Log | None, Finding]:
+    try:
+        async with asyncio.timeout(target.service_seconds):
+            log = await stack.enter_async_context(target.open_log())
+            return log, judge_log(log.address, await log.describe())
+    except (TidelogError, TimeoutError) as error:
+        return None, _failed(_LOG, error, "the log does not answer")
+
+
+async def _inspect_postgres(target: Target) -> tuple[Inspection | None, Finding]:
+    try:
+        async with asyncio.timeout(target.service_seconds):
+            inspection = await target.inspect()
+    except (TidelogError, TimeoutError) as error:
+        return None, _failed(_POSTGRES, error, "Postgres does not answer")
+    # Without a current schema, the other checks have nothing to read.
+    return (inspection if inspection.schema_version >= SCHEMA_VERSION else None), judge_postgres(inspection)
+
+
+async def _skip() -> tuple[None, None]:
+    return None, None
+
+
+def _failed(name: str, error: TidelogError | TimeoutError, timed_out: str) -> Finding:
+    """A check that could not run. The messages of our errors say what to do."""
+    if isinstance(error, TimeoutError):
+        return Finding(
+            name, Health.ERROR, timed_out, "Check that its host is not overloaded.", unreachable=True
+        )
+    is_service = name in {_LOG, _POSTGRES} and not isinstance(error, ProjectionRefused)
+    return Finding(
+        name, Health.ERROR, str(error), unreachable=is_service or isinstance(error, LogUnavailable)
+    )
+
+
+def judge_log(address: str, found: LogDescription) -> Finding:
+    """What the log runs on."""
+    kind = {"kafka": "Kafka", "postgresql": "PostgreSQL"}.get(found.kind, found.kind)
+    version = "" if found.version is None else f" {found.version}"
+    brokers = f", {plural(found.brokers, 'broker')}" if found.brokers else ""
+    message = f"{address}: {kind}{version}{brokers}"
+    if found.is_finalized:
+        return Finding(_LOG, Health.OK, message)
+    message += ", not compressed until the upgrade from 0.2.0 is finalized"
+    if found.has_old_processes:
+        return Finding(_LOG, Health.OK, f"{message}; processes of that release may still be running")
+    advice = "If no role or application of 0.2.0 will start again, run `tidelog init --finalize`."
+    return Finding(_LOG, Health.WARNING, message, advice)
+
+
+def judge_postgres(found: Inspection) -> Finding:
+    """The versions of server and schema."""
+    server = f"{found.address}: PostgreSQL {found.server_version}"
+    version = found.schema_version
+    if version == SCHEMA_VERSION:
+        return Finding(_POSTGRES, Health.OK, f"{server}, schema version {version}")
+    if version > SCHEMA_VERSION:
+        return Finding(
+            _POSTGRES,
+            Health.WARNING,
+            f"{server}, schema version {version}, but this release of Tidelog has {SCHEMA_VERSION}",
+            "Upgrade Tidelog on this host. Projectors of this release cannot start any more.",
+        )
+    if version:
+        return Finding(
+            _POSTGRES,
+            Health.ERROR,
+            f"{server}, schema version {version}, but this release of Tidelog needs {SCHEMA_VERSION}",
+            "Upgrade the schema: `tidelog init`.",
+        )
+    return Finding(_POSTGRES, Health.ERROR, f"{server}, without a schema", "Create it: `tidelog init`.")

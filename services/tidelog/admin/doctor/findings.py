@@ -1,0 +1,109 @@
+"""The context that a check gets, and the findings that it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from tidelog.log.kafka.options import KafkaReplication
+from tidelog.log.port import Log, TopicPartition
+from tidelog.log.topics import Topics
+from tidelog.util.clock import Clock, wall_clock
+from tidelog_events.identity import JobId, QueueName
+from tidelog_projections.read.inspection import Inspection
+
+if TYPE_CHECKING:
+    from tidelog.log.postgres.outbox import OutboxStatus
+
+
+class Health(StrEnum):
+    """How serious a finding is, in ascending order."""
+
+    OK = "ok"
+    WARNING = "warning"
+    """It works, but needs attention."""
+    ERROR = "error"
+    """It does not work, or will soon stop working."""
+
+
+class Remedy(StrEnum):
+    """What a user can do about a finding with one command. The dashboard has a form or a link for each."""
+
+    RAISE_LIMIT = "raise_limit"
+    RAISE_RATE = "raise_rate"
+    RESUME = "resume"
+    TAKE_TURNS = "take_turns"
+    REQUEUE_OR_SKIP = "requeue_or_skip"
+    SKIP = "skip"
+    CLOSE_BATCH = "close_batch"
+    REDRIVE = "redrive"
+    SEE_CANCELLED = "see_cancelled"
+    SEE_SCHEDULES = "see_schedules"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One line of the report.
+
+    Attributes:
+        check: the name of the check, as in `--only`.
+        message: what is wrong, and with what.
+        advice: what to do; None if there is nothing to do.
+        unreachable: whether a service did not answer.
+        queue, failure_group: the queue or the failures that it is about, if it is about one.
+        error: the text of an application that the message ends with, if it quotes one.
+        title: the message in a few words, if it is long. It never quotes an error.
+        remedy: what the advice recommends for the queue, the job `job_id` or the `observer`.
+    """
+
+    check: str
+    health: Health
+    message: str
+    advice: str | None = None
+    unreachable: bool = False
+    queue: QueueName | None = None
+    failure_group: str | None = None
+    error: str | None = None
+    title: str | None = None
+    remedy: Remedy | None = None
+    job_id: JobId | None = None
+    observer: str | None = None
+
+
+def worst(findings: Collection[Finding]) -> Health:
+    """The health of the whole installation."""
+    order = tuple(Health)
+    return max((finding.health for finding in findings), key=order.index, default=Health.OK)
+
+
+async def no_outboxes() -> Sequence[OutboxStatus]:
+    """For a log in Postgres, where jobs are enqueued directly."""
+    return ()
+
+
+@dataclass(frozen=True, slots=True)
+class CheckContext:
+    """What the checks look at.
+
+    Attributes:
+        log: the open log.
+        topics: the topics' names.
+        partitions, replication: from the settings. `replication` is None unless the log is Kafka.
+        outboxes: reads what waits in the databases whose jobs are forwarded to the log.
+        postgres: None if Postgres cannot be used or is not needed.
+        clock: this host's clock.
+    """
+
+    log: Log
+    topics: Topics
+    partitions: int
+    replication: KafkaReplication | None = None
+    postgres: Inspection | None = None
+    outboxes: Callable[[], Awaitable[Sequence[OutboxStatus]]] = no_outboxes
+    clock: Clock = wall_clock
+
+    async def partitions_of(self, topic: str) -> list[TopicPartition]:
+        """Every partition of a topic. Raises `UnknownTopic`."""
+        return [TopicPartition(topic, partition) for partition in range(await self.log.partitions(topic))]

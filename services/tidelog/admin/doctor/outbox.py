@@ -1,0 +1,47 @@
+"""The databases in which applications enqueue jobs: what waits there to be forwarded."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health
+from tidelog.util.clock import gather
+from tidelog.util.formatting import plural, span
+from tidelog_events.instants import SECOND, Instant
+
+if TYPE_CHECKING:
+    from tidelog.log.postgres.outbox import OutboxStatus
+    from tidelog.settings import Settings
+
+OUTBOX: Final = "outbox"
+_LATE_SECONDS: Final = 30
+
+
+async def outbox_statuses(settings: Settings) -> list[OutboxStatus]:
+    """What waits in each outbox."""
+    from tidelog.log.postgres.outbox import outbox_status  # loads the client of Postgres
+
+    return await gather(outbox_status(address, settings.topics.commands) for address in settings.outboxes)
+
+
+async def check_outboxes(context: CheckContext) -> list[Finding]:
+    """Look for jobs that no projector forwards."""
+    found = [judge_outbox(status, context.clock()) for status in await context.outboxes()]
+    return found or [Finding(OUTBOX, Health.OK, "none is needed: jobs are enqueued in the log itself")]
+
+
+def judge_outbox(found: OutboxStatus, now: Instant) -> Finding:
+    """Whether the jobs of a database are forwarded."""
+    if found.jobs is None:
+        return Finding(OUTBOX, Health.ERROR, f"{found.address}: {found.error}")
+    if found.oldest is None:
+        return Finding(OUTBOX, Health.OK, f"{found.address}: no jobs wait")
+    waiting = f"{plural(found.jobs, 'job')} to forward, the oldest for {span(found.oldest, now)}"
+    if now - found.oldest < _LATE_SECONDS * SECOND:
+        return Finding(OUTBOX, Health.OK, f"{found.address}: {waiting}")
+    return Finding(
+        OUTBOX,
+        Health.ERROR,
+        f"{found.address}: {waiting}",
+        "Check that `tidelog projector` runs, with this database in its TIDELOG_OUTBOX, and read its log.",
+    )

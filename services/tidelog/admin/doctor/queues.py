@@ -1,0 +1,442 @@
+"""The queues: jobs that wait without a worker or unusually long, what fails, and what hangs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health, Remedy, worst
+from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
+from tidelog.util.formatting import ago, first_few, plural, seconds, span
+from tidelog.util.shell import plain, suggest
+from tidelog_events.identity import Partition, QueueName, ScheduleId
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.states import JobState
+from tidelog_projections.read.batches import IdleBatch
+from tidelog_projections.read.diagnostics import HangingHandler
+from tidelog_projections.read.inspection import MIN_FAILURES, RECENT_SECONDS, USUAL_SECONDS, count_failures
+from tidelog_projections.read.jobs import JobCount
+from tidelog_projections.read.order import MAX_IN_LINE, StoppedKey
+from tidelog_projections.read.queues import QueueLoad
+from tidelog_projections.tables.failures import FailureReason
+from tidelog_projections.tables.statistics import Activity, Histogram
+
+QUEUES: Final = "queues"
+FAILURES: Final = "failures"
+SCHEDULES: Final = "schedules"
+_CLAIM_SECONDS: Final = 1
+"""A worker with a free slot claims a due job within this time."""
+_FAILED: Final = {JobState.DEAD_LETTERED: "dead-lettered", JobState.QUARANTINED: "quarantined"}
+_MAX_FINDINGS: Final = 10
+"""Of one kind. There may be a queue for each customer."""
+_MOST: Final = 0.9
+_SLOWER: Final = 3
+"""A queue is slow if a job waits this many times longer than `_MOST` jobs usually do."""
+_BUSY_JOBS: Final = 1_500
+"""Jobs a second in one partition. That is about a third of what a process can decide."""
+_PLANNED_SECONDS: Final = 15 * 60
+"""A timed pause is reported if a job had been due for this long when it began."""
+_BURST: Final = 5
+"""A job type is reported if it fails this many times more often than usual."""
+
+
+async def check_queues(context: CheckContext) -> list[Finding]:
+    """Look for workers of the queues whose jobs are overdue. Returns nothing without Postgres."""
+    if context.postgres is None:
+        return []
+    loads, now = context.postgres.queues, context.clock()
+    partitions = {load.settings.partition for load in loads if _is_overdue(load, now)}
+    workers = await active_workers_of(context.log, context.topics, partitions, clock=context.clock)
+    return [
+        *judge_queues(loads, workers, now, context.postgres.usual),
+        *judge_failing(context.postgres.recent, context.postgres.usual, context.postgres.failing),
+        *judge_rates(loads, context.postgres.recent),
+        *_summarise(
+            [judge_hanging(handler, now) for handler in context.postgres.hanging],
+            "handlers did not stop after their timeout",
+        ),
+        *judge_batches(context.postgres.idle_batches, now),
+        *judge_stopped_keys(context.postgres.stopped_keys),
+        *judge_dropped(context.postgres.dropped, context.postgres.stopped_keys),
+        *judge_ignored_keys(context.postgres.ignoring_keys),
+    ]
+
+
+def judge_queues(
+    loads: Collection[QueueLoad],
+    workers: Mapping[Partition, ActiveWorkers],
+    now: Instant,
+    usual: Collection[Activity] = (),
+) -> list[Finding]:
+    """Find queues without a worker, queues that are slower than usual, and paused queues with due jobs.
+
+    Args:
+        loads: all queues.
+        workers: the active workers of each partition with an overdue queue.
+        now: the time on this host.
+        usual: what happened on the day before.
+    """
+    usual_of: dict[QueueName | None, list[Activity]] = {}
+    for each in usual:
+        usual_of.setdefault(each.queue, []).append(each)
+    unserved: list[Finding] = []
+    slow: list[Finding] = []
+    if len(loads) > _MAX_FINDINGS:  # those whose jobs have waited longest must not be left out
+        loads = sorted(loads, key=lambda load: load.oldest_due or now)
+    for load in loads:
+        if load.oldest_due is None or not _is_overdue(load, now):
+            continue
+        if _lacks_worker(load, workers):
+            unserved.append(_without_worker(load, load.oldest_due, now))
+        elif load.is_late(now):
+            slow += _slow(load, load.oldest_due, now, usual_of.get(load.settings.queue, ()))
+    findings = [
+        *_summarise(unserved, "queues have due jobs but no worker"),
+        *_summarise(slow, "queues are slower than usual"),
+        *_summarise(
+            [finding for load in loads for finding in _paused_again(load, now)], "queues keep being paused"
+        ),
+    ]
+    # A timed pause is planned, and ends by itself.
+    paused = [
+        load
+        for load in loads
+        if load.settings.paused and load.settings.paused_until is None and load.due.number
+    ]
+    if paused:
+        waiting = [f"{load.settings.queue} ({load.due})" for load in paused]
+        due = JobCount.total(load.due for load in paused)
+        findings.append(
+            Finding(
+                QUEUES,
+                Health.WARNING,
+                f"due jobs wait in paused queues: {first_few(waiting)}",
+                "See who paused them: `tidelog queues`. To resume one: `tidelog resume QUEUE`.",
+                queue=paused[0].settings.queue if len(paused) == 1 else None,
+                title=f"{due.of('due job')} in {plural(len(paused), 'paused queue')}",
+                remedy=Remedy.RESUME,
+            )
+        )
+    return findings or [Finding(QUEUES, Health.OK, "no overdue jobs")]
+
+
+def _summarise(findings: list[Finding], what: str) -> list[Finding]:
+    """The first findings of a kind, and one for all others. `what` follows their number."""
+    if len(findings) <= _MAX_FINDINGS + 1:
+        return findings
+    others = findings[_MAX_FINDINGS:]
+    queues = list(dict.fromkeys(finding.queue for finding in others if finding.queue is not None))
+    message = f"{len(others):,} more {what}{f': {first_few(queues)}' if queues else ''}"
+    advice = "Solve those above, and look again. To list all queues: `tidelog queues`."
+    return [*findings[:_MAX_FINDINGS], Finding(QUEUES, worst(others), message, advice)]
+
+
+def judge_failing(
+    recent: Collection[Activity], usual: Collection[Activity], failing: Mapping[str, FailureReason]
+) -> list[Finding]:
+    """Find job types with failed jobs that fail much more often than on the day before."""
+    before = count_failures(usual)
+    findings = []
+    for wire_name, failed in count_failures(recent).most_common():
+        normal = before[wire_name] * RECENT_SECONDS / USUAL_SECONDS
+        reason = failing.get(wire_name or "")
+        if reason is None or failed < MIN_FAILURES or failed <= _BURST * normal:
+            continue
+        findings.append(
+            Finding(
+                QUEUES,
+                Health.WARNING,
+                f"job type {wire_name}: {plural(failed, 'attempt')} failed in the last "
+                f"{seconds(RECENT_SECONDS)}, usually {normal:.0f}. The most frequent error is "
+                f"{reason.error.rstrip('.')}",
+                f"See the jobs: {suggest('jobs', failure=reason.failure_group)}.",
+                failure_group=reason.failure_group,
+                error=reason.error.rstrip("."),
+                title=f"{plural(failed, 'failed attempt')} of {wire_name}",
+            )
+        )
+    return _summarise(findings, "job types fail more often than usual")
+
+
+def judge_rates(loads: Collection[QueueLoad], recent: Collection[Activity]) -> list[Finding]:
+    """Find partitions that may soon have more jobs than one process can decide."""
+    partitions = {load.settings.queue: load.settings.partition for load in loads}
+    rates: dict[Partition, Counter[QueueName]] = {}
+    for each in recent:
+        if each.queue in partitions:
+            of_partition = rates.setdefault(partitions[each.queue], Counter())
+            of_partition[each.queue] += each.started
+    findings = []
+    for partition, started in sorted(rates.items()):
+        rate = started.total() / RECENT_SECONDS
+        if rate < _BUSY_JOBS:
+            continue
+        queue, most = started.most_common(1)[0]
+        findings.append(
+            Finding(
+                QUEUES,
+                Health.WARNING,
+                f"partition {partition} started {rate:,.0f} jobs/s in the last {seconds(RECENT_SECONDS)}, "
+                f"{most / RECENT_SECONDS:,.0f} of them in queue {queue}. A single CPU core decides them all",
+                "Spread the jobs over several queues by a key, before that core is busy: docs/scale.md.",
+                title=f"{rate:,.0f} jobs a second in one partition",
+                queue=queue,
+            )
+        )
+    return findings
+
+
+async def check_failures(context: CheckContext) -> list[Finding]:
+    """Look for jobs that failed for good. Returns nothing without Postgres."""
+    return [] if context.postgres is None else [judge_failures(context.postgres.queues)]
+
+
+def judge_failures(loads: Collection[QueueLoad]) -> Finding:
+    """Jobs that do not run again unless somebody requeues them."""
+    failed = list(filter(None, map(_failed, loads)))
+    if not failed:
+        return Finding(FAILURES, Health.OK, "no failed jobs")
+    state = next(state for state in _FAILED if any(load.depths[state] for load in loads))
+    return Finding(
+        FAILURES,
+        Health.WARNING,
+        f"failed jobs: {first_few(failed)}",
+        f"List them: {suggest('jobs', state=state.value)}. To see what one of them needs: `tidelog why ID`.",
+    )
+
+
+def judge_hanging(handler: HangingHandler, now: Instant) -> Finding:
+    """Handlers that did not stop after their timeout. They block their workers."""
+    return Finding(
+        QUEUES,
+        Health.WARNING,
+        f"queue {handler.queue}: the handler of {handler.wire_name} did not stop after its timeout in "
+        f"{plural(handler.attempts, 'attempt')} in the last hour, most recently {ago(handler.newest, now)}",
+        "Find what it waits for (a socket, a lock, a child process) and give it a timeout. Then restart the "
+        "workers of this queue.",
+        queue=handler.queue,
+        title=f"{plural(handler.attempts, 'hanging attempt')} of {handler.wire_name}",
+    )
+
+
+def judge_batches(batches: Sequence[IdleBatch], now: Instant) -> list[Finding]:
+    """Batches that nobody closes, for example because the process that filled them has died."""
+    if not batches:
+        return []
+    named = first_few([f"{batch.job_id} ({ago(batch.since, now)})" for batch in batches])
+    return [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"batches are open, and got their last member more than a day ago: {named}",
+            "If all members are there: `tidelog batch ID --close`. Otherwise: `tidelog cancel ID`.",
+            title=f"{plural(len(batches), 'batch', 'batches')} left open",
+            remedy=Remedy.CLOSE_BATCH,
+            job_id=batches[0].job_id,
+        )
+    ]
+
+
+def judge_stopped_keys(keys: Sequence[StoppedKey]) -> list[Finding]:
+    """Order keys whose first job has failed for good: one finding for each queue."""
+    by_queue: dict[QueueName, list[StoppedKey]] = {}
+    for key in keys:
+        by_queue.setdefault(key.queue, []).append(key)
+    findings = []
+    for queue, stopped in by_queue.items():
+        named = [
+            f"{plain(key.order_key)!r} by {key.job_id} "
+            f"({key.waiting:,}{' or more' if key.waiting == MAX_IN_LINE else ''} waiting)"
+            for key in stopped
+        ]
+        first, is_erased = stopped[0].job_id, stopped[0].is_erased
+        lead = (
+            f"The data of {first} was erased, so"
+            if is_erased
+            else f"Fix the cause and run {suggest('requeue', first)}, or"
+        )
+        findings.append(
+            Finding(
+                QUEUES,
+                Health.WARNING,
+                f"queue {queue}: order keys are stopped by a failed job: {first_few(named)}",
+                f"{lead} continue without the job: {suggest('skip', first)}.",
+                queue=queue,
+                title=f"{plural(len(stopped), 'order key')} stopped in {queue}",
+                remedy=Remedy.SKIP if is_erased else Remedy.REQUEUE_OR_SKIP,
+                job_id=first,
+            )
+        )
+    return _summarise(findings, "queues have stopped order keys")
+
+
+def judge_dropped(dropped: Mapping[QueueName, int], stopped: Sequence[StoppedKey] = ()) -> list[Finding]:
+    """Jobs that were cancelled at their deadline, by queue."""
+    advice = {key.queue: "Resolve the stopped order keys of this queue first." for key in stopped}
+    findings = [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"queue {queue}: {plural(count, 'job')} missed the deadline in the last hour",
+            f"See them: {suggest('jobs', queue=queue, state=JobState.CANCELLED.value)}. "
+            f"{advice.get(queue, 'Start more workers, or allow the jobs more time.')}",
+            title=f"{plural(count, 'missed deadline')} in {queue}",
+            queue=queue,
+            remedy=Remedy.SEE_CANCELLED,
+        )
+        for queue, count in Counter(dropped).most_common()
+    ]
+    return _summarise(findings, "queues have dropped jobs at their deadline")
+
+
+def judge_ignored_keys(queues: Sequence[QueueName]) -> list[Finding]:
+    """Queues whose jobs have a concurrency key, although no setting uses it."""
+    findings = [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"queue {queue}: jobs have a concurrency key, but it has no effect",
+            f"Let the keys take turns: {suggest('fair', queue, 'on')}. Or limit each: "
+            f"{suggest('limit', queue, 'N', per_key=True)}.",
+            queue=queue,
+            title=f"Concurrency keys have no effect in {queue}",
+            remedy=Remedy.TAKE_TURNS,
+        )
+        for queue in queues
+    ]
+    return _summarise(findings, "queues ignore the concurrency keys of their jobs")
+
+
+async def check_schedules(context: CheckContext) -> list[Finding]:
+    """Look for schedules that do not run. Returns nothing without Postgres."""
+    found = context.postgres
+    if found is None:
+        return []
+    return judge_schedules(found.broken_schedules, found.skipping_schedules, context.clock())
+
+
+def judge_schedules(
+    broken: Mapping[ScheduleId, str], skipping: Mapping[ScheduleId, Instant | None], now: Instant
+) -> list[Finding]:
+    """Find schedules that create no more jobs, and those that skip runs.
+
+    Args:
+        broken: with the reason, for example that their time zone was removed.
+        skipping: with the time of the newest job.
+        now: the time on this host.
+    """
+    findings = []
+    if broken:
+        named = first_few([f"{schedule_id} ({reason})" for schedule_id, reason in broken.items()])
+        findings.append(
+            Finding(
+                SCHEDULES,
+                Health.ERROR,
+                f"schedules create no more jobs: {named}",
+                "Correct their cron expression or time zone where your application declares them.",
+                title=plural(len(broken), "broken schedule"),
+            )
+        )
+    if skipping:
+        named = first_few(
+            [
+                f"{schedule_id} ({'never ran' if at is None else f'last job {ago(at, now)}'})"
+                for schedule_id, at in skipping.items()
+            ]
+        )
+        findings.append(
+            Finding(
+                SCHEDULES,
+                Health.WARNING,
+                f"schedules skip runs: {named}",
+                "Either no engine ran at that time, or the last job has not ended and the schedule does not "
+                "allow two at once. See its jobs and skipped runs: `tidelog schedule ID`.",
+                title=f"{plural(len(skipping), 'schedule')} with skipped runs",
+                remedy=Remedy.SEE_SCHEDULES,
+            )
+        )
+    return findings or [Finding(SCHEDULES, Health.OK, "all schedules run")]
+
+
+def _is_overdue(load: QueueLoad, now: Instant) -> bool:
+    """Whether a job has been due for so long that a worker with a free slot would have claimed it."""
+    if load.settings.paused or load.oldest_due is None:
+        return False
+    return now - load.oldest_due > _CLAIM_SECONDS * SECOND
+
+
+def _lacks_worker(load: QueueLoad, workers: Mapping[Partition, ActiveWorkers]) -> bool:
+    active = workers.get(load.settings.partition)
+    return active is not None and active.is_complete and not active.serve(load.settings.queue)
+
+
+def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
+    """Within the first minute only a warning, because the workers may be restarting."""
+    queue = load.settings.queue
+    return Finding(
+        QUEUES,
+        Health.ERROR if now - oldest > ACTIVE_SECONDS * SECOND else Health.WARNING,
+        f"queue {queue}: {load.due.of('due job')}, but no worker asks for them; the oldest has been due for "
+        f"{span(oldest, now)}",
+        f"Start a worker: {suggest('worker', 'MODULE:APP', queues=queue)}. The others do not serve "
+        "this queue, or are busy with queues that they prefer. If its name is a typo, cancel the jobs.",
+        title=f"{load.due.of('job')} without a worker in {queue}",
+        queue=queue,
+    )
+
+
+def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
+    """A timed pause that began long after the oldest job was due, as when handlers keep renewing it."""
+    settings, oldest = load.settings, load.oldest_due
+    if settings.paused_until is None or settings.paused_at is None or oldest is None:
+        return []
+    if settings.paused_at - oldest < _PLANNED_SECONDS * SECOND:
+        return []
+    queue, by = settings.queue, "" if settings.paused_by is None else f" by {plain(settings.paused_by)}"
+    return [
+        Finding(
+            QUEUES,
+            Health.WARNING,
+            f"queue {queue}: {load.due.of('due job')}, the oldest for {span(oldest, now)}, and it was paused"
+            f"{by} {ago(settings.paused_at, now)}",
+            "If a handler keeps pausing it with `Snooze(pause_queue=True)`, repair what it waits for.",
+            queue=queue,
+            title=f"{load.due.of('job')} held up by pauses in {queue}",
+        )
+    ]
+
+
+def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity]) -> list[Finding]:
+    """Whether jobs wait much longer than on the day before, and the most likely cause."""
+    settings = load.settings
+    waits = [each.wait for each in usual if each.wait is not None]
+    normal = Histogram(map(sum, zip(*waits, strict=True))).percentile(_MOST) if waits else None
+    if normal is not None and (now - oldest) / SECOND <= _SLOWER * normal:
+        return []
+    running, limit = load.depths[JobState.LEASED], settings.concurrency_limit
+    message = (
+        f"queue {settings.queue}: {load.due.of('due job')}, the oldest for "
+        f"{span(oldest, now)}{'' if normal is None else f'; usually they start within {seconds(normal)}'}"
+    )
+    remedy: Remedy | None = Remedy.RAISE_RATE
+    if limit is not None and running >= limit:
+        remedy = Remedy.RAISE_LIMIT
+        message += f". It runs {plural(limit, 'job')} at once, which is its limit"
+        advice = f"Raise the limit: {suggest('limit', settings.queue, 'N')}."
+    elif settings.key_rate_limit is not None:
+        advice = f"Check its rate for each key: {suggest('rate', settings.queue, 'N/min', per_key=True)}."
+    elif settings.rate_limit is not None:
+        advice = f"Check its rate limit: {suggest('rate', settings.queue, 'N/min')}. Or start more workers."
+    else:
+        remedy = None
+        advice = "Start more workers, or raise their `--concurrency`."
+    title = f"{load.due.of('job')} backed up in {settings.queue}"
+    return [
+        Finding(QUEUES, Health.WARNING, message, advice, queue=settings.queue, title=title, remedy=remedy)
+    ]
+
+
+def _failed(load: QueueLoad) -> str | None:
+    counts = [f"{load.depths[state]:,} {name}" for state, name in _FAILED.items() if load.depths[state]]
+    return f"{load.settings.queue} ({', '.join(counts)})" if counts else None

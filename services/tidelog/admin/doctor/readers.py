@@ -1,0 +1,282 @@
+"""The readers of the log, and how far they are behind: Postgres, observers, and other consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from tidelog.admin.doctor.engines import check_engine_lag, group_roles
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health, Remedy
+from tidelog.inspection.lag import LOG_TIMEOUT, PartitionLag, committed_lag, partition_lag, sequence_and_time
+from tidelog.inspection.mismatches import find_mismatches
+from tidelog.log.port import GroupDescription, Record, TopicPartition
+from tidelog.log.tail import newest_records
+from tidelog.observer.status import ObserverStatus, observer_statuses
+from tidelog.util.clock import gather
+from tidelog.util.formatting import listed, plural
+from tidelog.util.shell import suggest
+from tidelog_events.identity import Partition
+from tidelog_events.instants import SECOND, Instant
+from tidelog_projections.errors import MISMATCH_ADVICE
+from tidelog_projections.tables.position import Mark, ProjectionPosition
+
+LAG: Final = "lag"
+PROJECTION: Final = "projection"
+OBSERVERS: Final = "observers"
+_LAG_WARNING_SECONDS: Final = 10.0
+_LATE_SECONDS: Final = 60.0
+_ERROR_CHARS: Final = 200
+
+
+# --- Engines, and consumer groups that are not Tidelog's
+
+
+@dataclass(frozen=True, slots=True)
+class GroupLag:
+    """How far a group is behind on all topics of Tidelog.
+
+    Attributes:
+        records: how many it has not read; an upper bound if there are gaps.
+        oldest: when the first of them was written; None if unknown.
+        lost: partitions in which retention has deleted the group's next record.
+    """
+
+    records: int
+    oldest: Instant | None
+    lost: Collection[int]
+
+
+async def check_lag(context: CheckContext) -> list[Finding]:
+    """The lag of the engines, and of each group on Tidelog's topics that is not a role or an observer."""
+    engine, groups = await gather([_engine_lag(context), _group_lags(context)])
+    return [*engine, *groups]
+
+
+async def _engine_lag(context: CheckContext) -> list[Finding]:
+    return [await check_engine_lag(context, LAG)]
+
+
+async def _group_lags(context: CheckContext) -> list[Finding]:
+    groups = await _other_groups(context)
+    tps = sorted({tp for _, committed in groups for tp in committed})
+    newest = await newest_records(context.log, tps, timeout=LOG_TIMEOUT)
+    now = context.clock()
+    return [judge_group(group, await _lag(context, committed, newest), now) for group, committed in groups]
+
+
+async def _other_groups(
+    context: CheckContext,
+) -> list[tuple[GroupDescription, Mapping[TopicPartition, int]]]:
+    """The groups with their committed offsets on Tidelog's topics."""
+    ours = {role.group for role in group_roles(context)}
+    of_observers = (context.topics.observer_groups, context.topics.redrive_groups)
+    topics = {spec.name for spec in context.topics.specs()}
+    found: list[tuple[GroupDescription, Mapping[TopicPartition, int]]] = []
+    for group in await context.log.groups(""):
+        committed = {tp: offset for tp, offset in group.committed.items() if tp.topic in topics}
+        if committed and group.name not in ours and not group.name.startswith(of_observers):
+            found.append((group, committed))
+    return found
+
+
+async def _lag(
+    context: CheckContext, committed: Mapping[TopicPartition, int], newest: Mapping[TopicPartition, Record]
+) -> GroupLag:
+    records = 0
+    oldest: list[Instant] = []
+    lost: list[int] = []
+    for tp, offset in committed.items():
+        lag = await committed_lag(context.log, tp, offset, newest.get(tp), timeout=LOG_TIMEOUT)
+        if lag is None:
+            lost.append(tp.partition)
+        else:
+            records += lag.events
+            oldest += [] if lag.oldest is None else [lag.oldest]
+    return GroupLag(records, min(oldest, default=None), lost)
+
+
+def judge_group(group: GroupDescription, lag: GroupLag, now: Instant) -> Finding:
+    """At most a warning: only the group's owner knows how much it matters."""
+    seconds = 0.0 if lag.oldest is None else max(0.0, (now - lag.oldest) / SECOND)
+    age = "" if lag.oldest is None else f" ({seconds:.1f} s)"
+    message = f"group {group.name}: " + (
+        f"{plural(lag.records, 'record')} behind{age}" if lag.records else "no lag"
+    )
+    if lag.lost:
+        message += f", and its next records in {listed(lag.lost)} were deleted by retention"
+        advice = "It has missed records. Reset its offsets with kafka-consumer-groups, or delete the group."
+    elif lag.records and group.is_stable and not group.members:
+        message += ", and no consumer is running"
+        advice = "Start its consumers, or delete the group if it is not needed."
+    elif seconds > _LATE_SECONDS:
+        advice = "Check the log of its consumers. If they are only slow, start more of them."
+    else:
+        return Finding(LAG, Health.OK, message)
+    return Finding(LAG, Health.WARNING, message, advice, title=f"The group {group.name} is behind")
+
+
+# --- Postgres
+
+
+async def check_projection(context: CheckContext) -> list[Finding]:
+    """Compare the positions in Postgres with the log. Returns nothing without Postgres."""
+    if context.postgres is None:
+        return []
+    log = context.log
+    tps = await context.partitions_of(context.topics.transitions)
+    newest = await newest_records(log, tps, timeout=LOG_TIMEOUT)
+    lags: list[PartitionLag] = []
+    outside: list[int] = []
+    marks: dict[TopicPartition, Mark] = {}
+    for tp in tps:
+        start = await log.start_offset(tp)
+        position = context.postgres.positions.get(Partition(tp.partition))
+        if position is None:
+            position = ProjectionPosition(Partition(tp.partition), next_offset=start)
+        record = newest.get(tp)
+        if is_outside_log(position, start, await log.end_offset(tp), record):
+            outside.append(tp.partition)
+            continue
+        if position.last is not None:
+            marks[tp] = position.last
+        if record is not None and record.offset >= position.next_offset:
+            lags.append(await partition_lag(log, tp, position.next_offset, record, timeout=LOG_TIMEOUT))
+    mismatched = sorted(tp.partition for tp in await find_mismatches(log, marks, timeout=LOG_TIMEOUT))
+    return judge_projection(
+        [lag for lag in lags if lag.partition not in mismatched], outside, mismatched, context.clock()
+    )
+
+
+def is_outside_log(position: ProjectionPosition, start: int, end: int, newest: Record | None) -> bool:
+    """Whether a position cannot belong to this log, or retention has deleted the records after it."""
+    if not start <= position.next_offset <= end:
+        return True
+    sequence, _ = sequence_and_time(newest)
+    return sequence is not None and sequence < position.sequence
+
+
+def judge_projection(
+    lags: Collection[PartitionLag], outside: Collection[int], mismatched: Collection[int], now: Instant
+) -> list[Finding]:
+    """How far Postgres is behind, and whether it belongs to this log.
+
+    Args:
+        lags: of the partitions that are behind.
+        outside: partitions in which the log does not hold the position of Postgres.
+        mismatched: partitions in which the log holds another record than the one that was read last.
+        now: the time on this host.
+    """
+    advice = f"{MISMATCH_ADVICE}, while the old tables serve readers."
+    title = "Postgres does not match the log"
+    findings: list[Finding] = []
+    if mismatched:
+        message = f"{listed(mismatched)}: the rows in Postgres come from another log than this one"
+        findings.append(Finding(PROJECTION, Health.ERROR, message, advice, title=title))
+    if outside:
+        message = (
+            f"{listed(outside)}: this log does not hold the next event for Postgres. Either retention "
+            "deleted it, or Postgres belongs to another log"
+        )
+        findings.append(Finding(PROJECTION, Health.ERROR, message, advice, title=title))
+    if lags:
+        findings.append(_judge_age(lags, now))
+    return findings or [Finding(PROJECTION, Health.OK, "Postgres is up to date")]
+
+
+def _judge_age(lags: Collection[PartitionLag], now: Instant) -> Finding:
+    events = sum(lag.events for lag in lags)
+    oldest = min((lag.oldest for lag in lags if lag.oldest is not None), default=None)
+    age = 0.0 if oldest is None else max(0.0, (now - oldest) / SECOND)
+    where = listed([lag.partition for lag in lags])
+    message = f"Postgres is {plural(events, 'event')} ({age:.1f} s) behind the log in {where}"
+    if age <= _LAG_WARNING_SECONDS:
+        return Finding(PROJECTION, Health.OK, message)
+    return Finding(
+        PROJECTION,
+        Health.WARNING if age <= _LATE_SECONDS else Health.ERROR,
+        message,
+        "Check that `tidelog projector` runs, and read its log. If it is only slow, start more projectors.",
+        title=f"Postgres is {plural(events, 'event')} behind",
+    )
+
+
+# --- Observers
+
+
+async def check_observers(context: CheckContext) -> list[Finding]:
+    """The lag, failures and dead letters of each observer."""
+    now = context.clock()
+    statuses = await observer_statuses(context.log, context.topics)
+    if not statuses:
+        return [Finding(OBSERVERS, Health.OK, "no observers")]
+    return [finding for status in statuses for finding in judge_observer(status, now)]
+
+
+def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
+    """One finding for the lag, and one for each other problem."""
+    observer = status.observer_id
+    findings = [_judge_observer_lag(status, now)]
+    if status.lost:
+        findings.append(
+            Finding(
+                OBSERVERS,
+                Health.ERROR,
+                f"{observer} is stopped in {listed(status.lost)}: retention has deleted its next event",
+                "Stop its process, then choose where it resumes: "
+                f"{suggest('observers seek', observer, 'now')}; or `beginning`, or a time.",
+                title=f"The observer {observer} is stopped",
+            )
+        )
+    findings += [
+        Finding(
+            OBSERVERS,
+            Health.WARNING,
+            f"{observer} fails in {listed([position.partition])}: {(position.failing or '')[:_ERROR_CHARS]}",
+            "Fix the cause. Later events of this partition wait until this one is delivered or becomes a "
+            "dead letter.",
+            error=(position.failing or "")[:_ERROR_CHARS],
+            title=f"The observer {observer} fails",
+        )
+        for position in status.failing
+    ]
+    if status.dead_letters:
+        findings.append(
+            Finding(
+                OBSERVERS,
+                Health.WARNING,
+                f"{observer} has {plural(status.dead_letters, 'dead letter')}. The newest: "
+                f"{(status.last_error or '')[:_ERROR_CHARS]}",
+                f"Fix the cause, then deliver them again: {suggest('observers redrive', observer)}.",
+                error=(status.last_error or "")[:_ERROR_CHARS],
+                title=f"{plural(status.dead_letters, 'dead letter')} of the observer {observer}",
+                remedy=Remedy.REDRIVE,
+                observer=observer,
+            )
+        )
+    return findings
+
+
+def _judge_observer_lag(status: ObserverStatus, now: Instant) -> Finding:
+    if not status.events:
+        return Finding(OBSERVERS, Health.OK, f"{status.observer_id} is up to date")
+    seconds = status.lag_seconds(now)
+    message = f"{status.observer_id} is {plural(status.events, 'event')} ({seconds:.1f} s) behind"
+    if not status.members:
+        return Finding(
+            OBSERVERS,
+            Health.WARNING,
+            f"{message}, and no process runs it",
+            "Start one: `tidelog observe MODULE:APP`. If it is not needed any more: "
+            f"{suggest('observers forget', status.observer_id)}.",
+            title=f"The observer {status.observer_id} does not run",
+        )
+    if seconds <= _LATE_SECONDS:
+        return Finding(OBSERVERS, Health.OK, message)
+    return Finding(
+        OBSERVERS,
+        Health.WARNING,
+        message,
+        "Read its log: a failing event blocks its partition until the last attempt. If it is only slow, "
+        "start more processes.",
+    )

@@ -1,0 +1,241 @@
+"""The topics: their settings and replicas, and the records that were rejected."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health
+from tidelog.inspection.lag import LOG_TIMEOUT
+from tidelog.inspection.origin import ForeignState, check_not_lost, check_origins
+from tidelog.log.kafka.options import WrongKafkaOptions
+from tidelog.log.port import Isolation, Record, TopicDescription, TopicPartition, TopicSpec
+from tidelog.log.tail import newest_records
+from tidelog.log.topics import PARTITIONS_ADVICE, TopicDifference, TopicSetting, compare_topic
+from tidelog.util.formatting import listed, plural
+from tidelog.util.shell import suggest_words
+from tidelog_projections.read.inspection import Inspection
+
+TOPICS: Final = "topics"
+REJECTS: Final = "rejects"
+_MAX_COUNTED: Final = 1_000
+_READ_SECONDS: Final = 1.0
+_REASON_CHARS: Final = 200
+
+_ALTER: Final = "For each topic, run {alter}."
+_KAFKA_CONFIGS: Final = ("kafka-configs.sh", "--bootstrap-server", "BROKER", "--alter", "--topic", "TOPIC")
+
+# `{place}` is where the setting is changed.
+_MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
+    TopicSetting.PARTITIONS: (
+        Health.ERROR,
+        PARTITIONS_ADVICE,
+    ),
+    TopicSetting.CLEANUP: (
+        Health.ERROR,
+        (
+            "The log deletes records that Tidelog needs, or keeps them permanently. Correct the policy "
+            "{place}."
+        ),
+    ),
+    TopicSetting.RETENTION: (
+        Health.WARNING,
+        "The log may delete records before they are processed. Raise the retention {place}.",
+    ),
+    TopicSetting.RETENTION_BYTES: (
+        Health.WARNING,
+        f"A partition of that size deletes its oldest records, even if they are not processed yet. {_ALTER}",
+    ),
+    TopicSetting.TOMBSTONES: (
+        Health.WARNING,
+        f"An engine that takes over a partition may miss deletions, and bring deleted jobs back. {_ALTER}",
+    ),
+    TopicSetting.UNCLEAN_ELECTION: (
+        Health.WARNING,
+        f"A replica that is behind may become the leader, and acknowledged jobs are then lost. {_ALTER}",
+    ),
+    TopicSetting.REPLICATION: (
+        Health.WARNING,
+        "Losing a broker may lose records. Raise the replication factor with kafka-reassign-partitions.",
+    ),
+    TopicSetting.MIN_INSYNC: (
+        Health.WARNING,
+        "Losing a broker may lose acknowledged records. Raise min.insync.replicas {place}.",
+    ),
+}
+
+
+async def check_topics(context: CheckContext) -> list[Finding]:
+    """Compare the topics with those that `tidelog init` creates."""
+    found = await context.log.describe_topics([spec.name for spec in context.topics.specs()])
+    specs = context.topics.specs_beside(found, context.partitions)
+    is_readable = not any(topic.replicas and topic.replicas.leaderless for topic in found.values())
+    if is_readable and found.keys() >= set(context.topics.partitioned):
+        try:
+            await check_origins(context.log, context.topics)
+            await check_not_lost(context.log, context.topics)
+        except ForeignState as error:
+            cause, _, advice = str(error).partition(". ")
+            return [Finding(TOPICS, Health.ERROR, cause, advice, title="engines cannot use the state")]
+    if is_readable and (grown := await _check_replies(context, found.get(context.topics.replies))):
+        return [grown]
+    replication = None
+    if context.replication is not None:
+        try:
+            replication = context.replication.for_brokers((await context.log.describe()).brokers)
+        except WrongKafkaOptions as error:
+            advice = (
+                "Start the missing brokers, or correct TIDELOG_KAFKA_REPLICATION_FACTOR and "
+                "TIDELOG_KAFKA_MIN_INSYNC_REPLICAS."
+            )
+            return [*judge_topics(specs, found, None), Finding(TOPICS, Health.WARNING, str(error), advice)]
+    return judge_topics(specs, found, replication)
+
+
+async def _check_replies(context: CheckContext, replies: TopicDescription | None) -> Finding | None:
+    """Notice partitions that were added since the last engine started: it wrote a `hello` to all it knew."""
+    if replies is None:
+        return None
+    first, last = (TopicPartition(replies.name, number) for number in (0, replies.partitions - 1))
+    if not await context.log.end_offset(first) or await context.log.end_offset(last, Isolation.UNCOMMITTED):
+        return None
+    return Finding(
+        TOPICS,
+        Health.ERROR,
+        f"{replies.name} has got more partitions since the engines started",
+        "Processes that started before and after that miss each other's replies. Restart all engines, "
+        "workers and clients.",
+    )
+
+
+def judge_topics(
+    specs: Sequence[TopicSpec], found: Mapping[str, TopicDescription], replication: tuple[int, int] | None
+) -> list[Finding]:
+    """One finding for each problem, or one that there is none."""
+    findings: list[Finding] = []
+    if missing := [spec.name for spec in specs if spec.name not in found]:
+        findings.append(
+            Finding(
+                TOPICS,
+                Health.ERROR,
+                f"missing topics: {', '.join(missing)}",
+                "Create them: `tidelog init`. If they have other names, set TIDELOG_PREFIX.",
+            )
+        )
+    wrong = [
+        difference
+        for spec in specs
+        if spec.name in found
+        for difference in compare_topic(spec, found[spec.name], replication)
+    ]
+    is_kafka = any(topic.replicas is not None for topic in found.values())
+    findings += _by_setting(wrong, "with kafka-configs" if is_kafka else "in the table tidelog_log.topics")
+    for topic in found.values():
+        findings += _replicas(topic)
+    return findings or [
+        Finding(TOPICS, Health.OK, f"all {plural(len(specs), 'topic')} have the right settings")
+    ]
+
+
+def _by_setting(wrong: Sequence[TopicDifference], place: str) -> Iterator[Finding]:
+    """One finding for all topics with the same problem."""
+    for setting, (health, advice) in _MEANING.items():
+        those = [difference for difference in wrong if difference.setting is setting]
+        if those:
+            alter = suggest_words(*_KAFKA_CONFIGS, "--add-config", f"{setting.value}={those[0].wanted}")
+            remedy = advice.format(place=place, setting=setting.value, wanted=those[0].wanted, alter=alter)
+            yield Finding(TOPICS, health, "; ".join(map(str, those)), remedy)
+
+
+def _replicas(topic: TopicDescription) -> Iterator[Finding]:
+    replicas = topic.replicas
+    if replicas is None:
+        return
+    if replicas.leaderless:
+        yield Finding(
+            TOPICS,
+            Health.ERROR,
+            f"{topic.name}: {listed(replicas.leaderless)} cannot be read or written, without a leader",
+            "Start the brokers that hold its replicas.",
+        )
+    elif replicas.below_min_insync:
+        yield Finding(
+            TOPICS,
+            Health.ERROR,
+            f"{topic.name}: {listed(replicas.below_min_insync)} cannot be written, with fewer than "
+            f"{replicas.min_insync} replicas in sync",
+            "Start the brokers that hold the other replicas.",
+        )
+    elif replicas.missing_copies:
+        yield Finding(
+            TOPICS,
+            Health.WARNING,
+            f"{topic.name}: {listed(replicas.missing_copies)} under-replicated",
+            "Check that all brokers run. One that has just started needs time to catch up.",
+        )
+    if not replicas.takes_largest:
+        yield Finding(
+            TOPICS,
+            Health.ERROR,
+            f"{topic.name}: max.message.bytes is too small for Tidelog's records",
+            "Set it to 1048588, Kafka's default, or more.",
+        )
+
+
+async def check_rejects(context: CheckContext) -> list[Finding]:
+    """Records on the commands topic that are not commands, and events that Postgres could not store."""
+    topic = context.topics.rejects
+    newest = await newest_records(context.log, await context.partitions_of(topic), timeout=LOG_TIMEOUT)
+    count = 0
+    for tp, record in newest.items():
+        count += await _count(context, tp, record.offset + 1)
+    findings = [judge_rejected_commands(topic, count, list(newest.values()))]
+    if context.postgres is not None:
+        findings.append(judge_rejected_events(context.postgres))
+    return findings
+
+
+async def _count(context: CheckContext, tp: TopicPartition, end: int) -> int:
+    """How many records there are before `end`, up to `_MAX_COUNTED`."""
+    reader = await context.log.reader({tp: await context.log.start_offset(tp)})
+    deadline = time.monotonic() + LOG_TIMEOUT
+    count = 0
+    try:
+        while reader.position(tp) < end and count < _MAX_COUNTED and time.monotonic() < deadline:
+            count += len(await reader.read(max_records=_MAX_COUNTED, timeout=_READ_SECONDS))
+    finally:
+        await reader.close()
+    return count
+
+
+def judge_rejected_commands(topic: str, count: int, newest: list[Record]) -> Finding:
+    """Records that engines rejected."""
+    if not count:
+        return Finding(REJECTS, Health.OK, "no invalid commands")
+    more = " or more" if count >= _MAX_COUNTED else ""
+    headers = {name: value.decode(errors="replace")[:_REASON_CHARS] for name, value in newest[-1].headers}
+    where = ""  # a command that has waited for another partition has no place
+    if "offset" in headers:
+        where = f", {headers.get('topic', '?')}[{headers.get('partition', '?')}] offset {headers['offset']}"
+    return Finding(
+        REJECTS,
+        Health.WARNING,
+        f"{plural(count, 'invalid command')}{more}. The newest{where}: {headers.get('reason', '?')}",
+        f"Correct the program that sent it. The original records are in {topic}, until its retention ends.",
+        error=headers.get("reason"),
+    )
+
+
+def judge_rejected_events(postgres: Inspection) -> Finding:
+    """Events that the projector rejected."""
+    if not postgres.rejects:
+        return Finding(REJECTS, Health.OK, "no events missing in Postgres")
+    return Finding(
+        REJECTS,
+        Health.WARNING,
+        f"Postgres could not store {plural(postgres.rejects, 'event')}. The newest: "
+        f"{(postgres.newest_reject or '')[:_REASON_CHARS]}",
+        "The jobs are shown without them. For details, query the table tidelog.projection_rejects.",
+        error=(postgres.newest_reject or "")[:_REASON_CHARS],
+    )

@@ -1,0 +1,250 @@
+"""Moves an installation to another log, up to the moment from which the new one is valid.
+
+The history is copied while engines run. Then they are paused, and the rest is copied: the last events, the
+engines' state, the input that they have not read, and the offsets of observers. If anything fails before the
+log is marked as moved, the engines continue on the old one, and the next attempt continues with the copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from tidelog.admin.move.copying import MoveRefused, PartitionCopy, copy_state
+from tidelog.log.port import Isolation, LogError, TopicPartition
+from tidelog.util.clock import gather
+from tidelog_events.identity import Partition
+
+if TYPE_CHECKING:
+    from tidelog.log.port import GroupDescription, Log, Member
+    from tidelog.log.postgres.moving import Forwarded, MovingLog
+    from tidelog.log.topics import Topics
+
+logger = logging.getLogger("tidelog.move")
+
+PAUSE_SECONDS: Final = 10.0
+"""If this process dies, engines on the old log continue after this time."""
+_FEW_RECORDS: Final = 5_000
+"""So many events can wait until the engines are paused."""
+_MAX_PASSES: Final = 20
+_ACCEPT_SECONDS: Final = 60.0
+_ASSIGN_SECONDS: Final = 30.0
+_OBSERVERS_SECONDS: Final = 5.0
+_COMMIT_SECONDS: Final = 10.0
+
+
+@dataclass(slots=True)
+class MoveProgress:
+    """The progress of a move: what it does now, and how many events are copied."""
+
+    step: str = "Copying events"
+    copied: int = 0
+    total: int = 0
+
+
+async def move_log(
+    source: MovingLog,
+    target: Log,
+    topics: Topics,
+    *,
+    progress: Callable[[MoveProgress], None] = lambda _: None,
+    pause_seconds: float = PAUSE_SECONDS,
+) -> None:
+    """Move an installation. Does nothing if it has moved to this target before.
+
+    Afterwards, call `forward_commands`, which creates the last topic. Engines on the new log wait for it.
+
+    Args:
+        source: the old log.
+        target: the new one, with all topics except the one for replies.
+        topics: the names of the installation's topics.
+        progress: called after each batch and at each step.
+        pause_seconds: after a crash, engines on the old log continue after this time.
+
+    Raises:
+        MoveRefused: the new log is in use or has other records, or the log has moved elsewhere.
+        LogError: one of the logs failed.
+        UnreadableState: a later release wrote the state.
+
+    After an error or a cancellation, the engines continue on the old log.
+    """
+    moved_to = await source.moved_to(topics.state)
+    if moved_to == target.address:
+        return
+    if moved_to is not None:
+        raise MoveRefused(f"The log at {source.address} has already moved to {moved_to}.")
+    await _Move(source, target, topics, progress, pause_seconds).run()
+
+
+class _Move:
+    def __init__(
+        self,
+        source: MovingLog,
+        target: Log,
+        topics: Topics,
+        progress: Callable[[MoveProgress], None],
+        pause_seconds: float,
+    ) -> None:
+        self._source = source
+        self._target = target
+        self._topics = topics
+        self._report = progress
+        self._progress = MoveProgress()
+        self._pause_seconds = pause_seconds
+
+    async def run(self) -> None:
+        await self._check_unused()
+        partitions = await self._source.partitions(self._topics.commands)
+        engines = [self._topics.transactional_id(partition) for partition in range(partitions)]
+        events = [
+            PartitionCopy(self._source, self._target, TopicPartition(self._topics.transitions, partition))
+            for partition in range(partitions)
+        ]
+        letters = PartitionCopy(
+            self._source, self._target, TopicPartition(self._topics.observer_dead_letters, 0)
+        )
+        for _ in range(_MAX_PASSES):
+            if await self._copy([*events, letters]) <= _FEW_RECORDS:
+                break
+        async with self._observers() as observers:
+            self._begin("Pausing the engines")
+            await self._source.pause(engines, seconds=self._pause_seconds)
+            try:
+                async with self._kept_paused(engines):
+                    self._begin("Copying the last events")
+                    await self._copy(events)
+                    self._begin("Copying the positions of observers")
+                    await self._copy_offsets(observers)
+                    await self._copy([letters])  # after the offsets: each event is in one of them
+                    self._begin("Copying the state")
+                    forwarded = await self._copy_state(partitions)
+                    await self._check_unused()
+                    self._begin("Switching to the new log")
+                    await self._source.leave(
+                        self._target.address,
+                        [spec.name for spec in self._topics.specs()],
+                        engines,
+                        self._topics.commands,
+                        forwarded,
+                        seconds=_ACCEPT_SECONDS,
+                    )
+            finally:
+                await self._source.resume(engines)  # has no effect after the move
+
+    def _begin(self, step: str) -> None:
+        self._progress.step = step
+        self._report(self._progress)
+
+    async def _check_unused(self) -> None:
+        """Raise `MoveRefused` if an engine has run on the new log: each one writes to `replies` at once."""
+        name = self._topics.replies
+        found = (await self._target.describe_topics([name])).get(name)
+        partitions = 0 if found is None else found.partitions
+        for partition in range(partitions):
+            if await self._target.end_offset(TopicPartition(name, partition), Isolation.UNCOMMITTED):
+                raise MoveRefused(
+                    f"An engine has run on {self._target.address} already. Stop all engines there, delete the"
+                    f" topics {self._topics.prefix}.*, and try again. Or choose another Kafka cluster."
+                )
+
+    async def _copy(self, copies: list[PartitionCopy]) -> int:
+        """Copy partitions up to their present ends. Returns how many records there were."""
+        ends = [await self._source.end_offset(copy.tp) for copy in copies]
+        new = sum(ends) - sum(copy.end for copy in copies)
+        self._progress.total = self._progress.copied + new
+
+        def count(records: int) -> None:
+            self._progress.copied += records
+            self._report(self._progress)
+
+        producer = await self._target.producer()
+        try:
+            await gather(copy.copy_to(end, producer, count) for copy, end in zip(copies, ends, strict=True))
+        finally:
+            await producer.close()
+        return new
+
+    async def _copy_state(self, partitions: int) -> dict[int, Forwarded]:
+        # One after the other, because each needs the memory of an engine.
+        return {
+            partition: await copy_state(self._source, self._target, self._topics, Partition(partition))
+            for partition in range(partitions)
+        }
+
+    @asynccontextmanager
+    async def _kept_paused(self, engines: list[str]) -> AsyncIterator[None]:
+        async def extend() -> None:
+            while True:
+                await asyncio.sleep(self._pause_seconds / 5)
+                try:
+                    await self._source.stay_paused(engines, seconds=self._pause_seconds)
+                except LogError as error:  # the last step fails if the pause was over
+                    logger.warning("Could not extend the pause of the engines: %s", error)
+
+        extending = asyncio.create_task(extend(), name="tidelog move pause")
+        try:
+            yield
+        finally:
+            extending.cancel()
+            await asyncio.wait([extending])
+
+    # Observers
+
+    @asynccontextmanager
+    async def _observers(self) -> AsyncIterator[dict[tuple[str, str], Member]]:
+        """Members of the observers' groups on the new log, by group and topic: only they can commit offsets.
+
+        They join before the engines are paused, since that takes Kafka some seconds.
+        """
+        members: dict[tuple[str, str], Member] = {}
+        try:
+            for group in await self._groups():
+                for topic in {tp.topic for tp in group.committed}:
+                    members[group.name, topic] = await self._target.join(group.name, topic)
+            for (name, topic), member in members.items():
+                await self._wait_for_assignment(name, topic, member)
+            yield members
+        finally:
+            await gather(member.close() for member in members.values())
+
+    async def _wait_for_assignment(self, name: str, topic: str, member: Member) -> None:
+        deadline = time.monotonic() + _ASSIGN_SECONDS
+        while len(member.assignment) < await self._target.partitions(topic):
+            if time.monotonic() > deadline:
+                raise MoveRefused(
+                    f"The consumer group {name} is in use at {self._target.address}. Stop it first."
+                )
+            await member.changed(timeout=1.0)
+
+    async def _groups(self) -> list[GroupDescription]:
+        return [group for group in await self._source.groups(f"{self._topics.prefix}-") if group.committed]
+
+    async def _copy_offsets(self, members: dict[tuple[str, str], Member]) -> None:
+        """Copy the committed offsets, after running observers had some time to read the last events."""
+        ends = {
+            tp: await self._source.end_offset(tp)
+            for tp in (
+                TopicPartition(self._topics.transitions, partition)
+                for partition in range(await self._source.partitions(self._topics.transitions))
+            )
+        }
+        deadline = time.monotonic() + _OBSERVERS_SECONDS
+        groups = await self._groups()
+        while time.monotonic() < deadline and any(
+            offset < ends.get(tp, 0)
+            for group in groups
+            if group.members
+            for tp, offset in group.committed.items()
+        ):
+            await asyncio.sleep(0.1)
+            groups = await self._groups()
+        for group in groups:
+            for (name, topic), member in members.items():
+                offsets = {tp.partition: at for tp, at in group.committed.items() if tp.topic == topic}
+                if name == group.name and offsets:
+                    await member.commit(offsets, timeout=_COMMIT_SECONDS)

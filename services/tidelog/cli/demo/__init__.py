@@ -1,0 +1,1 @@
+"""`tidelog demo`: an application, and a script that runs it on real files and checks the results."""

@@ -1,0 +1,131 @@
+"""`Schedule`: enqueues jobs at the times of a cron expression."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+
+from tidelog.client.building.checking import check_command
+from tidelog.client.building.ids import now
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import (
+    PriorityName,
+    TagLike,
+    encoded_tags,
+    named_policy,
+    priority_number,
+    request_of,
+)
+from tidelog.client.invalid import InvalidCommand, shown
+from tidelog.retry import Retry
+from tidelog_events.commands import PutSchedule
+from tidelog_events.cron import read_cron
+from tidelog_events.identity import QueueName, ScheduleId, queue_of
+from tidelog_events.jsontext import Json, loads
+from tidelog_events.specs import DEFAULT_PRIORITY
+from tidelog_events.spellings import expand_cron, in_seconds
+from tidelog_events.states import CatchUp
+from tidelog_events.wire import to_wire
+
+
+class Schedule:
+    """Enqueues a job at the times of a cron expression.
+
+    For `Client.put_schedule`. To declare a schedule in an application, use `App.schedule`.
+
+    Args:
+        schedule_id: `<queue>/<name>`. The jobs run on this queue, which must be the handler's.
+        cron: five fields, or six with leading seconds. `every`, `daily`, `weekly` and `monthly` return such
+            expressions. `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly` are replaced by theirs.
+        job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
+        payload: any JSON value. Only with a wire name.
+        time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`.
+        catch_up: if an engine handles a tick more than a minute late, `Skip` it, or `Coalesce` all such
+            ticks into one job.
+        no_overlap: skip a tick while an earlier job of the schedule has not ended.
+        tags: labels and key-value pairs of the jobs, at most 32.
+        retry: overrides the handler's retry policy.
+        priority: that of the jobs, as in `NewJob`.
+        expires_in: seconds, or a timedelta, from a tick or trigger to the deadline of its job.
+
+    Raises:
+        InvalidCommand: a field is malformed, or the handler has another queue.
+        ValueError: `payload` is given, but `job` has its own.
+    """
+
+    __slots__ = ("_checked", "_fields", "has_secrets")
+
+    def __init__(
+        self,
+        schedule_id: str,
+        cron: str,
+        job: JobRequest | str,
+        payload: object = None,
+        *,
+        time_zone: str = "UTC",
+        catch_up: CatchUp | str = CatchUp.SKIP,
+        no_overlap: bool = False,
+        tags: Sequence[TagLike] = (),
+        retry: Retry | None = None,
+        priority: PriorityName | int = DEFAULT_PRIORITY,
+        expires_in: float | timedelta | None = None,
+    ) -> None:
+        request = request_of(job, payload)
+        self.has_secrets = request.has_secrets
+        cron, policy = expand_cron(cron), named_policy(retry, request)
+        self._fields: dict[str, Json] = {
+            "schedule_id": schedule_id,
+            "cron": cron,
+            "time_zone": time_zone,
+            "wire_name": request.wire_name,
+            "payload": loads(request.payload),
+            "tags": encoded_tags(tags),
+            "retry": None if policy is None else to_wire(policy),
+            "catch_up": catch_up,
+            "no_overlap": no_overlap,
+            "priority": priority_number(priority),
+            "expires_in": in_seconds(expires_in),
+        }
+        self._checked = self.command()
+        if read_cron(cron, time_zone).next_after(now()) is None:
+            raise InvalidCommand("cron", f"cron {shown(cron)} never fires in {time_zone}")
+        if not isinstance(job, str) and job.queue != self.queue:
+            name = schedule_id.partition("/")[2]
+            raise InvalidCommand(
+                "schedule_id",
+                f"schedule_id {shown(schedule_id)} has the queue {self.queue!r}, but the job "
+                f"{job.wire_name!r} has {job.queue!r}, and both need the same one. Call the schedule "
+                f"{job.queue}/{name}, or declare the job with queue={self.queue!r}",
+            )
+
+    @property
+    def schedule_id(self) -> ScheduleId:
+        """`<queue>/<name>`."""
+        return self._checked.schedule_id
+
+    @property
+    def queue(self) -> QueueName:
+        """The queue of the jobs."""
+        return queue_of(self.schedule_id)
+
+    @property
+    def cron(self) -> str:
+        """The cron expression."""
+        return self._checked.cron
+
+    @property
+    def time_zone(self) -> str:
+        """The time zone of the cron expression."""
+        return self._checked.time_zone
+
+    @property
+    def wire_name(self) -> str:
+        """Selects the handler of the jobs."""
+        return self._checked.wire_name
+
+    def command(self, *, actor: str | None = None, command_id: str | None = None) -> PutSchedule:
+        """The command that creates the schedule. Raises `InvalidCommand`."""
+        return check_command(PutSchedule, actor=actor, command_id=command_id, **self._fields)
+
+    def __repr__(self) -> str:
+        return f"Schedule({self.schedule_id!r}, {self.cron!r}, {self.wire_name!r})"

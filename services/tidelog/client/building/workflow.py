@@ -1,0 +1,112 @@
+"""`Workflow`: steps that wait for each other, started together (contract section 8, Workflows)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Unpack
+
+from tidelog.client.building.ids import new_id
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import NewJob, StepOptions, request_of
+from tidelog_events.bounds import MAX_PARENTS
+from tidelog_events.specs import DEFAULT_PRIORITY
+from tidelog_events.states import DependencyMode
+from tidelog_events.workflow_record import JOIN_WIRE_NAME
+
+
+class Workflow:
+    """Steps that wait for each other. Each step is a job, in any queue.
+
+    ```python
+    workflow = Workflow("import", key="2026-12-17")
+    orders = workflow.add("orders", export_orders.job("2026-12-17"))
+    workflow.add("report", mail_report.job([orders]), after="orders")
+    await client.start_workflow(workflow)
+    ```
+
+    Args:
+        name: what it does, such as `import`.
+        key: makes the start idempotent. Random by default.
+
+    Attributes:
+        id: `<name>:<key>`. All jobs have it as their `workflow_id`.
+        jobs: those to enqueue, in the order in which they were added.
+        batches: the ids of the jobs that wait for members.
+    """
+
+    def __init__(self, name: str, *, key: str | None = None) -> None:
+        self.id = f"{name}:{new_id() if key is None else key}"
+        self.jobs: list[NewJob] = []
+        self.batches: list[str] = []
+        self._job_ids: dict[str, str] = {}
+
+    def add(
+        self,
+        name: str,
+        job: JobRequest | str,
+        payload: object = None,
+        *,
+        after: str | Sequence[str] = (),
+        **options: Unpack[StepOptions],
+    ) -> str:
+        """Add a step. Returns the id of its job, which other jobs need to read its output.
+
+        Args:
+            name: names the step, uniquely in the workflow. The job id is `<queue>/<workflow id>:<name>`,
+                with at most 100 characters after the queue.
+            job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
+            payload: any JSON value. Only with a wire name.
+            after: the steps to wait for: their names, or ids of any jobs. Any number.
+            options: those of `NewJob`, except for `key`, `parents` and `workflow_id`. `mode` says what
+                happens if one of the steps in `after` fails. With `batch=True`, the step waits for the steps
+                that name it in `member_of`, and for the follow-ups that these add to the batch.
+
+        Raises:
+            ValueError: the workflow has a step with this name, or none with a name in `after` or `member_of`.
+            TooManyParents: more than 16 steps in `after` together with the mode `OnFailure`.
+            InvalidCommand, PayloadTooLarge, WireNameTooLong: as for `NewJob`.
+        """
+        if name in self._job_ids:
+            raise ValueError(f"the workflow {self.id} already has a step {name!r}")
+        request = request_of(job, payload)
+        after = [after] if isinstance(after, str) else after
+        parents = list(dict.fromkeys(map(self._job_id, after)))
+        mode = options.get("mode", DependencyMode.ON_SUCCESS)
+        while len(parents) > MAX_PARENTS and mode != DependencyMode.ON_FAILURE:
+            parents = [
+                self.add(
+                    f"{name}.join-{len(self.jobs)}",
+                    JOIN_WIRE_NAME,
+                    {},
+                    after=parents[start : start + MAX_PARENTS],
+                    queue=options.get("queue") or request.queue,
+                    mode=mode,
+                    priority=options.get("priority", DEFAULT_PRIORITY),
+                )
+                for start in range(0, len(parents), MAX_PARENTS)
+            ]
+        if member_of := options.get("member_of"):
+            options["member_of"] = self._job_id(member_of)
+        key = f"{self.id}:{name}"
+        step = NewJob(request, key=key, parents=parents, workflow_id=self.id, **options)
+        self.jobs.append(step)
+        if options.get("batch"):
+            self.batches.append(step.job_id)
+        self._job_ids[name] = step.job_id
+        return step.job_id
+
+    def _job_id(self, step: str) -> str:
+        if "/" in step:
+            return step
+        if step not in self._job_ids:
+            raise ValueError(
+                f"the workflow {self.id} has no step {step!r} yet; add it before those that wait for it"
+            )
+        return self._job_ids[step]
+
+
+class Repair(NamedTuple):
+    """The jobs that `Client.repair_workflow` has started again."""
+
+    requeued: list[str]
+    revived: list[str]

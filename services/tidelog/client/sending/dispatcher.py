@@ -1,0 +1,261 @@
+"""How a client sends commands: it addresses them, waits for the replies, and turns refusals into errors.
+
+Every command that expects a reply goes through `Dispatcher._request`, alone or with others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from tidelog.client.building.checking import check_command, check_job_id
+from tidelog.client.building.ids import new_id, now
+from tidelog.client.building.newjob import NewJob
+from tidelog.client.errors import (
+    MAX_ATOMIC_BYTES,
+    MAX_ATOMIC_JOBS,
+    WITHOUT_EFFECT,
+    BatchTooLarge,
+    ClientClosed,
+    NotSent,
+    ReplyTimeout,
+    ScheduleNotFound,
+    SendUnconfirmed,
+    unexpected_reply,
+)
+from tidelog.client.sending.encrypting import encrypted_jobs
+from tidelog.client.sending.exchange import Channel, Request, in_chunks
+from tidelog.client.sending.many import Results, result_of, without_blocking
+from tidelog.encryption.cipher import Cipher
+from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown
+from tidelog.util.formatting import plural
+from tidelog.util.shell import suggest
+from tidelog_events.codec import encode_command
+from tidelog_events.commands import (
+    CloseBatch,
+    Command,
+    Enqueue,
+    GuardedCommand,
+    JobCommand,
+    ScheduleCommand,
+    SendSignal,
+)
+from tidelog_events.identity import CommandId, JobId, Partition, QueueName, partition_of
+from tidelog_events.jsontext import Json
+from tidelog_events.replies import Reply, Result
+from tidelog_events.states import JobState
+from tidelog_events.workflow_record import WorkflowJob
+from tidelog_projections.read.jobs import JobSummary
+
+_Outgoing: TypeAlias = Command | NewJob
+"""A `NewJob` becomes a command only when it is encoded, so that each enqueue is copied once."""
+_SAFE_TO_REPEAT: Final = "It is safe to repeat the call."
+
+
+class Dispatcher:
+    """Sends the commands of one client.
+
+    Each method may raise `LogUnavailable` if nothing was sent, and `ClientClosed`. `what` names a call in
+    error messages, and timeouts are in seconds.
+
+    Args:
+        channel: carries the commands and their replies.
+        topic: the commands topic.
+        partitions: the number of its partitions.
+        cipher: encrypts the jobs of `enqueue` and `send`.
+    """
+
+    def __init__(self, channel: Channel, topic: str, partitions: int, cipher: Cipher | None = None) -> None:
+        self.channel = channel
+        self.cipher = cipher
+        self._topic = topic
+        self._partitions = partitions
+
+    def partition(self, queue: QueueName) -> Partition:
+        """The partition that owns a queue."""
+        return partition_of(queue, self._partitions)
+
+    async def execute(self, command: Command, what: str, timeout: float, *, repeat: bool = False) -> Reply:
+        """Send a command and return its reply, whatever the result. Raises `ReplyTimeout`.
+
+        `repeat` allows sending it twice, which is safe only for idempotent commands.
+        """
+        command_id = command.command_id or CommandId(new_id())
+        command = replace(command, command_id=command_id)
+        replies = await self._request(what, [command], timeout, repeat=repeat)
+        if command_id in replies:
+            return replies[command_id]
+        advice = (
+            f"It is safe to repeat it with command_id={command_id!r}."
+            if repeat
+            else f"Before you repeat it, check with {_how_to_check(command)} whether it took effect."
+        )
+        job_id = command.job_id if isinstance(command, JobCommand) else None
+        raise self._no_reply(what, command, job_id, timeout, advice)
+
+    async def execute_all(
+        self, verb: str, commands: Sequence[Enqueue | GuardedCommand], timeout: float, *, atomic: bool = False
+    ) -> list[Reply]:
+        """Send idempotent commands that have ids, and return the replies in order. Raises `ReplyTimeout`."""
+        what = f"{verb} of {plural(len(commands), 'job')}"
+        replies = await self._request(what, commands, timeout, atomic=atomic)
+        by_id = {_id_of(command): command for command in commands}
+        for command_id, command in by_id.items():
+            if command_id not in replies:
+                raise self._no_reply(what, command, command.job_id, timeout, _SAFE_TO_REPEAT)
+        return [replies[command_id] for command_id in by_id]
+
+    async def expect(
+        self, command: Command, what: str, timeout: float, *accepted: Result, repeat: bool = False
+    ) -> Reply:
+        """Send a command, and raise the error for any result that is not accepted."""
+        reply = await self.execute(command, what, timeout, repeat=repeat)
+        if reply.result in accepted:
+            return reply
+        if isinstance(command, ScheduleCommand) and reply.result is Result.SCHEDULE_NOT_FOUND:
+            raise ScheduleNotFound(command.schedule_id)
+        if isinstance(command, JobCommand) and reply.result in WITHOUT_EFFECT:
+            raise WITHOUT_EFFECT[reply.result](command.job_id)
+        raise unexpected_reply(reply, what)
+
+    async def control(
+        self, cls: type[JobCommand], job_id: str, timeout: float, *accepted: Result, **fields: Json
+    ) -> Reply:
+        """Build a command about a job from a caller's arguments, and send it as `expect` does."""
+        command = check_command(cls, job_id=check_job_id(job_id), **fields)
+        what = f"{cls.TYPE} of {job_id}"
+        return await self.expect(command, what, timeout, *accepted, repeat=cls is CloseBatch)
+
+    async def control_all(
+        self,
+        cls: type[GuardedCommand],
+        jobs: Sequence[JobSummary | WorkflowJob],
+        actor: str | None,
+        timeout: float,
+        *,
+        bulk_id: str = "",
+    ) -> list[Reply]:
+        """Send a command about each job, guarded by the version that was read. Returns the replies.
+
+        The ids of the commands begin with `bulk_id`. Raises `ReplyTimeout`.
+        """
+        commands = [
+            check_command(
+                cls, command_id=f"{bulk_id}{new_id()}", actor=actor, job_id=job.job_id, if_version=job.version
+            )
+            async for job in without_blocking(jobs)
+        ]
+        return await self.execute_all(cls.TYPE, commands, timeout) if commands else []
+
+    async def enqueue(
+        self, jobs: Sequence[NewJob], timeout: float, *, atomic: bool = False, closing: Sequence[str] = ()
+    ) -> Results:
+        """Enqueue jobs together, and then close the batches in `closing`."""
+        jobs = await encrypted_jobs(self.cipher, jobs, timeout)
+        closes = [CloseBatch(command_id=CommandId(new_id()), job_id=JobId(job_id)) for job_id in closing]
+        replies = await self._request(_enqueue_of(jobs), [*jobs, *closes], timeout, atomic=atomic)
+        results: Results = {}
+        for new in jobs:
+            if (reply := replies.get(new.command_id)) is not None:
+                results[new.job_id] = result_of(new, reply)
+            else:
+                advice = f"It is safe to repeat it with the same key and command_id={new.command_id!r}."
+                results[new.job_id] = self._no_reply(_enqueue_of([new]), new, new.job_id, timeout, advice)
+        return results
+
+    async def send(self, jobs: Sequence[NewJob], timeout: float) -> Results:
+        """Append enqueues to the log without asking for replies."""
+        jobs = await encrypted_jobs(self.cipher, jobs, timeout)
+        results: Results = {}
+        for chunk in in_chunks((new, self._record(new.command(), new.queue)) for new in jobs):
+            records = {new.command_id: record for new, record in chunk.items()}
+            try:
+                await self.channel.send(Request(_enqueue_of([*chunk]), records, records.__getitem__, timeout))
+            except OutcomeUnknown:
+                results |= {new.job_id: SendUnconfirmed(new.job_id, new.command_id, timeout) for new in chunk}
+                break
+            except (LogUnavailable, ClientClosed) as error:
+                if not results:
+                    raise
+                results |= {new.job_id: error for new in chunk}
+                break
+            results |= {new.job_id: new.job_id for new in chunk}
+        return {new.job_id: results.get(new.job_id) or NotSent(new.job_id) for new in jobs}
+
+    async def _request(
+        self,
+        what: str,
+        commands: Sequence[_Outgoing],
+        timeout: float,
+        *,
+        atomic: bool = False,
+        repeat: bool = True,
+    ) -> Mapping[CommandId, Reply]:
+        """Send commands, and return the replies that arrive in time.
+
+        Raises:
+            BatchTooLarge: with `atomic`, the commands exceed a transaction. Nothing was sent.
+            OutcomeUnknown: with `atomic`, the log has all of the commands or none.
+        """
+        by_id = {_id_of(command): command for command in commands}
+
+        def encode(command_id: CommandId) -> NewRecord:
+            command, reply_to = by_id[command_id], self.channel.client_id
+            if isinstance(command, NewJob):
+                return self._record(command.command(reply_to), command.queue)
+            return self._record(replace(command, reply_to=reply_to), _queue_of(command))
+
+        if not atomic:
+            in_order = len(commands) > 1 and any(getattr(each, "order_key", None) for each in commands)
+            request = Request(what, by_id, encode, timeout, repeat=repeat, in_order=in_order)
+            return await self.channel.request(request)
+        if (jobs := sum(not isinstance(command, CloseBatch) for command in commands)) > MAX_ATOMIC_JOBS:
+            raise BatchTooLarge(jobs)
+        records = {command_id: encode(command_id) async for command_id in without_blocking(by_id)}
+        if (size := sum(len(record.value or b"") for record in records.values())) > MAX_ATOMIC_BYTES:
+            raise BatchTooLarge(len(records), size)
+        return await self.channel.request(Request(what, records, records.__getitem__, timeout, atomic=True))
+
+    def _record(self, command: Command, queue: QueueName) -> NewRecord:
+        if type(command) is Enqueue and command.expires_in is not None:
+            command = command.written_at(now())
+        return NewRecord(self._topic, self.partition(queue), queue.encode(), encode_command(command))
+
+    def _no_reply(
+        self, what: str, command: _Outgoing, job_id: str | None, timeout: float, advice: str
+    ) -> ReplyTimeout:
+        partition = self.partition(_queue_of(command))
+        return ReplyTimeout(
+            what,
+            job_id=job_id,
+            command_id=_id_of(command),
+            partition=partition,
+            timeout=timeout,
+            advice=advice,
+        )
+
+
+def _id_of(command: _Outgoing) -> CommandId:
+    return CommandId(str(command.command_id))
+
+
+def _queue_of(command: _Outgoing) -> QueueName:
+    [queue] = [command.queue] if isinstance(command, NewJob) else command.routing_keys()
+    return queue
+
+
+def _enqueue_of(jobs: Sequence[NewJob]) -> str:
+    return f"enqueue of {jobs[0].job_id}{f' and {len(jobs) - 1} more' if len(jobs) > 1 else ''}"
+
+
+def _how_to_check(command: Command) -> str:
+    """The command line that shows whether a command took effect."""
+    if isinstance(command, JobCommand):
+        return suggest("job", command.job_id)
+    if isinstance(command, ScheduleCommand):
+        return suggest("schedule", command.schedule_id)
+    if isinstance(command, SendSignal):
+        return suggest("jobs", queue=command.queue, state=JobState.AWAITING_PARENT)
+    return "`tidelog queues`"

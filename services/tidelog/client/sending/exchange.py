@@ -1,0 +1,374 @@
+"""Sends commands and matches the replies to them by `command_id` (contract section 5)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+from tidelog.client.building.ids import new_id
+from tidelog.client.errors import ClientClosed
+from tidelog.client.sending.inbox import Inbox, reply_id
+from tidelog.client.sending.sender import APPEND_TIMEOUT, MAX_APPEND_BYTES, Sender, TransactionalAppender
+from tidelog.log.adapter import wait_for_signal
+from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown
+from tidelog.log.topics import Topics
+from tidelog_events.identity import ClientId, CommandId, Partition, Sequence
+from tidelog_events.replies import Reply
+
+_logger = logging.getLogger("tidelog.client.exchange")
+
+_CHUNK_RECORDS: Final = 500
+"""Small enough that engines start on a large batch early, and that encoding does not block the event loop."""
+_READ_TIMEOUT: Final = 5.0
+_IDLE_READS: Final = 3
+"""After so many reads without a reply, a client that expects none pauses its inbox. Each was a wait or a
+reply to another client, and resuming costs about as much as one of them."""
+_RESUME_TIMEOUT: Final = 1.0
+_CLOSE_TIMEOUT: Final = 5.0
+
+T = TypeVar("T")
+
+
+def in_chunks(records: Iterable[tuple[T, NewRecord]]) -> Iterator[dict[T, NewRecord]]:
+    """Split records into appends. Each record has a key, such as its command's id."""
+    chunk: dict[T, NewRecord] = {}
+    size = 0
+    for key, record in records:
+        size += len(record.value or b"")
+        if len(chunk) == _CHUNK_RECORDS or (chunk and size > MAX_APPEND_BYTES):
+            yield chunk
+            chunk, size = {}, len(record.value or b"")
+        chunk[key] = record
+    yield chunk
+
+
+@dataclass(slots=True)
+class Request:
+    """One or many commands that are sent together.
+
+    Attributes:
+        what: names the call in error messages ("enqueue of billing/42").
+        command_ids: the commands, in the order of sending.
+        encode: makes the record of a command. It is called when the command is sent.
+        timeout: seconds without a reply after which the call ends.
+        atomic: whether to send all commands in one transaction.
+        repeat: whether commands may be sent twice: after an append with an unknown outcome, and once when
+            half of the remaining time has passed without a reply. Only for idempotent commands.
+        in_order: whether no command may overtake an earlier one. Then each chunk is durable before the next
+            one is sent. Otherwise a crash of Postgres could lose it, and its repeat would come last.
+    """
+
+    what: str
+    command_ids: Collection[CommandId]
+    encode: Callable[[CommandId], NewRecord]
+    timeout: float
+    atomic: bool = False
+    repeat: bool = True
+    in_order: bool = False
+
+    def records(self, command_ids: Iterable[CommandId]) -> Iterator[tuple[CommandId, NewRecord]]:
+        """Encode some of the commands lazily."""
+        return ((command_id, self.encode(command_id)) for command_id in command_ids)
+
+
+class Channel(Protocol):
+    """How a client reaches engines: through an `Exchange`, or in memory in `tidelog.testing`."""
+
+    client_id: ClientId
+    """The `reply_to` of the commands."""
+
+    @property
+    def pending(self) -> int:
+        """Commands without a reply."""
+        ...
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it accepts no more commands."""
+        ...
+
+    async def request(self, request: Request) -> Mapping[CommandId, Reply]:
+        """Send commands and return the replies that arrive in time."""
+        ...
+
+    async def send(self, request: Request) -> None:
+        """Return once the log has the commands."""
+        ...
+
+
+class _Call:
+    """A `Request` in flight.
+
+    Attributes:
+        missing: the commands without a reply, in the order of sending.
+        replies: the replies so far.
+    """
+
+    def __init__(
+        self, what: str, command_ids: Iterable[CommandId], timeout: float, *, in_order: bool
+    ) -> None:
+        self._in_order = in_order
+        self.what = what
+        self.missing = dict.fromkeys(command_ids)
+        self.replies: dict[CommandId, Reply] = {}
+        self._is_sent = False  # whether the log may have some of the commands
+        self._timeout = timeout
+        self._end = time.monotonic() + timeout
+        self._failure: str | None = None
+        self._changed = asyncio.Event()
+
+    @property
+    def seconds_left(self) -> float:
+        """Until the call times out."""
+        return max(0.0, self._end - time.monotonic())
+
+    def resolve(self, command_id: CommandId, reply: Reply) -> None:
+        """Store the reply to a command, and restart the timeout."""
+        del self.missing[command_id]
+        self.replies[command_id] = reply
+        self._end = time.monotonic() + self._timeout
+        self._changed.set()
+
+    def fail(self, reason: str) -> None:
+        """End the call, because no more replies will arrive."""
+        self._failure = reason
+        self._changed.set()
+
+    async def send_in_chunks(
+        self, records: Iterable[tuple[CommandId, NewRecord]], sender: Sender, *, repeat: bool
+    ) -> None:
+        """Encode and send a chunk at a time. Engines process the first chunks while the last are encoded.
+
+        If the order matters, nothing is sent after a chunk that the log may lack.
+        """
+        for chunk in in_chunks(records):
+            is_confirmed = await self.send(chunk, sender, repeat=repeat)
+            if not self.seconds_left or (self._in_order and not is_confirmed):
+                return
+
+    async def send(
+        self, records: Mapping[CommandId, NewRecord], sender: Sender, *, repeat: bool, atomic: bool = False
+    ) -> bool:
+        """Send some of the commands in one append. Returns whether the log is known to have them.
+
+        `LogUnavailable` is raised only if no command of the call was sent. Otherwise, the unsent commands get
+        no reply.
+        """
+        try:
+            await sender.send(
+                self.what,
+                list(records.values()),
+                timeout=self.seconds_left,
+                repeat=lambda: repeat and self.replies.keys().isdisjoint(records),
+                is_durable=self._in_order or not repeat,
+            )
+        except LogUnavailable:
+            if not self._is_sent:
+                raise
+            return False
+        except OutcomeUnknown:
+            if atomic and not self.replies:
+                raise
+            self._is_sent = True
+            return False
+        self._is_sent = True
+        return True
+
+    async def wait_for_progress(self, *, within: float) -> bool:
+        """Wait for replies. Returns whether one arrived. Raises `ClientClosed` if no more will arrive."""
+        try:
+            async with asyncio.timeout(within):
+                await self._changed.wait()
+        except TimeoutError:
+            return False
+        self._changed.clear()
+        if self._failure is not None and self.missing:
+            raise ClientClosed(
+                f"{self._failure} while {self.what} waited for its reply. The command may still be processed."
+            )
+        return True
+
+
+class _Link(NamedTuple):
+    """What an open exchange writes to. Atomic requests use `transactions`, all others `sender`."""
+
+    log: Log
+    sender: Sender
+    transactions: Sender
+
+
+class Exchange:
+    """Connects one client with the engines, when it is first used.
+
+    A background task reads replies while calls wait for some. So a client that is idle or only sends
+    fetches nothing, however many others share its partition.
+
+    Attributes:
+        client_id: the `reply_to` of the commands.
+        topics: the topic names of the installation.
+        written: for each partition, the last event that a reply has mentioned.
+    """
+
+    def __init__(self, open_log: Callable[[], AbstractAsyncContextManager[Log]], topics: Topics) -> None:
+        self.client_id = ClientId(reply_id(lambda: f"client-{new_id()}", is_worker=False))
+        self.written: dict[Partition, Sequence] = {}
+        self._open_log = open_log
+        self.topics = topics
+        self._opening = asyncio.Lock()
+        self._link: _Link | None = None
+        self._stack = AsyncExitStack()
+        self._calls: dict[CommandId, _Call] = {}
+        self._is_wanted = asyncio.Event()
+        self._is_reading = asyncio.Event()
+        self._closed: str | None = None
+
+    @property
+    def pending(self) -> int:
+        """How many commands wait for a reply."""
+        return len(self._calls)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it accepts no more commands."""
+        return self._closed is not None
+
+    async def log(self) -> Log:
+        """The log. Connects if necessary.
+
+        Raises:
+            UnknownTopic: the topics do not exist; `tidelog init` creates them.
+            LogUnavailable: the log does not respond.
+            ClientClosed: it was closed before it connected.
+        """
+        return (await self._open()).log
+
+    async def request(self, request: Request) -> Mapping[CommandId, Reply]:
+        """Send commands, and return the replies that arrive in time.
+
+        Raises:
+            LogUnavailable: nothing was sent.
+            OutcomeUnknown: with `atomic`: the log has all of the commands or none.
+            ClientClosed: the client was closed before or during the call.
+            ValueError: another call with one of the command ids still waits for its reply.
+        """
+        link = self._link or await self._open()
+        what, command_ids, repeat = request.what, request.command_ids, request.repeat
+        if self._closed is not None:
+            raise ClientClosed(f"{self._closed}: {what} was not sent.")
+        for command_id in filter(self._calls.__contains__, command_ids):
+            raise ValueError(f"command_id {command_id!r} is in use by another call that is still waiting")
+        call = _Call(what, command_ids, request.timeout, in_order=request.in_order)
+        self._calls.update(dict.fromkeys(command_ids, call))
+        try:
+            if not self._is_reading.is_set():
+                self._is_wanted.set()
+                await wait_for_signal(self._is_reading, call.seconds_left)
+                if self._closed is not None:
+                    raise ClientClosed(f"{self._closed}: {what} was not sent.")
+            records = request.records(command_ids)
+            if request.atomic:
+                await call.send(dict(records), link.transactions, repeat=repeat, atomic=True)
+            else:
+                await call.send_in_chunks(records, link.sender, repeat=repeat)
+            while call.missing:
+                left = call.seconds_left
+                if await call.wait_for_progress(within=left / 2 if repeat else left):
+                    continue
+                if not repeat or not left:
+                    break
+                _logger.info("No reply to %s yet. Sending it once more.", what)
+                repeat = False
+                await call.send_in_chunks(list(request.records(call.missing)), link.sender, repeat=True)
+            return call.replies
+        finally:
+            for command_id in call.missing:
+                self._calls.pop(command_id, None)
+
+    async def send(self, request: Request) -> None:
+        """Return once the log has the commands. A retry may write them twice.
+
+        Raises:
+            LogUnavailable: nothing was sent.
+            OutcomeUnknown: the log may have the commands.
+            ClientClosed: the client was closed before or during the call.
+        """
+        link = self._link or await self._open()
+        records = [request.encode(command_id) for command_id in request.command_ids]
+        await link.sender.send(request.what, records, timeout=request.timeout)
+
+    async def close(self) -> None:
+        """Fail the pending calls, and close the log within a few seconds."""
+        async with self._opening:
+            self._fail_calls("The client was closed")
+            await self._stack.aclose()
+
+    async def _open(self) -> _Link:
+        async with self._opening:
+            if self._link is not None:
+                return self._link
+            if self._closed is not None:
+                raise ClientClosed("The client was closed. Nothing was sent.")
+            async with AsyncExitStack() as stack:
+                log = await stack.enter_async_context(self._open_log())
+                inbox = Inbox(log, self.topics, self.client_id)
+                stack.push_async_callback(inbox.close)
+                await inbox.start()
+                transactional_id = self.topics.client_transactional_id(self.client_id)
+                transactions = TransactionalAppender(
+                    lambda: log.writer(transactional_id, transaction_seconds=APPEND_TIMEOUT)
+                )
+                self._link = _Link(
+                    log, Sender(await log.producer()), Sender(transactions, close_timeout=APPEND_TIMEOUT)
+                )
+                reading = asyncio.create_task(self._read(inbox), name="tidelog client inbox")
+                reading.add_done_callback(self._reading_ended)
+                stack.push_async_callback(self._stop, self._link, reading)
+                self._stack = stack.pop_all()
+            return self._link
+
+    @staticmethod
+    async def _stop(link: _Link, reading: asyncio.Task[None]) -> None:
+        await asyncio.gather(link.sender.close(), link.transactions.close())
+        reading.cancel()
+        await asyncio.wait([reading], timeout=_CLOSE_TIMEOUT)
+
+    async def _read(self, inbox: Inbox) -> None:
+        while True:
+            await self._is_wanted.wait()
+            left = min((call.seconds_left for call in self._calls.values()), default=0.0)
+            await inbox.resume(timeout=min(left / 4, _RESUME_TIMEOUT))
+            self._is_reading.set()
+            idle_reads = 0
+            while self._calls or idle_reads < _IDLE_READS:
+                replies = await inbox.read(timeout=_READ_TIMEOUT)
+                idle_reads = 0 if replies else idle_reads + 1
+                for reply in replies:
+                    if isinstance(reply, Reply):
+                        self._take(reply)
+            self._is_wanted.clear()
+            self._is_reading.clear()
+            inbox.pause()
+
+    def _take(self, reply: Reply) -> None:
+        known = self.written.get(reply.partition, reply.sequence)
+        self.written[reply.partition] = max(known, reply.sequence)
+        # Without a call, the reply is late or a duplicate.
+        if reply.command_id is not None and (call := self._calls.pop(reply.command_id, None)) is not None:
+            call.resolve(reply.command_id, reply)
+
+    def _reading_ended(self, reading: asyncio.Task[None]) -> None:
+        """If replies can no longer be read, fail all calls now instead of letting them time out."""
+        if not reading.cancelled() and (error := reading.exception()) is not None:
+            _logger.error("The client can no longer read replies. Open a new client.", exc_info=error)
+            self._fail_calls(f"The client can no longer read replies ({error})")
+
+    def _fail_calls(self, reason: str) -> None:
+        self._closed = self._closed or reason
+        self._is_reading.set()  # for the calls that wait for the inbox
+        for call in set(self._calls.values()):
+            call.fail(self._closed)

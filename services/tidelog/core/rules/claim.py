@@ -1,0 +1,197 @@
+"""Grants jobs to claims, and parks claims that find none (contract section 3, Claim order and Parking)."""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heapreplace
+from typing import Final
+
+from msgspec import UNSET
+
+from tidelog.core.decision import Decision
+from tidelog.core.rules.deadlines import is_too_late
+from tidelog.core.rules.lease import renew
+from tidelog.core.state.entities import Job
+from tidelog.core.state.queue import ParkedClaim, Queue
+from tidelog_events.bounds import MAX_CLAIMED_JOBS
+from tidelog_events.commands import Claim
+from tidelog_events.instants import later
+from tidelog_events.jsontext import NULL
+from tidelog_events.replies import ClaimReply, Grant
+from tidelog_events.specs import copy_job_spec
+from tidelog_events.states import LEASED
+from tidelog_events.transitions import Leased
+from tidelog_events.wire import constructor
+
+_new_grant: Final = constructor(Grant)
+
+_MAX_STEP_BYTES: Final = 8 * 1024 * 1024
+"""A claim gets no more jobs once their steps are this large, so that its transaction stays short."""
+
+_MAX_OVERDUE: Final = 1_000
+"""How many jobs past their deadline a claim passes over for each job that it gets."""
+
+
+def claim(decision: Decision, command: Claim) -> None:
+    """Grant due jobs. If there are none, park the claim, or reply without jobs if it does not wait.
+
+    With `max_jobs=0`, which no client can send, a repeated claim still gets the jobs of the first one.
+    """
+    command = decision.state.policies.complete(command)
+    queue = decision.state.queue(command.queue)
+    replaced = queue.parked.get(command.worker_id)
+    if replaced is not None and command.command_id is not None and replaced.claim == command:
+        return  # a repeat of the parked claim, which gets the reply
+    granted = _granted_before(decision, queue, command)
+    if granted:
+        _reply(decision, queue, command, granted)
+        return
+    if replaced is not None:
+        decision.state.parking.unpark(queue, replaced)
+        _reply(decision, queue, replaced.claim, [])
+    if command.policies is None and command.policies_id is not None:
+        _reply(decision, queue, command, [], needs_policies=True)
+        return
+    grants = _grant(decision, queue, command)
+    if grants or not command.wait_seconds:
+        _reply(decision, queue, command, grants)
+    else:
+        decision.state.parking.park(queue, command, later(decision.now, command.wait_seconds), decision.now)
+
+
+def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
+    """The jobs that this claim was granted when it was first sent, if the worker still holds them.
+
+    Their leases are renewed to the length of new ones, since the worker counts from its last claim.
+    """
+    if command.command_id is None:
+        return []
+    granted = queue.granted.get((command.worker_id, command.command_id))
+    if granted is None:
+        return []
+    jobs = sorted((decision.state.jobs[job_id] for job_id in granted), key=lambda job: job.lease or 0)
+    expiry = later(decision.now, command.lease_seconds)
+    grants: list[Grant] = []
+    for job in jobs[: command.max_jobs or None]:
+        if job.lease_expiry is None or job.lease_expiry <= decision.now:
+            continue  # it has expired, but its timer has not fired yet
+        if job.lease_expiry < expiry:
+            renew(decision, job, command, expiry)
+        grants.append(_grant_of(job))
+    return grants
+
+
+def serve_parked(decision: Decision) -> None:
+    """Serve the parked claims of the woken queues, in the order of parking across these queues."""
+    state = decision.state
+    waiting = [(_first(queue).number, queue) for queue in decision.woken.values() if queue.parked]
+    heapify(waiting)
+    while waiting:
+        queue = waiting[0][1]
+        if not queue.has_due_work(decision.now):
+            state.parking.set_queue_timer(queue, decision.now)
+            heappop(waiting)
+            continue
+        parked = _first(queue)
+        state.parking.unpark(queue, parked)
+        _reply(decision, queue, parked.claim, _grant(decision, queue, parked.claim))
+        if queue.parked:
+            heapreplace(waiting, (_first(queue).number, queue))
+        else:
+            heappop(waiting)
+
+
+def wake_due_queues(decision: Decision) -> None:
+    """Wake the parked claims of queues in which a job has become due."""
+    for name in decision.state.parking.queue_timers.take_due(decision.now):
+        decision.wake_claims(name)
+
+
+def end_waits(decision: Decision) -> None:
+    """Reply to the parked claims whose wait is over, in the order of parking."""
+    state = decision.state
+    for _, name, worker_id in state.parking.wait_timers.take_due(decision.now):
+        queue = state.queue(name)
+        parked = queue.parked[worker_id]
+        state.parking.unpark(queue, parked)
+        _reply(decision, queue, parked.claim, [])
+
+
+def _first(queue: Queue) -> ParkedClaim:
+    return next(iter(queue.parked.values()))
+
+
+def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
+    """Lease due jobs in claim order: as many as the claim asks for, and as the queue has room for."""
+    expiry = later(decision.now, command.lease_seconds)
+    grants: list[Grant] = []
+    step_bytes = 0
+    for _ in range(min(command.max_jobs, MAX_CLAIMED_JOBS, queue.room_at(decision.now))):
+        job = queue.take_due(decision.now)
+        if job is not None and job.deadline is not None:
+            job = _first_in_time(decision, queue, job)
+        if job is None:
+            break
+        fields = decision.transition_fields(job)
+        # A parked claim is served in the decision of another command, which is not the cause of the lease.
+        fields["cause_command_id"] = command.command_id
+        event = Leased(
+            **fields,
+            actor=command.actor,
+            state=LEASED,
+            attempt=job.attempt + 1,
+            worker_id=command.worker_id,
+            lease_expiry=expiry,
+            reply_to=command.reply_to,
+        )
+        if command.policies and job.wire_name in command.policies and not job.has_own_retry:
+            event.retry = command.policies[job.wire_name]
+        decision.emit(event)
+        grants.append(_grant_of(job))
+        if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
+            break
+    return grants
+
+
+def _first_in_time(decision: Decision, queue: Queue, job: Job) -> Job | None:
+    """This job, or the next one in claim order whose deadline has not passed. Timers cancel the others."""
+    for _ in range(_MAX_OVERDUE):
+        if not is_too_late(job, decision.now):
+            return job
+        following = queue.take_due(decision.now)
+        if following is None:
+            return None
+        job = following
+    return None if is_too_late(job, decision.now) else job
+
+
+def _grant_of(job: Job) -> Grant:
+    if job.lease is None or job.lease_expiry is None:
+        raise ValueError(f"{job.job_id} was granted, but has no lease")
+    grant = _new_grant(
+        job_id=job.job_id,
+        queue=job.queue,
+        wire_name=job.wire_name,
+        attempt=job.attempt,
+        lease=job.lease,
+        lease_expiry=job.lease_expiry,
+        cancel_requested=job.cancel_requested,
+        due_time=job.due_time,
+        returned=job.returned or UNSET,
+        expired=job.expired or UNSET,
+        signal=job.signal,
+        batch=job.batch,
+        member_of=job.member_of,
+    )
+    copy_job_spec(job, grant)
+    if (journal := job.journal) is not None:
+        grant.waits, grant.steps = journal.waits or UNSET, journal.values() or UNSET
+        grant.cursor = UNSET if journal.cursor == NULL else journal.cursor
+    return grant
+
+
+def _reply(
+    decision: Decision, queue: Queue, command: Claim, grants: list[Grant], *, needs_policies: bool = False
+) -> None:
+    next_due, is_due = queue.next_due(decision.now)
+    fields = {"next_due": next_due, "more_due": is_due or None, "needs_policies": needs_policies or None}
+    decision.reply_in_parts(command, ClaimReply, "jobs", grants, **fields)

@@ -1,0 +1,263 @@
+"""What operators do to jobs and queues (contract section 3, Cancel, Requeue, Pause, Reschedule and Purge)."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Final
+
+from tidelog.core.decision import Decision, Rules
+from tidelog.core.rules.deadlines import is_too_late
+from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.rules.enqueue import revive_job
+from tidelog.core.rules.order import has_line, leave_line
+from tidelog.core.rules.steps import end_of_sleep
+from tidelog.core.state.entities import Job
+from tidelog.core.state.gates import SIGNAL
+from tidelog_events.causes import CancelCause
+from tidelog_events.commands import (
+    Cancel,
+    GuardedCommand,
+    PauseJob,
+    Purge,
+    Requeue,
+    Reschedule,
+    ResumeJob,
+    Revive,
+    SetConcurrencyLimit,
+    SetFairness,
+    SetKeyLimit,
+    SetKeyRateLimit,
+    SetRateLimit,
+    Skip,
+)
+from tidelog_events.identity import NO_SEQUENCE
+from tidelog_events.replies import CancelRequestedPush, Result
+from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
+from tidelog_events.transitions import (
+    CancelRequested,
+    ConcurrencyLimitSet,
+    FairnessSet,
+    JobPaused,
+    JobResumed,
+    KeyLimitSet,
+    KeyRateLimitSet,
+    PurgeRequested,
+    RateLimitSet,
+    Requeued,
+    Rescheduled,
+)
+
+
+def _find(
+    decision: Decision, command: GuardedCommand, states: Set[JobState], otherwise: Result
+) -> Job | None:
+    """The job of a command, if it is in one of these states.
+
+    Returns None if it is not, and has then replied `otherwise` or `Changed`. Also returns None if the job's
+    enqueue is pending, because the command is then decided later.
+    """
+    if decision.state.hold(command.job_id, command):
+        return None
+    job = decision.state.jobs.load(command.job_id)
+    # The entries of 0.1.0 have no version, although a later projector may have given the job's row one.
+    accepted = (command.if_version, NO_SEQUENCE)
+    if command.if_version is not None and (job is None or job.version not in accepted):
+        decision.reply(command, Result.CHANGED)
+    elif job is None or job.state not in states:
+        decision.reply(command, otherwise)
+    else:
+        return job
+    return None
+
+
+def cancel(decision: Decision, command: Cancel) -> None:
+    """Cancel a job. If it is running, ask its worker to cancel it."""
+    job = _find(decision, command, LIVE_STATES, Result.NOT_CANCELLABLE)
+    if job is None:
+        return
+    if job.state is JobState.LEASED:
+        _request_cancellation(decision, command, job)
+    else:
+        decision.cancel(job, CancelCause.given(command.actor), actor=command.actor)
+        resolve_dependents(decision, job)
+        decision.reply(command, Result.CANCELLED_IMMEDIATELY)
+
+
+def _request_cancellation(decision: Decision, command: Cancel, job: Job) -> None:
+    decision.emit(CancelRequested(**decision.fact_fields(job, command.actor)))
+    decision.reply(command, Result.CANCELLATION_REQUESTED)
+    if job.lease_owner is None or job.lease is None:
+        raise ValueError(f"{job.job_id} is leased, but has no lease")
+    decision.send(
+        job.lease_reply_to,
+        CancelRequestedPush(
+            worker_id=job.lease_owner,
+            job_id=job.job_id,
+            attempt=job.attempt,
+            lease=job.lease,
+            partition=decision.state.partition,
+            sequence=decision.state.last_sequence,
+        ),
+    )
+
+
+def requeue(decision: Decision, command: Requeue) -> None:
+    """Schedule a dead-lettered or quarantined job again."""
+    job = _find(decision, command, REQUEUEABLE_STATES, Result.NOT_REQUEUEABLE)
+    if job is None:
+        return
+    kept_steps = 0 if command.fresh else None
+    if command.from_step is not None and job.journal is not None:
+        kept_steps = job.journal.position_of(command.from_step)
+    is_key_taken = job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key)
+    if is_key_taken or (command.from_step is not None and kept_steps is None):
+        decision.reply(command, Result.NOT_REQUEUEABLE)
+        return
+    position, is_waiting = job.order_position, SIGNAL.is_closed(job)
+    if job.order_key is not None and position is None:  # it was skipped, and goes to the end
+        position, is_waiting = decision.state.sequence, has_line(decision.state, job.queue, job.order_key)
+    decision.emit(
+        Requeued(
+            **decision.transition_fields(job),
+            actor=command.actor,
+            state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
+            order_position=position,
+            attempt=0,
+            due_time=max(decision.now, end_of_sleep(job, kept_steps) or decision.now),
+            kept_steps=kept_steps,
+        )
+    )
+    decision.wake_claims(job.queue)
+    decision.reply(command, Result.REQUEUED)
+
+
+def revive(decision: Decision, command: Revive) -> None:
+    """Revive a job that was cancelled because a parent or a member did not succeed."""
+    job = _find(decision, command, {JobState.CANCELLED}, Result.NOT_REVIVABLE)
+    if job is None:
+        return
+    if job.is_revivable:
+        revive_job(decision, command, job)
+    else:
+        decision.reply(command, Result.NOT_REVIVABLE)
+
+
+def pause_job(decision: Decision, command: PauseJob) -> None:
+    """Do not grant a job until it is resumed. Its parents, members and signal still take effect."""
+    job = _find(decision, command, WAITING_STATES, Result.NOT_PAUSABLE)
+    if job is not None:
+        decision.emit(JobPaused(**decision.fact_fields(job, command.actor)))
+        decision.reply(command, Result.PAUSED)
+
+
+def resume_job(decision: Decision, command: ResumeJob) -> None:
+    """End the pause of a job."""
+    job = _find(decision, command, LIVE_STATES | TERMINAL_STATES, Result.NOT_PAUSED)
+    if job is None:
+        return
+    if not job.paused:
+        decision.reply(command, Result.NOT_PAUSED)
+        return
+    decision.emit(JobResumed(**decision.fact_fields(job, command.actor)))
+    decision.wake_claims(job.queue)
+    decision.reply(command, Result.RESUMED)
+
+
+def reschedule(decision: Decision, command: Reschedule) -> None:
+    """Change when a job is due that has not started."""
+    job = _find(decision, command, WAITING_STATES, Result.NOT_RESCHEDULABLE)
+    if job is None:
+        return
+    due_time = decision.now if command.due_time is None else command.due_time
+    if is_too_late(job, due_time):
+        decision.reply(command, Result.NOT_RESCHEDULABLE)
+        return
+    decision.emit(Rescheduled(**decision.fact_fields(job, command.actor), due_time=due_time))
+    decision.wake_claims(job.queue)
+    decision.reply(command, Result.RESCHEDULED)
+
+
+def skip(decision: Decision, command: Skip) -> None:
+    """Let the later jobs of an order key run, although this one has failed."""
+    job = _find(decision, command, REQUEUEABLE_STATES, Result.NOT_SKIPPABLE)
+    if job is None:
+        return
+    if job.stops_order:
+        leave_line(decision, job, command.actor)
+        decision.reply(command, Result.SKIPPED)
+    else:
+        decision.reply(command, Result.NOT_SKIPPABLE)
+
+
+def purge(decision: Decision, command: Purge) -> None:
+    """End the retention time of a job. If another job needs it, it is purged later."""
+    job = _find(decision, command, TERMINAL_STATES, Result.NOT_PURGEABLE)
+    if job is None:
+        return
+    if job.stops_order:
+        leave_line(decision, job, command.actor)
+    decision.emit(PurgeRequested(**decision.fact_fields(job, command.actor)))
+    if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:
+        decision.purge(job)
+    decision.reply(command, Result.PURGED)
+
+
+def set_concurrency_limit(decision: Decision, command: SetConcurrencyLimit) -> None:
+    """Limit how many jobs of a queue run at once. Lowering the limit does not stop running jobs."""
+    decision.emit(
+        ConcurrencyLimitSet(
+            **decision.event_fields(), actor=command.actor, queue=command.queue, limit=command.limit
+        )
+    )
+    decision.wake_claims(command.queue)
+    decision.reply(command, Result.OK)
+
+
+def set_key_limit(decision: Decision, command: SetKeyLimit) -> None:
+    """Limit how many jobs with the same concurrency key run at once."""
+    fields = decision.event_fields()
+    decision.emit(KeyLimitSet(**fields, actor=command.actor, queue=command.queue, limit=command.limit))
+    decision.wake_claims(command.queue)
+    decision.reply(command, Result.OK)
+
+
+def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
+    """Limit how many jobs of a queue, or of each of its concurrency keys, start in a window of time."""
+    limit = command.limit
+    cls = KeyRateLimitSet if isinstance(command, SetKeyRateLimit) else RateLimitSet
+    decision.emit(
+        cls(
+            **decision.event_fields(),
+            actor=command.actor,
+            queue=command.queue,
+            limit=limit,
+            window_seconds=None if limit is None else command.window_seconds,
+            burst=None if limit is None else command.burst or limit,
+        )
+    )
+    decision.wake_claims(command.queue)
+    decision.reply(command, Result.OK)
+
+
+def set_fairness(decision: Decision, command: SetFairness) -> None:
+    """Let the concurrency keys of a queue take turns, or not."""
+    fields = decision.event_fields()
+    decision.emit(FairnessSet(**fields, actor=command.actor, queue=command.queue, fair=command.fair))
+    decision.reply(command, Result.OK)
+
+
+RULES: Final[Rules] = {
+    Cancel: cancel,
+    Requeue: requeue,
+    Revive: revive,
+    PauseJob: pause_job,
+    ResumeJob: resume_job,
+    Reschedule: reschedule,
+    Purge: purge,
+    Skip: skip,
+    SetConcurrencyLimit: set_concurrency_limit,
+    SetKeyLimit: set_key_limit,
+    SetRateLimit: set_rate_limit,
+    SetKeyRateLimit: set_rate_limit,
+    SetFairness: set_fairness,
+}

@@ -1,0 +1,47 @@
+"""Deadlines: no attempt of a job starts at or after its deadline (contract section 3, Deadlines).
+
+Each Scheduled or AwaitingParent job with a deadline has a timer. An engine fires only so many timers at once,
+so claims also pass over jobs that are overdue.
+"""
+
+from __future__ import annotations
+
+from tidelog.core.decision import Decision
+from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.state.entities import Job
+from tidelog_events.causes import DEADLINE_PASSED, UNFINISHED_AT_DEADLINE
+from tidelog_events.instants import Instant
+from tidelog_events.states import WAITING_STATES
+from tidelog_events.transitions import JobSkipped
+
+
+def is_too_late(job: Job, start: Instant) -> bool:
+    """Whether the deadline of a job forbids an attempt that starts then."""
+    return job.deadline is not None and job.deadline <= start
+
+
+def drop_if_overdue(decision: Decision, job: Job) -> None:
+    """End a job that waits, if its deadline has passed. The caller resolves its dependents."""
+    if job.state in WAITING_STATES and is_too_late(job, decision.now):
+        if job.is_half_done:
+            decision.dead_letter(job, UNFINISHED_AT_DEADLINE)
+        else:
+            decision.cancel(job, DEADLINE_PASSED)
+
+
+def skip_late_job(decision: Decision, job: Job) -> None:
+    """Take a job out of its line that was dead-lettered only because it had no time for a retry.
+
+    It would have left the line if it had never started. The caller resolves its dependents.
+    """
+    if job.stops_order and not job.is_half_done:
+        decision.emit(JobSkipped(**decision.fact_fields(job), automatic=True))
+
+
+def drop_overdue_jobs(decision: Decision, limit: int) -> None:
+    """End the jobs whose deadline has passed, each with its cascade."""
+    for _, job_id in decision.state.deadline_timers.take_due(decision.now, limit):
+        job = decision.state.jobs[job_id]
+        if job.state in WAITING_STATES:  # the cascade of an earlier one may have cancelled it
+            drop_if_overdue(decision, job)
+            resolve_dependents(decision, job)

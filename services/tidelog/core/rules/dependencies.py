@@ -1,0 +1,245 @@
+"""What the end of a job does to its batch and dependents (contract section 3, Batches and Dependencies).
+
+Dependents in the same partition are resolved in the decision that ends the parent. For those in other
+partitions, the two partitions exchange messages (docs/architecture.md, section 4).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from operator import attrgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from tidelog.core.decision import Decision
+from tidelog.core.messages import (
+    DependencyMessage,
+    DependentEnded,
+    DependentRequeued,
+    LinkParent,
+    ParentEnded,
+    ParentLinked,
+)
+from tidelog.core.rules.order import release_next
+from tidelog.core.state.entities import Job, PendingEnqueue, RemoteDependent
+from tidelog.core.state.gates import MEMBERS, PARENTS, fails, failure_cause, opens, waits
+from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.identity import JobId
+from tidelog_events.instants import SECOND, Micros, later
+from tidelog_events.specs import BatchCounts
+from tidelog_events.states import DependencyMode, JobState
+from tidelog_events.transitions import (
+    MemberEnded,
+    ParentResolved,
+)
+from tidelog_events.wire import derive
+
+_PENDING_TIMEOUT: Final = Micros(30 * SECOND)
+"""How long dependents wait for a pending enqueue. Otherwise two that name each other as parents would wait
+forever."""
+_COUNTS: Final = {
+    JobState.SUCCEEDED: "succeeded",
+    JobState.CANCELLED: "cancelled",
+    JobState.DEAD_LETTERED: "failed",
+    JobState.QUARANTINED: "failed",
+}
+"""The field of `BatchCounts` that counts members in each state."""
+
+
+def resolve_dependents(decision: Decision, ended: Job) -> None:
+    """Resolve the jobs that wait for a job that has just ended, and the whole cascade.
+
+    The next job of its order key comes first. Then breadth first: the batch of a job, then its dependents in
+    the order in which they were enqueued. Not recursive: a chain may have 10,000 jobs.
+    """
+    if ended.order_key is not None:  # no job of the cascade has one
+        release_next(decision, ended)
+    state = decision.state
+    is_parent = ended.job_id in state.waiting_by_parent or ended.job_id in state.remote_by_parent
+    if not is_parent and ended.member_of is None:
+        return
+    parents = deque([ended])
+    while parents:
+        parent = parents.popleft()
+        if parent.member_of is not None:
+            batch = _count_member(decision, parent)
+            if batch is not None and batch.state.is_terminal:
+                parents.append(batch)
+        _notify_remote_dependents(decision, parent)
+        children = state.waiting_by_parent.pop(parent.job_id, None)
+        if children is None:
+            continue
+        # A revived job is at the end of `children`, wherever it was before.
+        for child in sorted(map(state.jobs.__getitem__, children), key=attrgetter("enqueue_sequence")):
+            _resolve(decision, child, parent.job_id, parent.state)
+            if child.state.is_terminal:
+                parents.append(child)
+
+
+def resolve_remote_parent(decision: Decision, child: Job, parent_id: JobId, parent_state: JobState) -> None:
+    """Resolve a job whose parent in another partition has ended, and the cascade."""
+    _resolve(decision, child, parent_id, parent_state)
+    if child.state.is_terminal:
+        resolve_dependents(decision, child)
+
+
+def _resolve(decision: Decision, child: Job, parent_id: JobId, parent_state: JobState) -> None:
+    remaining = 0 if opens(parent_state, child.mode) else child.parents_remaining - 1
+    cause = None
+    if fails(parent_state, child.mode):
+        cause = failure_cause(parent_state)
+    elif remaining == 0 and child.mode is DependencyMode.ON_FAILURE and not opens(parent_state, child.mode):
+        cause = CancelCause(CancelKind.NO_PARENT_FAILED)
+    if cause is not None:
+        decision.cancel(child, cause)
+        return
+    if remaining or waits(child, besides=PARENTS):
+        decision.emit(
+            ParentResolved(
+                **decision.fact_fields(child),
+                parent_id=parent_id,
+                parent_state=parent_state,
+                parents_remaining=remaining,
+            )
+        )
+    else:
+        decision.release(child)
+
+
+def _count_member(decision: Decision, member: Job) -> Job | None:
+    """Count an ended member, unless its batch has ended already. Returns the batch if it was counted."""
+    batch = decision.state.jobs.batch_of(member)
+    if batch is None or batch.state is not JobState.AWAITING_PARENT or member.last_end >= batch.revived_at:
+        return None
+    if batch.batch is None:
+        raise ValueError(f"{batch.job_id} has members, but is no batch")
+    count = _COUNTS[member.state]
+    counts = replace(batch.batch, members=batch.joined, **{count: getattr(batch.batch, count) + 1})
+    fields = decision.fact_fields(batch)
+    decision.emit(MemberEnded(**fields, member_id=member.job_id, member_state=member.state, batch=counts))
+    resolve_batch(decision, batch, counts)
+    return batch
+
+
+def resolve_batch(decision: Decision, batch: Job, counts: BatchCounts) -> None:
+    """Schedule or cancel a batch if it is closed and all members have ended.
+
+    The caller resolves its dependents if it was cancelled.
+    """
+    if MEMBERS.is_closed(batch):
+        return
+    if batch.mode is DependencyMode.ON_SUCCESS and batch.member_failure is not None:
+        decision.cancel(batch, CancelCause(CancelKind.MEMBER_FAILURE, batch.member_failure))
+    elif batch.mode is DependencyMode.ON_FAILURE and not counts.failed:
+        decision.cancel(batch, CancelCause(CancelKind.NO_MEMBER_FAILED))
+    else:
+        decision.release(batch)
+
+
+# Dependents in other partitions
+
+
+def link_parent(decision: Decision, message: LinkParent, until: int | None) -> None:
+    """Remember a dependent, and reply with the state of its parent.
+
+    The reply waits if the parent is a pending enqueue, or may be created by a command before `until`.
+    """
+    state = decision.state
+    dependent = state.remote_dependents[message.key] = RemoteDependent(link=message)
+    state.remote_dependents.changed[message.key] = None
+    parent = state.jobs.load(message.parent_id)
+    pending = state.pending.get(message.parent_id)
+    if parent is None and pending is None and until is not None:
+        dependent.until = until
+        state.deferred[message.key] = dependent
+        return
+    state.remote_by_parent.setdefault(message.parent_id, {})[message.key] = dependent
+    if parent is None and pending is not None:
+        set_deadline(decision, pending)
+    else:
+        reply_to_link(decision, dependent, parent)
+
+
+def reply_to_deferred_links(decision: Decision, decided: int) -> None:
+    """Reply to the links that waited for commands before the offset `decided`."""
+    state = decision.state
+    due = [key for key, dependent in state.deferred.items() if (dependent.until or 0) <= decided]
+    for key in due:
+        link = state.deferred.pop(key).link
+        decision.cause = link.cause_command_id
+        link_parent(decision, link, None)
+
+
+def reply_to_link(decision: Decision, dependent: RemoteDependent, parent: Job | None) -> None:
+    """Send a parent's state to the partition of the child. The parent is kept until the child has ended."""
+    link = dependent.link
+    decision.state.remote_dependents.changed[link.key] = None
+    if parent is None:
+        _forget(decision, link)
+    else:
+        dependent.parent_sequence = parent.enqueue_sequence
+        dependent.is_waiting = not parent.state.is_terminal
+    decision.messages.append(
+        derive(
+            ParentLinked,
+            link,
+            state=None if parent is None else parent.state,
+            parent_sequence=None if parent is None else parent.enqueue_sequence,
+        )
+    )
+
+
+def set_deadline(decision: Decision, pending: PendingEnqueue) -> None:
+    """Limit how long dependents wait for a pending enqueue, from the first one on."""
+    if pending.deadline is None:
+        pending.deadline = later(decision.now, _PENDING_TIMEOUT)
+        decision.state.deadlines[pending.job_id] = pending.deadline
+    decision.state.pending.changed[pending.job_id] = None
+
+
+def _notify_remote_dependents(decision: Decision, ended: Job) -> None:
+    for key, dependent in decision.state.remote_by_parent.get(ended.job_id, {}).items():
+        if dependent.is_waiting:
+            dependent.is_waiting = False
+            decision.state.remote_dependents.changed[key] = None
+            decision.messages.append(
+                derive(ParentEnded, dependent.link, cause_command_id=decision.cause, state=ended.state)
+            )
+
+
+def dependent_ended(decision: Decision, message: DependentEnded) -> None:
+    """Forget a dependent in another partition that has ended, or was never created."""
+    state = decision.state
+    if message.key not in state.remote_dependents:
+        return
+    _forget(decision, message)
+    state.remote_dependents.changed[message.key] = None
+    parent = state.jobs.load(message.parent_id)
+    if parent is not None:
+        state.retained.purge_if_due(parent, state.now)
+
+
+def dependent_requeued(decision: Decision, message: DependentRequeued) -> None:
+    """Keep the parent of a job in another partition that was requeued, if the parent still exists."""
+    parent = decision.state.jobs.find(message.parent_id, message.parent_sequence)
+    if parent is not None:
+        keep_parent(decision, derive(LinkParent, message), parent)
+
+
+def keep_parent(decision: Decision, link: LinkParent, parent: Job) -> None:
+    """Keep a job until a dependent in another partition has ended, although that waits for it no longer."""
+    state = decision.state
+    dependent = RemoteDependent(link=link, parent_sequence=parent.enqueue_sequence)
+    state.remote_dependents[link.key] = dependent
+    state.remote_by_parent.setdefault(parent.job_id, {})[link.key] = dependent
+    state.remote_dependents.changed[link.key] = None
+
+
+def _forget(decision: Decision, message: DependencyMessage) -> None:
+    state = decision.state
+    del state.remote_dependents[message.key]
+    state.deferred.pop(message.key, None)
+    dependents = state.remote_by_parent.get(message.parent_id)
+    if dependents is not None and dependents.pop(message.key, None) is not None and not dependents:
+        del state.remote_by_parent[message.parent_id]

@@ -1,0 +1,434 @@
+"""Creates jobs, and revives them (contract section 3, Bounds, Creation and Revive).
+
+If parents are in other partitions, the command is pending until these have replied. Until then later commands
+about the job are held. A job that is enqueued does not exist yet, and jobs that name it as a parent wait.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple, TypeAlias
+
+from tidelog.core.decision import Decision
+from tidelog.core.messages import DependentEnded, LinkParent, ParentEnded, ParentLinked
+from tidelog.core.rules.batches import counts_after_revival, may_join
+from tidelog.core.rules.dependencies import (
+    reply_to_link,
+    resolve_dependents,
+    resolve_remote_parent,
+    set_deadline,
+)
+from tidelog.core.rules.order import has_line
+from tidelog.core.rules.unique import replace_waiting
+from tidelog.core.state.entities import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
+from tidelog.core.state.gates import GATES, PARENTS, SIGNAL, ParentStates
+from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
+from tidelog_events.causes import DEADLINE_PASSED, CancelCause
+from tidelog_events.commands import Enqueue, Revive
+from tidelog_events.identity import JobId, WorkerId, derived_key
+from tidelog_events.instants import later
+from tidelog_events.replies import EnqueueReply, Result
+from tidelog_events.retry import stored_retry
+from tidelog_events.specs import SignalSpec, copy_job_spec
+from tidelog_events.states import SCHEDULED, JobState, OnConflict
+from tidelog_events.transitions import Enqueued, Revived
+from tidelog_events.wire import constructor, derive
+
+Parents: TypeAlias = Mapping[JobId, ParentState | None]
+"""The parents of a new job, in the order of its command. None if the state of a parent is not known yet."""
+
+_new_enqueued: Final = constructor(Enqueued)
+
+
+class EnqueueRefusal(NamedTuple):
+    """Why a job was not created. `job_id` is the one that has its unique key."""
+
+    result: Result
+    message: str
+    job_id: JobId | None = None
+
+
+def enqueue(decision: Decision, command: Enqueue) -> None:
+    """Create a job, reject it, or wait for the partitions of its parents."""
+    state = decision.state
+    exceeded = exceeded_limit(command)
+    if exceeded is not None:
+        decision.reply(command, exceeded.result, EnqueueReply, message=exceeded.message)
+        return
+    job_id = command.job_id
+    if job_id is None:
+        key = derived_key(decision.now, state.partition, *decision.position)
+        job_id = JobId(f"{command.target_queue}/{key}")
+    if job_id in state.pending:
+        if not state.hold(job_id, command):
+            decision.reply(command, Result.DUPLICATE, EnqueueReply, job_id=job_id)
+        return
+    existing = state.jobs.load(job_id)
+    if existing is not None:
+        is_repeat = command.command_id is not None and command.command_id == existing.enqueue_command_id
+        if is_repeat:
+            decision.reply(command, Result.OK, EnqueueReply, job_id=job_id)
+        else:
+            decision.reply(command, Result.DUPLICATE, EnqueueReply, job_id=job_id, state=existing.state)
+        return
+    if state.was_purged(job_id):
+        decision.reply(command, Result.DUPLICATE, EnqueueReply, job_id=job_id, purged=True)
+        return
+    if not command.parents:
+        _create_or_reject(decision, command, job_id, {})
+        return
+    parents = _find_parents(decision, command.parents)
+    if UNKNOWN_PARENT in parents.values():
+        _reject_unknown_parent(decision, command, parents)
+    elif None in parents.values():
+        _wait_for_parents(decision, command, job_id, parents)
+    else:
+        _create_or_reject(decision, command, job_id, _states(parents))
+
+
+def _create_or_reject(decision: Decision, command: Enqueue, job_id: JobId, parents: ParentStates) -> bool:
+    """Create a job whose parents are known, and reply. Returns False if it was rejected."""
+    refusal = create_job(decision, command, job_id, parents)
+    if refusal is None:
+        decision.reply(command, Result.OK, EnqueueReply, job_id=job_id)
+        return True
+    decision.reply(command, refusal.result, EnqueueReply, job_id=refusal.job_id, message=refusal.message)
+    return False
+
+
+def create_job(
+    decision: Decision,
+    command: Enqueue,
+    job_id: JobId,
+    parents: ParentStates,
+    *,
+    reporter: Job | None = None,
+    worker_id: WorkerId | None = None,
+) -> EnqueueRefusal | None:
+    """Create a job whose parents are known. Returns why, if it cannot be created.
+
+    Args:
+        decision: the current one.
+        command: describes the job.
+        job_id: its id, which is free.
+        parents: the state of each parent.
+        reporter: for a follow-up, the running job that it follows, if that is in this partition.
+        worker_id: for a follow-up, who reported the success.
+    """
+    if command.member_of is not None and not may_join(decision, command.member_of, reporter):
+        return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
+    has_gates = bool(parents) or command.signal is not None or command.batch
+    cause = _failure(command, parents) if has_gates else None
+    due_time = decision.now if command.due_time is None else command.due_time
+    deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
+    if deadline is not None and deadline <= decision.now and cause is None:
+        cause = DEADLINE_PASSED
+    if command.unique_key is not None and cause is None:
+        holders = decision.state.queue(command.target_queue).holders(command.unique_key)
+        holders = [holder for holder in holders if holder is not reporter]
+        if holders and command.on_conflict is OnConflict.REJECT:
+            message = f"{holders[0].job_id} has the unique key {command.unique_key!r}"
+            return EnqueueRefusal(Result.CONFLICT, message, holders[0].job_id)
+        replace_waiting(decision, holders, job_id)
+        jobs = decision.state.jobs  # a parent may have been cancelled
+        parents = {id_: jobs[id_].state if id_ in jobs else state for id_, state in parents.items()}
+        cause = _failure(command, parents)
+    is_waiting = has_gates and any(gate.closes(command, parents) for gate in GATES)
+    if command.order_key is not None:
+        is_waiting = has_line(decision.state, command.target_queue, command.order_key)
+    state = JobState.AWAITING_PARENT if is_waiting else SCHEDULED
+    if cause is not None:
+        state, is_waiting = JobState.CANCELLED, False
+    queue = command.target_queue
+    event = _new_enqueued(
+        at=decision.now,
+        partition=decision.state.partition,
+        sequence=decision.state.sequence,
+        cause_command_id=decision.cause,
+        job_id=job_id,
+        queue=queue,
+        wire_name=command.wire_name,
+        state=state,
+        attempt=0,
+        ordinal=0,
+        due_time=due_time,
+        parents_remaining=sum(not parent.is_terminal for parent in parents.values())
+        if is_waiting and PARENTS.closes(command, parents)
+        else 0,
+        terminal_at=None if cause is None else decision.now,
+        terminal_cause=None if cause is None else cause.text,
+    )  # a call with more than 15 keywords builds a dict
+    event.actor, event.worker_id = command.actor, worker_id
+    event.parents, event.mode = command.parents, command.mode
+    event.batch, event.member_of = command.batch, command.member_of
+    copy_job_spec(command, event)
+    event.deadline = deadline
+    event.retry, event.pinned_retry = stored_retry(command.retry)
+    if command.signal is not None:
+        event.signal = SignalSpec(
+            key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds
+        )
+    decision.emit(event)
+    if state is SCHEDULED:
+        decision.wake_claims(queue)
+    elif cause is not None and command.member_of is not None:
+        resolve_dependents(decision, decision.state.jobs[job_id])
+    return None
+
+
+def _failure(command: Enqueue, parents: ParentStates) -> CancelCause | None:
+    """The terminal cause of a job that can never run; None for all others."""
+    for gate in GATES:
+        cause = gate.failure(command, parents)
+        if cause is not None:
+            return cause
+    return None
+
+
+def exceeded_limit(command: Enqueue) -> EnqueueRefusal | None:
+    """The first limit that a job exceeds."""
+    size = len(command.payload)
+    if size > MAX_PAYLOAD_BYTES:
+        return EnqueueRefusal(
+            Result.PAYLOAD_TOO_LARGE,
+            f"the payload has {size} bytes of compact JSON; at most {MAX_PAYLOAD_BYTES} are allowed",
+        )
+    length = len(command.wire_name)
+    if length > MAX_WIRE_NAME_CHARS:
+        return EnqueueRefusal(
+            Result.WIRE_NAME_TOO_LONG,
+            f"the wire name has {length} characters; at most {MAX_WIRE_NAME_CHARS} are allowed",
+        )
+    if len(command.parents) > MAX_PARENTS:
+        return EnqueueRefusal(
+            Result.TOO_MANY_PARENTS,
+            f"the job has {len(command.parents)} distinct parents; at most {MAX_PARENTS} are allowed",
+        )
+    return None
+
+
+def _find_parents(decision: Decision, parent_ids: Iterable[JobId]) -> dict[JobId, ParentState | None]:
+    state = decision.state
+    parents: dict[JobId, ParentState | None] = {}
+    for parent_id in parent_ids:
+        parent = state.jobs.load(parent_id)
+        if parent is not None:
+            parents[parent_id] = ParentState(state=parent.state, sequence=parent.enqueue_sequence)
+        elif parent_id in state.pending or not state.owns(parent_id):
+            parents[parent_id] = None
+        else:
+            parents[parent_id] = UNKNOWN_PARENT
+    return parents
+
+
+def _states(parents: Parents) -> dict[JobId, JobState]:
+    return {
+        parent_id: parent.state
+        for parent_id, parent in parents.items()
+        if parent is not None and parent.state is not None
+    }
+
+
+def _reject_unknown_parent(decision: Decision, command: Enqueue, parents: Parents) -> None:
+    unknown = next(parent_id for parent_id, parent in parents.items() if parent == UNKNOWN_PARENT)
+    decision.reply(
+        command, Result.UNKNOWN_PARENT, EnqueueReply, message=f"the parent {unknown} does not exist"
+    )
+
+
+def revive_job(decision: Decision, command: Revive, job: Job) -> None:
+    """Look up the parents of a cancelled job as at its creation, and make it wait for them again."""
+    parents = _find_parents(decision, job.parents)
+    if None in parents.values() and UNKNOWN_PARENT not in parents.values():
+        _wait_for_parents(decision, command, job.job_id, parents)
+    else:
+        _revive(decision, command, job, parents)
+
+
+def _revive(decision: Decision, command: Revive, job: Job, parents: Parents) -> bool:
+    """Revive a job whose parents are known. Returns False if that is not possible."""
+    states = _states(parents)
+    counts = counts_after_revival(decision.state, job)
+    is_taken = job.unique_key is not None and bool(decision.state.queue(job.queue).holders(job.unique_key))
+    lacks_member = job.batch is not None and counts is None
+    if len(states) < len(parents) or PARENTS.failure(job, states) is not None or is_taken or lacks_member:
+        decision.reply(command, Result.NOT_REVIVABLE)
+        return False
+    needs_parents = PARENTS.closes(job, states)
+    needs_members = counts is not None and counts.ended < counts.members
+    is_waiting = needs_parents or needs_members or SIGNAL.is_closed(job)
+    decision.emit(
+        Revived(
+            **decision.transition_fields(job),
+            actor=command.actor,
+            state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
+            attempt=0,
+            due_time=job.due_time,
+            parents_remaining=sum(not state.is_terminal for state in states.values()) if needs_parents else 0,
+            batch=counts,
+        )
+    )
+    decision.wake_claims(job.queue)
+    decision.reply(command, Result.REVIVED)
+    return True
+
+
+# Pending enqueues and revives
+
+
+def _wait_for_parents(
+    decision: Decision, command: Enqueue | Revive, job_id: JobId, parents: dict[JobId, ParentState | None]
+) -> None:
+    """Make the command pending, and ask other partitions about their parents."""
+    state = decision.state
+    number = state.next_pending_number
+    state.next_pending_number += 1
+    pending = PendingEnqueue(job_id=job_id, number=number, command=command, parents=parents)
+    state.pending[job_id] = pending
+    state.pending.changed[job_id] = None
+    if isinstance(command, Revive):
+        _hold(decision, pending, job_id)
+    for parent_id in parents:
+        if parent_id in state.jobs:
+            _hold(decision, pending, parent_id)
+        elif parent_id in state.pending:
+            set_deadline(decision, state.pending[parent_id])
+            state.pending_by_parent.setdefault(parent_id, {})[job_id] = None
+        else:
+            fields = decision.dependency_fields(job_id, pending.number, parent_id)
+            decision.messages.append(LinkParent(**fields))
+
+
+def _hold(decision: Decision, pending: PendingEnqueue, job_id: JobId) -> None:
+    """Keep a parent in this partition, or the job to be revived, while the command is pending."""
+    pending.kept_jobs.append(job_id)
+    decision.state.retained.add_reference(job_id)
+
+
+def parent_linked(decision: Decision, message: ParentLinked) -> None:
+    """Handle the reply from the partition of a parent.
+
+    After a restore, children ask again. A parent that was lost then counts as cancelled.
+    """
+    parent = ParentState(state=message.state, sequence=message.parent_sequence)
+    pending = decision.state.pending.get(message.child_id)
+    if pending is not None and pending.number == message.pending_number:
+        known = pending.parents.get(message.parent_id, UNKNOWN_PARENT)
+        if known is None:
+            _parent_found(decision, pending, message.parent_id, parent)
+        if known is None or not known.is_open:
+            return
+    if not parent.is_open:
+        parent_ended(decision, derive(ParentEnded, message, state=message.state or JobState.CANCELLED))
+
+
+def parent_ended(decision: Decision, message: ParentEnded) -> None:
+    """Handle the end of a parent in another partition, while its child is pending or waits."""
+    state = decision.state
+    pending = state.pending.get(message.child_id)
+    if pending is not None and pending.number == message.pending_number:
+        reported = pending.parents.get(message.parent_id)
+        if reported is not None:
+            pending.parents[message.parent_id] = ParentState(state=message.state, sequence=reported.sequence)
+            state.pending.changed[pending.job_id] = None
+        return
+    child = state.jobs.get(message.child_id)
+    if child is None or child.pending_number != message.pending_number:
+        return  # a late message about an earlier job with this id
+    if message.parent_id in child.open_parents:
+        resolve_remote_parent(decision, child, message.parent_id, message.state)
+
+
+def expire_pending_enqueues(decision: Decision) -> None:
+    """After the deadline of a pending enqueue, tell its dependents that there is no such parent."""
+    state = decision.state
+    for job_id, deadline in list(state.deadlines.items()):
+        if deadline > decision.now:
+            return
+        if job_id not in state.deadlines:  # an earlier deadline in this loop has resolved it
+            continue
+        pending = state.pending[job_id]
+        del state.deadlines[job_id]
+        pending.deadline = None
+        state.pending.changed[job_id] = None
+        _reply_to_links(decision, job_id)
+        for dependent in state.pending_by_parent.pop(job_id, {}):
+            _parent_found(decision, state.pending[dependent], job_id, UNKNOWN_PARENT)
+
+
+def _parent_found(decision: Decision, pending: PendingEnqueue, parent_id: JobId, parent: ParentState) -> None:
+    """Record the state of a parent, and decide the enqueues that now know all their parents.
+
+    Not recursive: a chain of pending enqueues may be long.
+    """
+    state = decision.state
+    todo = deque([(pending, parent_id, parent)])
+    while todo:
+        pending, parent_id, parent = todo.popleft()
+        pending.parents[parent_id] = parent
+        state.pending.changed[pending.job_id] = None
+        if None in pending.parents.values():
+            continue
+        dependents = state.pending_by_parent.pop(pending.job_id, {})
+        _complete(decision, pending)
+        created = state.jobs.get(pending.job_id)
+        outcome = UNKNOWN_PARENT
+        if created is not None:
+            outcome = ParentState(state=created.state, sequence=created.enqueue_sequence)
+        for dependent in dependents:
+            waiting = state.pending[dependent]
+            if created is not None:
+                _hold(decision, waiting, created.job_id)
+            todo.append((waiting, pending.job_id, outcome))
+
+
+def _complete(decision: Decision, pending: PendingEnqueue) -> None:
+    """Decide a command whose parents are all known. Then handle the links and commands that waited."""
+    state, command = decision.state, pending.command
+    decision.cause = command.command_id
+    parents = _current_parents(decision, pending)
+    needs_parents = False
+    if isinstance(command, Revive):
+        needs_parents = _revive(decision, command, state.jobs[pending.job_id], parents)
+    elif UNKNOWN_PARENT in parents.values():
+        _reject_unknown_parent(decision, command, parents)
+    else:
+        needs_parents = _create_or_reject(decision, command, pending.job_id, _states(parents))
+    if not needs_parents:
+        _release_remote_parents(decision, pending, parents)
+    for job_id in pending.kept_jobs:
+        state.retained.remove_reference(state.jobs[job_id], state.now)
+    del state.pending[pending.job_id]
+    state.deadlines.pop(pending.job_id, None)
+    state.pending.changed[pending.job_id] = None
+    if isinstance(command, Enqueue):
+        _reply_to_links(decision, pending.job_id)
+    decision.next_commands.extend(pending.held_commands)
+
+
+def _current_parents(decision: Decision, pending: PendingEnqueue) -> dict[JobId, ParentState]:
+    """The state of parents in this partition, and the last reported state of the others."""
+    parents: dict[JobId, ParentState] = {}
+    for parent_id, reported in pending.parents.items():
+        job = decision.state.jobs.load(parent_id)
+        if job is not None:
+            parents[parent_id] = ParentState(state=job.state, sequence=job.enqueue_sequence)
+        else:
+            parents[parent_id] = UNKNOWN_PARENT if reported is None else reported
+    return parents
+
+
+def _release_remote_parents(decision: Decision, pending: PendingEnqueue, parents: Parents) -> None:
+    """Tell other partitions that they need not keep the parents, because the job was not created."""
+    for parent_id, parent in parents.items():
+        if parent != UNKNOWN_PARENT and not decision.state.owns(parent_id):
+            fields = decision.dependency_fields(pending.job_id, pending.number, parent_id)
+            decision.messages.append(DependentEnded(**fields))
+
+
+def _reply_to_links(decision: Decision, job_id: JobId) -> None:
+    """Send the state of a job, or that there is none, to the partitions that asked about it."""
+    job = decision.state.jobs.load(job_id)
+    for dependent in list(decision.state.remote_by_parent.get(job_id, {}).values()):
+        reply_to_link(decision, dependent, job)

@@ -1,0 +1,123 @@
+"""Checks, renews and expires leases (contract section 3, Fence and Lease expiry)."""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from tidelog.core.decision import Decision
+from tidelog.core.rules.deadlines import is_too_late, skip_late_job
+from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.rules.unique import yield_to_newer
+from tidelog.core.state.entities import Job
+from tidelog_events.causes import lease_expired, no_time_for_retry, too_many_expiries
+from tidelog_events.commands import Claim, Heartbeat, LeaseRow, RecordStep, Report
+from tidelog_events.identity import WorkerId
+from tidelog_events.instants import Instant, later
+from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.replies import HeartbeatReply, LeaseResult
+from tidelog_events.specs import Progress
+from tidelog_events.states import LEASED, JobState
+from tidelog_events.transitions import CursorSaved, LeaseExpired, LeaseRenewed
+
+
+def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow | RecordStep) -> Job | None:
+    """The fence: the job, if the worker still holds the lease that the row names; otherwise None."""
+    job = decision.state.jobs.load(row.job_id)
+    if (
+        job is None
+        or job.state is not LEASED
+        or job.lease_owner != worker_id
+        or job.attempt != row.attempt
+        or (row.lease is not None and row.lease != job.lease)
+        or job.lease_expiry is None
+        or job.lease_expiry <= decision.now
+    ):
+        return None
+    return job
+
+
+def renew(
+    decision: Decision,
+    job: Job,
+    command: Claim | Heartbeat,
+    expiry: Instant,
+    progress: Progress | None = None,
+) -> None:
+    """Extend the lease of a job."""
+    fields = decision.fact_fields(job, command.actor)
+    decision.emit(LeaseRenewed(**fields, worker_id=command.worker_id, lease_expiry=expiry, progress=progress))
+
+
+def save_cursor(decision: Decision, job: Job, command: Heartbeat | Report, cursor: JsonBytes | None) -> None:
+    """Store the cursor of a running job, unless it has that one already."""
+    cursor = cursor or NULL
+    if cursor != (NULL if job.journal is None else job.journal.cursor):
+        fields = decision.fact_fields(job, command.actor)
+        decision.emit(CursorSaved(**fields, worker_id=command.worker_id, cursor=cursor))
+
+
+def heartbeat(decision: Decision, command: Heartbeat) -> None:
+    """Renew the leases that the worker still holds. The reply says for each row whether it was renewed."""
+    expiry = later(decision.now, command.lease_seconds)
+    rows: list[LeaseResult] = []
+    for row in command.leases:
+        job = leased_job(decision, command.worker_id, row)
+        if job is not None:
+            renew(decision, job, command, expiry, row.progress)
+            if row.cursor is not UNSET:
+                save_cursor(decision, job, command, row.cursor)
+        rows.append(
+            LeaseResult(
+                job_id=row.job_id,
+                renewed=job is not None,
+                cancel_requested=job is not None and job.cancel_requested,
+            )
+        )
+    decision.reply_in_parts(command, HeartbeatReply, "leases", rows)
+
+
+def expire_leases(decision: Decision, limit: int) -> None:
+    """Expire overdue leases. Their jobs are retried after a delay, or dead-lettered if no attempt is left."""
+    for _, job_id in decision.state.lease_timers.take_due(decision.now, limit):
+        job = decision.state.jobs[job_id]
+        if job.lease_owner is None:
+            raise ValueError(f"the lease of {job.job_id} has expired, but has no owner")
+        expired, limit_of_expiries = 0, job.retry.max_expiries
+        if limit_of_expiries is UNSET:
+            is_exhausted = job.retry.is_exhausted(job.charged)
+        else:
+            expired = job.expired + 1
+            is_exhausted = expired > limit_of_expiries
+        due_time = terminal_cause = None
+        if is_exhausted:
+            terminal_cause = (
+                lease_expired(job.attempt, is_last=True)
+                if limit_of_expiries is UNSET
+                else too_many_expiries(expired, limit_of_expiries)
+            )
+        elif expired:
+            due_time = decision.now
+        else:
+            due_time = later(decision.now, job.retry.delay_after(job.charged))
+        if due_time is not None and is_too_late(job, due_time):
+            due_time, terminal_cause = None, no_time_for_retry(job.attempt)
+        decision.emit(
+            LeaseExpired(
+                **decision.transition_fields(job),
+                state=JobState.DEAD_LETTERED if due_time is None else JobState.SCHEDULED,
+                attempt=job.attempt,
+                worker_id=job.lease_owner,
+                started_at=job.leased_at,
+                due_time=due_time,
+                terminal_at=decision.now if due_time is None else None,
+                terminal_cause=terminal_cause,
+                failure_detail=None,
+                expired=expired,
+            )
+        )
+        if due_time is None and not is_exhausted:
+            skip_late_job(decision, job)
+        yield_to_newer(decision, job)
+        decision.wake_claims(job.queue)
+        if job.state.is_terminal:
+            resolve_dependents(decision, job)

@@ -1,0 +1,134 @@
+"""Applies the outcomes that workers report (contract section 3, Outcomes and Retry)."""
+
+from __future__ import annotations
+
+from typing import Any, assert_never
+
+from msgspec import UNSET
+
+from tidelog.core.decision import Decision
+from tidelog.core.rules.deadlines import drop_if_overdue, skip_late_job
+from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.rules.followups import start_follow_ups
+from tidelog.core.rules.lease import leased_job, save_cursor
+from tidelog.core.rules.pauses import pause_for_worker
+from tidelog.core.rules.steps import begin_wait
+from tidelog.core.rules.unique import yield_to_newer
+from tidelog.core.state.entities import Job
+from tidelog_events.bounds import MAX_OUTPUT_BYTES
+from tidelog_events.causes import CancelCause
+from tidelog_events.commands import (
+    CancelledOutcome,
+    Failure,
+    Outcome,
+    Report,
+    ReturnedOutcome,
+    Success,
+    UnfinishedOutcome,
+    Unroutable,
+)
+from tidelog_events.identity import JobId
+from tidelog_events.replies import ReportReply, Result, RowResult
+from tidelog_events.states import SUCCEEDED, JobState
+from tidelog_events.steps import JobWait
+from tidelog_events.transitions import (
+    Cancelled,
+    DeadLettered,
+    JobTransition,
+    Quarantined,
+    RetryScheduled,
+    Returned,
+    Succeeded,
+)
+
+
+def report(decision: Decision, command: Report) -> None:
+    """Apply the outcomes in order, each with its cascade. A rejected one does not affect the others."""
+    results = tuple(_apply(decision, command, row) for row in command.outcomes)
+    decision.reply(command, Result.OK, ReportReply, results=results)
+
+
+def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
+    job = leased_job(decision, command.worker_id, row)
+    if job is None:
+        return RowResult.STALE_LEASE
+    follow_ups: tuple[JobId, ...] = ()
+    wait = None
+    if type(row) is Success:
+        if len(row.output) > MAX_OUTPUT_BYTES:
+            return RowResult.OUTPUT_TOO_LARGE
+        if row.follow_ups:
+            started = start_follow_ups(decision, command, row, job)
+            if started is None:
+                return RowResult.FOLLOW_UP_REFUSED
+            follow_ups = started
+    elif isinstance(row, ReturnedOutcome):
+        if row.wait is not None and not job.cancel_requested:
+            wait = begin_wait(decision, command, job, row.wait, row.next_due)
+            if wait is None:
+                return RowResult.WAIT_REFUSED
+        if row.pause_queue and row.next_due is not None:
+            pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
+        if row.wait is not None and job.cancel_requested:
+            row = CancelledOutcome(job_id=row.job_id, attempt=row.attempt)
+    if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:
+        save_cursor(decision, job, command, row.cursor)
+    decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
+    _follow_outcome(decision, job, row)
+    return RowResult.APPLIED
+
+
+def _follow_outcome(decision: Decision, job: Job, row: Outcome) -> None:
+    """Apply the deadline and the unique key of a job whose attempt has ended, and its cascade."""
+    if not job.state.is_terminal:
+        drop_if_overdue(decision, job)
+        yield_to_newer(decision, job)
+    elif (
+        type(row) is Failure
+        and job.retry.next_attempt(job.charged, decision.now, None, row.next_due) is not None
+    ):
+        skip_late_job(decision, job)  # without its deadline, it would have been retried
+    decision.wake_claims(job.queue)
+    if job.state.is_terminal:
+        resolve_dependents(decision, job)
+
+
+def _event_of(
+    decision: Decision,
+    command: Report,
+    job: Job,
+    row: Outcome,
+    follow_ups: tuple[JobId, ...],
+    wait: JobWait | None,
+) -> JobTransition:
+    fields: Any = decision.transition_fields(job)
+    fields["actor"], fields["worker_id"], fields["attempt"] = command.actor, command.worker_id, job.attempt
+    fields["started_at"] = job.leased_at
+    now = decision.now
+    match row:
+        case Success():
+            fields["output"], fields["add_tags"], fields["terminal_at"] = row.output, row.add_tags, now
+            fields["state"], fields["follow_ups"] = SUCCEEDED, follow_ups
+            event: JobTransition = Succeeded(**fields)
+        case Failure():
+            fields |= {"error": row.error, "failure_detail": row.failure_detail, "add_tags": row.add_tags}
+            due = job.retry.next_attempt(job.charged, now, job.deadline, row.next_due)
+            if due is not None:
+                event = RetryScheduled(state=JobState.SCHEDULED, due_time=due, **fields)
+            else:
+                fields |= {"terminal_at": now, "terminal_cause": row.error}
+                event = DeadLettered(state=JobState.DEAD_LETTERED, **fields)
+        case CancelledOutcome():
+            cause = CancelCause.given(row.cause).text
+            event = Cancelled(state=JobState.CANCELLED, terminal_at=now, terminal_cause=cause, **fields)
+        case Unroutable():
+            event = Quarantined(
+                state=JobState.QUARANTINED, terminal_at=now, terminal_cause=row.reason, **fields
+            )
+        case ReturnedOutcome():
+            due = now if row.next_due is None else row.next_due
+            due = due if wait is None else wait.until
+            event = Returned(state=JobState.SCHEDULED, due_time=due, reason=row.reason, wait=wait, **fields)
+        case _:
+            assert_never(row)
+    return event

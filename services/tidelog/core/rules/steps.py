@@ -1,0 +1,151 @@
+"""Steps, the cursor, and the waits of handlers (contract section 3, Steps and Waits).
+
+A sleep, a signal and a timeout are steps too. A name gets one value for good, so whichever comes first wins.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from operator import attrgetter
+from typing import Any, Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from tidelog.core.decision import Decision, Rules
+from tidelog.core.rules.lease import leased_job
+from tidelog.core.state.entities import Job
+from tidelog.core.state.journal import Journal, sender_of
+from tidelog_events.commands import RecordStep, Report, SignalJob
+from tidelog_events.instants import Instant, parse_instant
+from tidelog_events.jsontext import JsonBytes, loads
+from tidelog_events.replies import Result, StepReply
+from tidelog_events.states import REQUEUEABLE_STATES
+from tidelog_events.steps import (
+    MAX_WAIT_NAMES_BYTES,
+    JobWait,
+    NamedWait,
+    StepKind,
+    StepValue,
+    WaitKind,
+    WaitSpec,
+)
+from tidelog_events.transitions import JobSignalled, StepRecorded
+from tidelog_events.wire import encode
+
+
+def record_step(decision: Decision, command: RecordStep) -> None:
+    """Record the value of a step, if the worker still holds the job and the name has no value."""
+    job = leased_job(decision, command.worker_id, command)
+    if job is None:
+        decision.reply(command, Result.STALE_LEASE, StepReply)
+        return
+    journal, name = job.journal or Journal(), command.name
+    if (stored := journal.steps.get(name)) is not None:
+        step = StepValue(name=name, kind=stored.kind, value=stored.value)
+        missed = journal.missed_before(name, job.attempt)
+        decision.reply(command, Result.DUPLICATE, StepReply, step=step, missed=missed)
+    elif (message := journal.exceeded_bound({name: command.value})) is not None:
+        decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
+    else:
+        fields = _step_fields(decision, job, name, command.kind, command.value, command.actor)
+        decision.emit(StepRecorded(**fields, worker_id=command.worker_id))
+        missed = journal.missed_before(name, job.attempt) if journal.steps else ()
+        decision.reply(command, Result.OK, StepReply, missed=missed)
+
+
+def signal_job(decision: Decision, command: SignalJob) -> None:
+    """Store a signal with a job that may still run. If the job waits for it, it is due now."""
+    state, name = decision.state, command.name
+    if state.hold(command.job_id, command):
+        return
+    job = state.jobs.load(command.job_id)
+    if job is None:
+        decision.reply(command, Result.NOT_WAITING, StepReply)
+        return
+    if not state.has_backlog:
+        time_out_signals(decision, job)  # its timer may not have fired yet
+    journal = job.journal or Journal()
+    stored = journal.steps.get(name)
+    if stored is not None and stored.sender is not None and stored.sender == sender_of(command.command_id):
+        decision.reply(command, Result.OK, StepReply)
+    elif job.state.is_terminal and job.state not in REQUEUEABLE_STATES:
+        decision.reply(command, Result.NOT_WAITING, StepReply)
+    elif stored is not None:
+        decision.reply(command, Result.DUPLICATE, StepReply)
+    elif (message := journal.exceeded_bound({name: command.payload})) is not None:
+        decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
+    else:
+        due_time = min(job.due_time, decision.now) if _waits_for(job, name) else None
+        fields = _step_fields(decision, job, name, StepKind.SIGNAL, command.payload, command.actor)
+        decision.emit(JobSignalled(**fields, due_time=due_time))
+        decision.wake_claims(job.queue)
+        decision.reply(command, Result.OK, StepReply)
+
+
+def time_out_signals(decision: Decision, job: Job) -> None:
+    """Record the ends of a job's waits that are due. A job that waits for one is due at that time anyway."""
+    for wait in () if job.journal is None else job.journal.open_waits():
+        if wait.until <= decision.now:
+            decision.emit(StepRecorded(**_step_fields(decision, job, wait.name, *wait.ending())))
+
+
+def begin_wait(
+    decision: Decision, report: Report, job: Job, wait: WaitSpec, end: Instant | None
+) -> JobWait | None:
+    """The wait of a job that is about to be returned. None if its steps do not fit.
+
+    A sleep alone is recorded now, since only its end makes the job due. Beside other waits it is recorded
+    when it ends, so that the order of the steps tells which wait came first.
+    """
+    until = decision.now if end is None else end
+    if wait.name is None:
+        return JobWait(kind=wait.kind, name=None, until=until)
+    if sum(len(encode(each.name)) for each in wait.others or ()) > MAX_WAIT_NAMES_BYTES:
+        return None
+    journal = job.journal or Journal()
+    ends = journal.timeouts | journal.sleeps | dict.fromkeys(journal.steps, decision.now)
+    asked = NamedWait(kind=wait.kind, name=wait.name, until=until), *(wait.others or ())
+    first, *others = waits = sorted(
+        (replace(each, until=ends.get(each.name, each.until)) for each in asked), key=attrgetter("until")
+    )
+    if new := [each for each in waits if each.name not in journal.steps]:
+        if journal.exceeded_bound({each.name: each.ending()[1] for each in new}) is not None:
+            return None
+        if not others and first.kind is WaitKind.SLEEP:
+            fields = _step_fields(decision, job, first.name, *first.ending(), report.actor)
+            decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
+    return JobWait(kind=first.kind, name=first.name, until=first.until, others=tuple(others) or UNSET)
+
+
+def end_of_sleep(job: Job, kept_steps: int | None) -> Instant | None:
+    """The end of a sleep that the job began in its last attempt, if a requeue keeps it.
+
+    It counts as over at the next grant, although the job's deadline may have interrupted it.
+    """
+    steps = () if job.journal is None else islice(job.journal.steps.values(), kept_steps)
+    sleeps = (step for step in steps if step.kind is StepKind.SLEEP and step.attempt == job.attempt)
+    return max((end for step in sleeps if (end := _instant(step.value)) is not None), default=None)
+
+
+def _instant(value: JsonBytes) -> Instant | None:
+    """None for the value of a sleep that a worker has recorded, if that is encrypted or no time."""
+    with suppress(ValueError):
+        return parse_instant(str(loads(value)))
+    return None
+
+
+def _waits_for(job: Job, name: str) -> bool:
+    waits = () if job.wait is None else job.wait.named
+    return any(each.kind is WaitKind.SIGNAL and each.name == name for each in waits)
+
+
+def _step_fields(
+    decision: Decision, job: Job, name: str, kind: StepKind, value: JsonBytes, actor: str | None = None
+) -> dict[str, Any]:
+    position = 0 if job.journal is None else len(job.journal.steps)
+    return dict(decision.fact_fields(job, actor), position=position, name=name, kind=kind, value=value)
+
+
+RULES: Final[Rules] = {RecordStep: record_step, SignalJob: signal_job}

@@ -1,0 +1,192 @@
+"""The jobs of a partition, wherever they are: in memory, in the archive, or purged (docs/adr/0012).
+
+A job that has not ended is always in memory, and so are its parents and the jobs that stop an order key. An
+engine evicts the other jobs once its `Archive` has their newest entry, and loads them again on demand. No
+decision depends on where a job is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from operator import attrgetter
+from typing import Final, Protocol
+
+from tidelog.core.state.entities import (
+    DIGEST_BYTES,
+    PURGED_JOBS,
+    Job,
+    PurgedJobs,
+    Table,
+    id_digest,
+)
+from tidelog_events.identity import (
+    JobId,
+    QueueName,
+    Sequence,
+)
+from tidelog_events.instants import Instant
+from tidelog_events.states import JobState
+
+_MAX_PURGED: Final = 4_096
+"""The most ids in one entry of the changelog."""
+_MAX_RELEASED: Final = 10
+"""The most entries that one step deletes."""
+
+
+class Archive(Protocol):
+    """Keeps ended jobs, and the ids of purged ones, outside of memory."""
+
+    def find(self, job_id: JobId) -> Job | Instant | None:
+        """An ended job; or when it was purged, if its id is remembered."""
+
+    def members(self, batch_id: JobId) -> Iterable[Job]:
+        """The ended members of this batch, or of an earlier one with its id, that did not succeed at once."""
+
+    def first_ends(self) -> Mapping[JobState, Instant]:
+        """By terminal state: when the earliest job ended that `take_ended` has not returned yet."""
+
+    def take_ended(self, state: JobState, until: Instant, limit: int) -> list[JobId]:
+        """The next jobs that ended in this state, up to an instant. Returns each job only once."""
+
+    def count_failed(self) -> Mapping[tuple[QueueName, JobState], int]:
+        """The number of DeadLettered and Quarantined jobs of each queue."""
+
+    def is_saved(self, key: str) -> bool:
+        """Whether it has the newest version of an entry of the changelog."""
+
+    def take_purges(self, until: Instant, limit: int) -> list[str]:
+        """The keys of the next `PurgedJobs`, up to an instant. Returns each key only once."""
+
+
+class PurgedIds(Table[str, PurgedJobs]):
+    """The ids of purged jobs that are still taken, except for those in the archive.
+
+    Attributes:
+        purged_at: when each job was purged, by the digest of its id. It also caches what `JobTable.load` has
+            found in the archive.
+    """
+
+    __slots__ = ("purged_at",)
+
+    def __init__(self) -> None:
+        super().__init__(PurgedJobs, PURGED_JOBS, attrgetter("key"))
+        self.purged_at: dict[bytes, Instant] = {}
+
+    def remember(self, job_id: JobId, sequence: Sequence, now: Instant) -> None:
+        """Keep the id of a job taken. `sequence` is that of its `purged`."""
+        last = next(reversed(self.values()), None)
+        if last is None or last.at != now or len(last.digests) >= _MAX_PURGED * DIGEST_BYTES:
+            last = PurgedJobs(first=sequence, at=now, digests=b"")
+            self[last.key] = last
+        digest = id_digest(job_id)
+        last.digests += digest
+        self.changed[last.key] = None
+        self.purged_at[digest] = now
+
+    def release(self, until: Instant, archive: Archive | None) -> None:
+        """Delete some of the ids of jobs that were purged up to an instant."""
+        for key, purged in list(islice(self.items(), _MAX_RELEASED)):
+            if purged.at > until:
+                break
+            del self[key]
+            self.changed[key] = None
+            for digest in purged.split():
+                if self.purged_at.get(digest) == purged.at:  # otherwise the id was used again
+                    del self.purged_at[digest]
+        if archive is not None:
+            self.changed.update(dict.fromkeys(archive.take_purges(until, _MAX_RELEASED)))
+
+    def evict(self, archive: Archive) -> None:
+        """Remove the entries that the archive has from memory."""
+        for key in list(self):
+            if key not in self.changed and archive.is_saved(f"{PURGED_JOBS}{key}"):
+                del self[key]
+        self.reindex()
+
+    def reindex(self) -> None:
+        """Rebuild `purged_at` from the entries in memory."""
+        self.purged_at = {digest: purged.at for purged in self.values() for digest in purged.split()}
+
+
+class JobTable(Table[JobId, Job]):
+    """The jobs in memory. Use `load` to find one that may have ended.
+
+    Attributes:
+        archive: has the evicted jobs; None if all stay in memory.
+        evictable: eviction candidates: ended jobs that were loaded, or are no longer needed as parents.
+        purged: the ids of purged jobs.
+    """
+
+    __slots__ = ("archive", "evictable", "purged")
+
+    def __init__(self, archive: Archive | None) -> None:
+        super().__init__(Job, "", attrgetter("job_id"))
+        self.archive = archive
+        self.evictable: set[JobId] = set()
+        self.purged = PurgedIds()
+
+    def load(self, job_id: JobId) -> Job | None:
+        """A job that has not been purged. If it is in the archive, it is read into memory."""
+        job = self.get(job_id)
+        if job is None and self.archive is not None and job_id not in self.changed:
+            found = self.archive.find(job_id)
+            if isinstance(found, Job):
+                self[job_id] = job = found
+                self.evictable.add(job_id)
+            elif found is not None:
+                self.purged.purged_at[id_digest(job_id)] = found
+        return job
+
+    def find(self, job_id: JobId, enqueue_sequence: Sequence) -> Job | None:
+        """The job with this id and enqueue sequence; None if it was purged, even if its id was reused."""
+        job = self.load(job_id)
+        return job if job is not None and job.enqueue_sequence == enqueue_sequence else None
+
+    def local_parents(self, job: Job) -> list[Job]:
+        """The parents in this partition that have not been purged."""
+        if not job.parents:
+            return []
+        parents = (self.find(parent_id, sequence) for parent_id, sequence in job.parents.items())
+        return [parent for parent in parents if parent is not None]
+
+    def batch_of(self, member: Job) -> Job | None:
+        """The batch of a member. None if it was purged, even if its id was reused."""
+        batch = None if member.member_of is None else self.load(member.member_of)
+        return batch if batch is not None and batch.enqueue_sequence < member.enqueue_sequence else None
+
+    def members(self, batch: Job) -> Iterator[Job]:
+        """The members of a batch that have not been purged, except for archived ones that succeeded at once.
+
+        A batch may have a million of those. Visits every job in memory.
+        """
+        for job in self.values():
+            if job.member_of == batch.job_id and self.batch_of(job) is batch:
+                yield job
+        if self.archive is not None:
+            for job in self.archive.members(batch.job_id):
+                if job.job_id not in self and batch.enqueue_sequence < job.enqueue_sequence:
+                    yield job
+
+    def evict(self, saved: Iterable[JobId], is_needed: Callable[[Job], bool]) -> None:
+        """Remove ended jobs and the ids of purged ones from memory, if the archive has them.
+
+        Args:
+            saved: the jobs that the archive got since the last call.
+            is_needed: whether a job must stay for other jobs.
+        """
+        archive = self.archive
+        if archive is None:
+            return
+        for job_id in (*saved, *self.evictable):
+            job = self.get(job_id)
+            if (
+                job is not None
+                and job.state.is_terminal
+                and not is_needed(job)
+                and job_id not in self.changed
+                and archive.is_saved(job_id)
+            ):
+                del self[job_id]
+        self.evictable.clear()
+        self.purged.evict(archive)

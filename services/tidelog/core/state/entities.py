@@ -1,0 +1,281 @@
+"""The entities of a partition that survive a restart, and the tables that hold them.
+
+Each entity is an entry of the changelog, `tidelog.state`. A field that was renamed keeps its old name there:
+`msgspec.field(name="…")`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import blake2b
+from typing import Final, Generic, TypeAlias, TypeVar
+
+import msgspec
+
+from tidelog.core.messages import LinkParent
+from tidelog.core.state.journal import Journal
+from tidelog.core.state.rate import TokenBucket
+from tidelog_events.codec import encode_command
+from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
+from tidelog_events.identity import (
+    NO_SEQUENCE,
+    ClientId,
+    CommandId,
+    JobId,
+    QueueName,
+    Sequence,
+)
+from tidelog_events.instants import Instant, later
+from tidelog_events.record import JobRecord
+from tidelog_events.states import JobState
+from tidelog_events.steps import StepKind
+from tidelog_events.transitions import CursorSaved, Enqueued, JobEvent, Leased, StepRecorded
+from tidelog_events.wire import Message
+
+K = TypeVar("K", bound=str)
+V = TypeVar("V", bound=Message)
+
+HeapEntry: TypeAlias = tuple[Instant, Sequence, JobId]
+"""When a job is due, its enqueue sequence and its id. Ids are reused, enqueue sequences are not."""
+
+HeldCommand: TypeAlias = Enqueue | GuardedCommand | CloseBatch | SignalJob
+"""A command that may have to wait for a pending enqueue."""
+
+REMOTE_DEPENDENTS: Final = ">"
+PURGED_JOBS: Final = "#"
+"""The prefixes of their keys in the changelog."""
+
+
+class Table(dict[K, V], Generic[K, V]):
+    """All entities of one kind, by key. The changelog, `tidelog.state`, has an entry for each.
+
+    Attributes:
+        cls: the class of the entities. Its tag is the version of the entry.
+        prefix: the prefix of its keys in the changelog.
+        key: returns the key of an entity.
+        changed: the keys of the entries that the next transaction writes, in order.
+    """
+
+    __slots__ = ("changed", "cls", "key", "prefix")
+
+    def __init__(self, cls: type[V], prefix: str, key: Callable[[V], K]) -> None:
+        super().__init__()
+        self.cls = cls
+        self.prefix = prefix
+        self.key = key
+        self.changed: dict[K, None] = {}
+
+
+class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
+    """A `JobRecord` with the fields that only the engine needs.
+
+    Attributes:
+        ordinal: the ordinal of its newest transition.
+        enqueue_command_id: the command that created it. If the command is repeated, it gets the same reply.
+        lease: the sequence of the event that granted its current lease.
+        leased_at: when that was. None if a release before 0.4 has written the entry.
+        lease_command_id: the claim that was granted this lease. If the claim is repeated, it gets the same
+            jobs.
+        lease_reply_to: the client that is notified when a cancellation is requested.
+        parents: the jobs that it depends on, each with its enqueue sequence, since an id may be reused.
+        open_parents: the parents that it still waits for.
+        pending_number: the number of its pending enqueue; None if it never was pending.
+        purge_requested: whether it is to be purged without waiting for the end of its retention time.
+        signal_deadline: when it stops waiting for its signal; None while it waits for parents.
+        last_end: the sequence of its last end, if it was started again after that.
+        joined: for a batch, the number of its members. The next event copies it to `batch`.
+        member_failure: for a batch, how the first member ended that did not succeed.
+        revived_at: for a batch, the sequence of its last `revived`. It counts the first end of a member after
+            that.
+        journal: its steps, cursor and waits; None if it has never had any.
+    """
+
+    # Its name in the entry is "changed", because "version" is the tag there.
+    version: Sequence = msgspec.field(default=NO_SEQUENCE, name="changed")
+
+    ordinal: int = 0
+    enqueue_command_id: CommandId | None = None
+    lease: Sequence | None = None
+    lease_command_id: CommandId | None = None
+    lease_reply_to: ClientId | None = None
+    parents: dict[JobId, Sequence] = {}  # noqa: RUF012  msgspec copies it
+    open_parents: dict[JobId, None] = {}  # noqa: RUF012
+    pending_number: int | None = msgspec.field(default=None, name="admission")
+    purge_requested: bool = False
+    signal_deadline: Instant | None = None
+    last_end: Sequence = NO_SEQUENCE
+    joined: int = 0
+    member_failure: JobState | None = None
+    revived_at: Sequence = Sequence(0)
+    journal: Journal | None = None
+    leased_at: Instant | None = None
+
+    @classmethod
+    def enqueued(cls, event: Enqueued) -> Job:
+        """Create a job from its first event, without its parents."""
+        job = cls.created(event)
+        job.enqueue_command_id = event.cause_command_id
+        if job.signal is not None:
+            job.start_signal_timeout(event.at)
+        return job
+
+    @property
+    def charged(self) -> int:
+        """The attempts that count towards `max_attempts`."""
+        return self.attempt - self.returned - self.expired
+
+    @property
+    def is_half_done(self) -> bool:
+        """Whether its handler has recorded a step. The engine does not cancel it, since that is final."""
+        steps = () if self.journal is None else self.journal.steps.values()
+        return any(step.kind is StepKind.STEP for step in steps)
+
+    @property
+    def timer_key(self) -> tuple[Sequence, JobId]:
+        """Its key in `Timers`. Leases that expire together are handled in the order of the enqueues."""
+        return self.enqueue_sequence, self.job_id
+
+    def set_lease(self, event: Leased) -> None:
+        """Note what the engine must know of a new lease."""
+        self.lease = event.sequence
+        self.leased_at = event.at
+        self.lease_command_id = event.cause_command_id
+        self.lease_reply_to = event.reply_to
+
+    def update_journal(self, event: JobEvent) -> None:
+        """Apply an event to the journal, after `apply`. The first step, cursor or wait creates it."""
+        if self.journal is None and (self.wait is not None or isinstance(event, StepRecorded | CursorSaved)):
+            self.journal = Journal()
+        if self.journal is not None:
+            self.journal.apply(event, self.wait)
+
+    def start_signal_timeout(self, now: Instant) -> None:
+        """Set the deadline, if the job waits only for its signal."""
+        if self.signal is not None and self.signal.timeout_seconds is not None and not self.parents_remaining:
+            self.signal_deadline = later(now, self.signal.timeout_seconds)
+
+
+class QueueSettings(Message, tag_field="version", tag=1):
+    """What operators have set on a queue.
+
+    Attributes:
+        paused_until: when the pause ends by itself.
+        key_rate: the bucket of each concurrency key that has none of its own. It is always full.
+    """
+
+    name: QueueName
+    paused: bool = False
+    paused_at: Instant | None = None
+    paused_by: str | None = None
+    paused_until: Instant | None = None
+    limit: int | None = None
+    key_limit: int | None = None
+    rate: TokenBucket | None = None
+    key_rate: TokenBucket | None = None
+    fair: bool = False
+
+    @property
+    def needs_turns(self) -> bool:
+        """Whether claims choose a concurrency key first, and then its job."""
+        return self.fair or self.key_rate is not None
+
+    @property
+    def is_default(self) -> bool:
+        """Whether nothing is set."""
+        return self == QueueSettings(name=self.name)
+
+
+class ParentState(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The state and enqueue sequence of a parent. Both are None if there is no such job."""
+
+    state: JobState | None
+    sequence: Sequence | None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the job exists and has not ended."""
+        return self.state is not None and not self.state.is_terminal
+
+
+UNKNOWN_PARENT: Final = ParentState(state=None, sequence=None)
+
+_MAX_HELD_BYTES: Final = 512 * 1024
+"""The maximum total size of the commands held for a pending enqueue. They share one changelog entry."""
+
+
+class PendingEnqueue(Message, tag_field="version", tag=1):
+    """An enqueue or revive that waits for other partitions to report the state of the job's parents.
+
+    A job that is enqueued does not exist yet. One that is revived is still Cancelled.
+
+    Attributes:
+        number: identifies it in messages; never reused in its partition.
+        parents: the state of each parent, in their order; None until it is known.
+        held_commands: later commands about the job or its batch, to be decided after this one.
+        kept_jobs: parents in its own partition, and the job to be revived. They are not purged while it is
+            pending.
+        deadline: when its dependents stop waiting for it; None if none wait.
+    """
+
+    job_id: JobId
+    number: int
+    command: Enqueue | Revive
+    parents: dict[JobId, ParentState | None] = msgspec.field(name="answers")
+    held_commands: list[HeldCommand] = msgspec.field(default_factory=list, name="held")
+    kept_jobs: list[JobId] = msgspec.field(default_factory=list, name="held_parents")
+    deadline: Instant | None = msgspec.field(default=None, name="contested_until")
+
+    def hold(self, command: HeldCommand) -> bool:
+        """Hold a command until the enqueue is decided. Returns False if there is no room for it."""
+        size = sum(map(len, map(encode_command, [*self.held_commands, command])))
+        if size > _MAX_HELD_BYTES:
+            return False
+        self.held_commands.append(command)
+        return True
+
+
+class RemoteDependent(Message, tag_field="version", tag=1):
+    """A job in another partition that depends on a job in this one.
+
+    Attributes:
+        link: the message that requested the dependency.
+        until: the reply waits until the commands before this offset are decided; None if it need not wait.
+        parent_sequence: the enqueue sequence of the parent; None before the reply.
+        is_waiting: whether the job waits for the parent to end.
+    """
+
+    link: LinkParent = msgspec.field(name="message")
+    until: int | None = None
+    parent_sequence: Sequence | None = None
+    is_waiting: bool = msgspec.field(default=False, name="is_awaited")
+
+
+DIGEST_BYTES: Final = 12
+"""With a billion ids, the probability that two have the same digest is 1 to 10 to the power of 11."""
+
+
+def id_digest(job_id: JobId) -> bytes:
+    """A short digest of a job id. It stands for the id after the purge."""
+    return blake2b(job_id.encode(), digest_size=DIGEST_BYTES).digest()
+
+
+class PurgedJobs(Message, tag_field="version", tag=1):
+    """The digests of the ids of jobs that were purged at the same time. These ids stay taken for a while.
+
+    `first` is the sequence of the first `purged`.
+    """
+
+    first: Sequence
+    at: Instant
+    digests: bytes
+
+    @property
+    def key(self) -> str:
+        """Its key in the changelog."""
+        return f"{self.first:016}"  # in the order of time
+
+    def split(self) -> list[bytes]:
+        """The single digests."""
+        return [
+            self.digests[start : start + DIGEST_BYTES] for start in range(0, len(self.digests), DIGEST_BYTES)
+        ]

@@ -1,0 +1,224 @@
+"""The state of one partition: its tables, and the indexes that make decisions fast.
+
+Tables survive a restart (`entities.py`). Everything else is rebuilt from them. Jobs, queue settings and
+schedules change only by events, which `evolve` applies. Rules change the rest directly: pending enqueues,
+remote dependents and parked claims.
+
+No part refers back to the state. Engines exempt it from garbage collection, so a cycle would never be freed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+from operator import attrgetter
+from typing import Any, Final
+
+from tidelog.core.messages import DependencyKey
+from tidelog.core.state.archive import Archive, JobTable
+from tidelog.core.state.checkpoint import DirtyJobs
+from tidelog.core.state.entities import (
+    REMOTE_DEPENDENTS,
+    HeldCommand,
+    PendingEnqueue,
+    QueueSettings,
+    RemoteDependent,
+    Table,
+    id_digest,
+)
+from tidelog.core.state.key_rates import KeyBuckets
+from tidelog.core.state.order_lines import OrderLines
+from tidelog.core.state.policies import KnownPolicies
+from tidelog.core.state.queue import Parking, Queue
+from tidelog.core.state.retention import RetainedJobs, Retention
+from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
+from tidelog.core.state.timers import Timers
+from tidelog.core.state.turns import Turns
+from tidelog_events.identity import (
+    JobId,
+    Partition,
+    QueueName,
+    ScheduleId,
+    Sequence,
+    partition_of,
+    queue_of,
+)
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.states import JobState
+
+_SWEEP_INTERVAL: Final = 300 * SECOND
+"""How often idle queues are forgotten. The metrics of a queue that is only briefly empty must not vanish."""
+
+
+class PartitionState:
+    """The state of one partition, which has a single writer.
+
+    Args:
+        partition: the number of this partition.
+        partitions: how many partitions there are.
+        retention: how long ended jobs are kept.
+        now: the instant of the last decision; it never goes back.
+        archive: takes the ended jobs; None if all stay in memory.
+    """
+
+    def __init__(
+        self,
+        partition: Partition,
+        partitions: int,
+        retention: Retention | None = None,
+        now: Instant = Instant(0),
+        archive: Archive | None = None,
+    ) -> None:
+        self.partition = partition
+        self.partitions = partitions
+        self.retention = retention or Retention()
+
+        # The position
+        self.now = now
+        self.sequence = Sequence(0)
+        """The sequence of the next event."""
+        self.next_pending_number = 0
+        self.terms: tuple[tuple[str, Sequence], ...] = ()
+        """The last takeovers: a random id of each, and the sequence of its first event."""
+
+        # Tables
+        self.jobs = JobTable(archive)
+        self.settings: Table[QueueName, QueueSettings] = Table(QueueSettings, "", attrgetter("name"))
+        """The settings of queues that operators have changed."""
+        self.pending: Table[JobId, PendingEnqueue] = Table(PendingEnqueue, "?", attrgetter("job_id"))
+        self.remote_dependents: Table[DependencyKey, RemoteDependent] = Table(
+            RemoteDependent, REMOTE_DEPENDENTS, attrgetter("link.key")
+        )
+        """Each has its own key, since a parent may have thousands."""
+        self.schedules: Table[ScheduleId, ScheduleEntry] = Table(
+            ScheduleEntry, "%", attrgetter("schedule_id")
+        )
+        self.key_buckets = KeyBuckets()
+
+        # Dependencies
+        self.waiting_by_parent: dict[JobId, dict[JobId, None]] = {}
+        """The jobs that wait for a parent in this partition."""
+        self.pending_by_parent: dict[JobId, dict[JobId, None]] = {}
+        """The pending enqueues whose parent is itself a pending enqueue."""
+        self.remote_by_parent: dict[JobId, dict[DependencyKey, RemoteDependent]] = {}
+        """The remote dependents, except for those in `deferred`."""
+        self.deferred: dict[DependencyKey, RemoteDependent] = {}
+        """The remote dependents whose reply waits for earlier commands."""
+        self.deadlines: dict[JobId, Instant] = {}
+        """The deadlines of pending enqueues, the earliest first."""
+
+        # Other indexes
+        self.queues: dict[QueueName, Queue] = {}
+        """The queues, except for idle ones."""
+        self.next_sweep = Instant(0)
+        """When to call `forget_idle_queues`."""
+        self.parking = Parking()
+        self.policies = KnownPolicies()
+        self.dirty = DirtyJobs(self.jobs)
+        self.retained = RetainedJobs(self.jobs, self.retention, self.remote_by_parent)
+        self.schedule_index = ScheduleIndex()
+        self.lease_timers: Timers[tuple[Sequence, JobId]] = Timers()
+        self.signal_timers: Timers[tuple[Sequence, JobId]] = Timers()
+        self.deadline_timers: Timers[tuple[Sequence, JobId]] = Timers()
+        """The deadlines of the jobs that wait."""
+        self.order_lines = OrderLines()
+        self.pause_timers: Timers[QueueName] = Timers()
+        self.has_backlog = False
+        """Whether the log has commands from before a takeover. A signal may be among them, so none times out
+        before they are decided."""
+        self.failed: Counter[tuple[QueueName, JobState]] = Counter()
+        """The number of DeadLettered and Quarantined jobs of each queue, archived or not."""
+
+    @property
+    def tables(self) -> tuple[Table[Any, Any], ...]:
+        """Everything that must survive a restart, except for the position."""
+        return (
+            self.jobs,
+            self.settings,
+            self.pending,
+            self.remote_dependents,
+            self.schedules,
+            self.key_buckets,
+            self.jobs.purged,
+        )
+
+    @property
+    def last_sequence(self) -> Sequence:
+        """The sequence of the newest event; -1 if there is none."""
+        return Sequence(self.sequence - 1)
+
+    def queue(self, name: QueueName) -> Queue:
+        """The queue with this name. It is created on first use."""
+        queue = self.queues.get(name)
+        if queue is None:
+            settings = self.settings.get(name) or QueueSettings(name=name)
+            queue = self.queues[name] = Queue(settings, self.jobs)
+            if settings.needs_turns:
+                queue.turns = Turns(settings, self.jobs, self.key_buckets)
+        queue.is_used = True
+        return queue
+
+    def forget_idle_queues(self) -> None:
+        """Drop the queues that hold nothing and were not used since the last call.
+
+        No decision depends on it, because `queue` creates an equal one. Call it only between decisions.
+        """
+        self.next_sweep = Instant(self.now + _SWEEP_INTERVAL)
+        self.queues = {name: queue for name, queue in self.queues.items() if not queue.is_idle()}
+        for queue in self.queues.values():
+            queue.is_used = False
+        self.failed = Counter({key: count for key, count in self.failed.items() if count})
+
+    def owns(self, job_id: JobId) -> bool:
+        """Whether a job belongs to this partition."""
+        return partition_of(queue_of(job_id), self.partitions) == self.partition
+
+    def hold(self, job_id: JobId, command: HeldCommand) -> bool:
+        """Hold a command until a job's pending enqueue is decided. False if there is none, or no room."""
+        pending = self.pending.get(job_id)
+        if pending is None or not pending.hold(command):
+            return False
+        self.pending.changed[job_id] = None
+        return True
+
+    def is_taken(self, job_id: JobId) -> bool:
+        """Whether a job or a pending enqueue has this id, or a purged job had it."""
+        return job_id in self.pending or self.jobs.load(job_id) is not None or self.was_purged(job_id)
+
+    def was_purged(self, job_id: JobId) -> bool:
+        """Whether the id of a purged job is still taken. Call `jobs.load` first, which reads the archive."""
+        purged_at = self.jobs.purged.purged_at
+        at = purged_at.get(id_digest(job_id)) if purged_at else None
+        return at is not None and at + self.retention.remember > self.now
+
+    def checkpoint(self, now: Instant, room: int) -> int:
+        """Add due dirty jobs to the next transaction, up to about `room` bytes. Returns their size."""
+        return self.dirty.checkpoint(now, self.sequence, room)
+
+    def next_timer(self) -> Instant | None:
+        """The earliest instant at which a timer may be due. It may turn out that there is nothing to do."""
+        return min(self._timer_instants(), default=None)
+
+    def _timer_instants(self) -> Iterator[Instant]:
+        yield from self.retained.timer_instants(self.now)
+        if self.schedules:
+            tick = self.schedule_index.next_timer(self.now)
+            if tick is not None:
+                yield tick
+        # Sorted, since every deadline is the same time ahead when it is set.
+        yield from islice(self.deadlines.values(), 1)
+        for timers in (
+            self.lease_timers,
+            self.deadline_timers,
+            self.parking.wait_timers,
+            self.parking.queue_timers,
+        ):
+            first = timers.first()
+            if first is not None:
+                yield first
+        if self.settings:
+            firsts = self.pause_timers.first(), self.key_buckets.timers.first()
+            yield from (first for first in firsts if first is not None)
+        if not self.has_backlog and (first := self.signal_timers.first()) is not None:
+            yield first

@@ -1,0 +1,369 @@
+"""A queue with its claim order, and the claims that wait (contract section 3, Claim order and Parking).
+
+Heaps are never searched. A job that changes gets a new entry, and its old one is *stale*: it no longer
+matches the job's state, due time or priority, and is dropped when it comes first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from heapq import heapify, heappop, heappush
+from typing import Final
+
+from tidelog.core.state.entities import (
+    HeapEntry,
+    Job,
+    QueueSettings,
+)
+from tidelog.core.state.timers import Timers
+from tidelog.core.state.turns import DueJobs, Turns, first_due
+from tidelog_events.bounds import MAX_CLAIMED_JOBS
+from tidelog_events.commands import Claim
+from tidelog_events.identity import (
+    CommandId,
+    JobId,
+    QueueName,
+    Sequence,
+    WorkerId,
+)
+from tidelog_events.instants import Instant
+from tidelog_events.specs import PRIORITY_STEP
+from tidelog_events.states import SCHEDULED
+
+ORDER_FIELDS: Final = frozenset({"due_time", "priority", "paused"})
+"""The fields that decide where a Scheduled job is in the claim order. Call `reorder` after one changes."""
+_MIN_STALE: Final = 64
+"""A heap with fewer stale entries is not rebuilt."""
+
+
+@dataclass(slots=True)
+class ParkedClaim:
+    """A claim that waits for jobs. Claims are numbered in the order of parking."""
+
+    number: int
+    claim: Claim
+
+
+@dataclass(slots=True)
+class Queue:
+    """A queue: its settings, its leases, and its work in claim order."""
+
+    settings: QueueSettings
+    _jobs: Mapping[JobId, Job] = field(repr=False, compare=False)
+    leased: int = 0
+    """The number of its leased jobs."""
+    leased_by_key: dict[str, int] = field(default_factory=dict)
+    granted: dict[tuple[WorkerId, CommandId], dict[JobId, None]] = field(default_factory=dict)
+    """Its leased jobs by worker and claim, except for claims without a `command_id`."""
+    parked: dict[WorkerId, ParkedClaim] = field(default_factory=dict)
+    """In the order of parking."""
+    signals: dict[str, dict[JobId, None]] = field(default_factory=dict)
+    """Its jobs that wait for a signal, by the signal's key."""
+    unique: dict[str, dict[JobId, None]] = field(default_factory=dict)
+    """Its jobs that have not ended, by unique key and in the order of their enqueues."""
+    turns: Turns | None = None
+    """Has its due jobs instead of `_ready` and `_blocked`, if its settings need that."""
+    is_used: bool = True
+    """Whether a rule has asked for it since the last sweep of idle queues."""
+    _ready: dict[int, list[HeapEntry]] = field(default_factory=dict)
+    """A heap of the Scheduled jobs of each priority, due or not."""
+    _stale: int = 0
+    """About how many entries of `_ready` are stale."""
+    _blocked: dict[str, DueJobs] = field(default_factory=dict)
+    """Due jobs whose concurrency key was at its limit when a claim came to them: a heap in claim order for
+    each key. So a claim does not pass over the same jobs again and again."""
+
+    @property
+    def name(self) -> QueueName:
+        """The name of the queue."""
+        return self.settings.name
+
+    def is_idle(self) -> bool:
+        """Whether it holds nothing and was not used since the last sweep."""
+        if self.is_used or self.leased or self.parked or self.signals or self.unique:
+            return False
+        return self.settings.is_default and self._first_due_time() is None and not self._has_blocked_jobs()
+
+    # Leases and limits
+
+    def add_lease(self, job: Job) -> None:
+        """Count a new lease, and index it by its claim."""
+        self.leased += 1
+        if (key := job.concurrency_key) is not None:
+            self.leased_by_key[key] = self.leased_by_key.get(key, 0) + 1
+        if job.lease_command_id is not None and job.lease_owner is not None:
+            self.granted.setdefault((job.lease_owner, job.lease_command_id), {})[job.job_id] = None
+
+    def remove_lease(self, job: Job, owner: WorkerId | None) -> None:
+        """Undo `add_lease` for a job that `owner` held."""
+        self.leased -= 1
+        if (key := job.concurrency_key) is not None and (others := self.leased_by_key.pop(key) - 1):
+            self.leased_by_key[key] = others
+        if job.lease_command_id is not None and owner is not None:
+            claim = owner, job.lease_command_id
+            jobs = self.granted[claim]
+            del jobs[job.job_id]
+            if not jobs:
+                del self.granted[claim]
+
+    @property
+    def room(self) -> int:
+        """How many more of its jobs may be leased, whatever the rate. At most as many as a claim may get."""
+        if self.settings.paused:
+            return 0
+        if self.settings.limit is None:
+            return MAX_CLAIMED_JOBS
+        return max(self.settings.limit - self.leased, 0)
+
+    def room_at(self, now: Instant) -> int:
+        """How many more of its jobs may be leased now."""
+        rate = self.settings.rate
+        return self.room if rate is None else min(self.room, rate.tokens(now))
+
+    def is_full(self, key: str | None) -> bool:
+        """Whether no other job with this concurrency key may be leased."""
+        limit = self.settings.key_limit
+        return limit is not None and key is not None and self.leased_by_key.get(key, 0) >= limit
+
+    # Unique keys
+
+    def holders(self, key: str) -> list[Job]:
+        """The jobs with a unique key that have not ended, in the order of their enqueues."""
+        return [self._jobs[job_id] for job_id in self.unique.get(key, ())]
+
+    def add_holder(self, key: str, job_id: JobId) -> None:
+        """Note that a job with a unique key was created or started again."""
+        self.unique.setdefault(key, {})[job_id] = None
+
+    def remove_holder(self, key: str, job_id: JobId) -> None:
+        """Note that a job with a unique key has ended."""
+        if job_id in (holders := self.unique.get(key, {})):
+            del holders[job_id]
+            if not holders:
+                del self.unique[key]
+
+    # Claim order
+
+    def add_ready(self, job: Job) -> None:
+        """Add a job that has become Scheduled."""
+        if job.paused:
+            return
+        ready = self._ready.get(job.priority)
+        if ready is None:
+            ready = self._ready[job.priority] = []
+        heappush(ready, (job.due_time, job.enqueue_sequence, job.job_id))
+
+    def reorder(self, job: Job) -> None:
+        """Give a Scheduled job its new place, after one of `ORDER_FIELDS` has changed."""
+        self.count_stale()
+        self.add_ready(job)
+        if self.turns is not None:
+            self.turns.count(job, job.state)
+        if job.concurrency_key is not None:
+            self.unblock_next(job.concurrency_key)
+
+    def switch_to(self, turns: Turns | None) -> None:
+        """Build the claim order again, with or without turns. Visits every job in memory."""
+        self.turns, self._ready, self._blocked, self._stale = turns, {}, {}, 0
+        name = self.name
+        for job in self._jobs.values():
+            if job.queue == name:
+                if turns is not None:
+                    turns.count(job, None)
+                if job.state is SCHEDULED:
+                    self.add_ready(job)
+
+    def count_stale(self) -> None:
+        """Count a stale entry, after a Scheduled job has ended or changed without being claimed."""
+        self._stale += 1
+        if self._stale > _MIN_STALE and self._stale * 2 > self.heap_size:
+            for priority, ready in self._ready.items():
+                # An entry occurs twice if its job was rescheduled to the same time.
+                ready[:] = dict.fromkeys(entry for entry in ready if self._is_current(priority, entry))
+                heapify(ready)
+            self._stale = 0
+
+    @property
+    def heap_size(self) -> int:
+        """The number of entries in the claim order, stale ones included."""
+        return sum(map(len, self._ready.values()))
+
+    def has_ahead(self, job: Job, count: int) -> bool:
+        """Whether about `count` jobs of its priority, or more, come before a new job.
+
+        It is an estimate: the last entry of the heap stands for the due times of all. With turns, all count.
+        """
+        if self.turns is not None:
+            return self.turns.size >= count
+        ready = self._ready.get(job.priority)
+        return ready is not None and len(ready) >= count and ready[-1][0] <= job.due_time
+
+    def take_due(self, now: Instant) -> Job | None:
+        """Remove the next job in claim order, which the caller leases. None if no job is due."""
+        if self.turns is not None:
+            return self.turns.take() if self._has_due_job(now) else None
+        ready = self._find_due(now)
+        return None if ready is None else self._jobs[heappop(ready)[2]]
+
+    def has_due_work(self, now: Instant) -> bool:
+        """Whether a claim would be granted a job now."""
+        return self.room_at(now) > 0 and self._has_due_job(now)
+
+    def next_grant(self, now: Instant) -> Instant | None:
+        """When a claim may be granted a job. None if that needs another command first."""
+        paused_until, rate = self.settings.paused_until, self.settings.rate
+        if self.room <= 0 and paused_until is None:
+            return None
+        due = now if self._has_due_job(now) else self._next_due_time()
+        if due is None:
+            return None
+        return max(due, paused_until or due, due if rate is None else rate.next_token(now))
+
+    def next_due(self, now: Instant) -> tuple[Instant | None, bool]:
+        """The `next_due` and `more_due` of the reply to a claim (contract section 3)."""
+        if self.settings.paused:
+            return None, False
+        if self._has_due_job(now):
+            rate, has_room = self.settings.rate, self.room > 0
+            due = now if rate is None or not has_room else rate.next_token(now)
+            return due, has_room and due <= now
+        if self._has_blocked_jobs():
+            return now, False
+        first = self._next_due_time()
+        return None if first is None else max(first, now), False
+
+    def unblock_next(self, key: str) -> None:
+        """Let claims find the next blocked job of a concurrency key, if the key has room now.
+
+        One is enough, since this is called again when that job is granted or changes.
+        """
+        blocked = self._blocked.get(key)
+        if blocked is None or self.is_full(key):
+            return
+        job = first_due(blocked, self._jobs)
+        if job is not None:
+            heappop(blocked)
+            self.add_ready(job)
+        if not blocked:
+            del self._blocked[key]
+
+    def unblock_all_keys(self) -> None:
+        """Call `unblock_next` for every key, after the key limit has changed."""
+        for key in list(self._blocked):
+            self.unblock_next(key)
+
+    def _is_current(self, priority: int, entry: HeapEntry) -> bool:
+        """Whether an entry in the heap of this priority is not stale."""
+        job = self._jobs.get(entry[2])
+        return (
+            job is not None
+            and job.enqueue_sequence == entry[1]
+            and job.state is SCHEDULED
+            and job.due_time == entry[0]
+            and job.priority == priority
+            and not job.paused
+        )
+
+    def _drop_stale(self, ready: list[HeapEntry]) -> None:
+        heappop(ready)
+        self._stale = max(self._stale - 1, 0)
+
+    def _first_due_time(self) -> Instant | None:
+        """When the first Scheduled job is or was due."""
+        earliest: Instant | None = None
+        for priority, ready in self._ready.items():
+            while ready and not self._is_current(priority, ready[0]):
+                self._drop_stale(ready)
+            if ready and (earliest is None or ready[0][0] < earliest):
+                earliest = ready[0][0]
+        return earliest
+
+    def _next_due_time(self) -> Instant | None:
+        """When the next job is due, or gets a token of its key. Call `_has_due_job` first."""
+        first, token = self._first_due_time(), None if self.turns is None else self.turns.next_token
+        return first if token is None or (first is not None and first < token) else token
+
+    def _has_due_job(self, now: Instant) -> bool:
+        """Whether a job is due whose key may start one."""
+        turns = self.turns
+        if turns is None:
+            return self._find_due(now) is not None
+        for priority, ready in self._ready.items():
+            while ready and ready[0][0] <= now:
+                entry = heappop(ready)
+                if self._is_current(priority, entry):
+                    turns.add_due(self._jobs[entry[2]])
+        return turns.has_next(now)
+
+    def _find_due(self, now: Instant) -> list[HeapEntry] | None:
+        """The heap whose first job comes next in claim order. None if no job is due.
+
+        A single heap in claim order would not do: a critical job that is due in 20 minutes would come before
+        normal jobs that are due now.
+        """
+        while True:
+            earliest: tuple[int, Sequence, int] | None = None
+            for priority, ready in self._ready.items():
+                if ready and ready[0][0] <= now:
+                    order = ready[0][0] - priority * PRIORITY_STEP, ready[0][1], priority
+                    if earliest is None or order < earliest:
+                        earliest = order
+            if earliest is None:
+                return None
+            rank, sequence, priority = earliest
+            ready = self._ready[priority]
+            if not self._is_current(priority, ready[0]):
+                self._drop_stale(ready)
+                continue
+            if self.settings.key_limit is None:
+                return ready
+            key = self._jobs[ready[0][2]].concurrency_key
+            if key is None or not self.is_full(key):
+                return ready
+            heappush(self._blocked.setdefault(key, []), (rank, sequence, heappop(ready)[2]))
+
+    def _has_blocked_jobs(self) -> bool:
+        """Whether a key limit keeps a due job from being granted."""
+        if self.turns is not None:
+            return self.turns.has_full_key
+        while self._blocked:
+            key, blocked = next(iter(self._blocked.items()))
+            if first_due(blocked, self._jobs) is not None:
+                return True
+            del self._blocked[key]
+        return False
+
+
+@dataclass(slots=True)
+class Parking:
+    """The parked claims of all queues of a partition. They do not survive a restart."""
+
+    queues: dict[QueueName, Queue] = field(default_factory=dict)
+    """The queues with parked claims."""
+    wait_timers: Timers[tuple[int, QueueName, WorkerId]] = field(default_factory=Timers)
+    """When the claims time out, by number, queue and worker."""
+    queue_timers: Timers[QueueName] = field(default_factory=Timers)
+    """When each of these queues can grant its next job."""
+    next_number: int = 0
+
+    def park(self, queue: Queue, claim: Claim, until: Instant, now: Instant) -> None:
+        """Park a claim until a job is due, or until its wait times out."""
+        parked = queue.parked[claim.worker_id] = ParkedClaim(self.next_number, claim)
+        self.next_number += 1
+        self.queues[queue.name] = queue
+        self.wait_timers.set((parked.number, queue.name, claim.worker_id), until)
+        self.set_queue_timer(queue, now)
+
+    def unpark(self, queue: Queue, parked: ParkedClaim) -> None:
+        """Remove a parked claim, which gets its reply now."""
+        worker_id = parked.claim.worker_id
+        del queue.parked[worker_id]
+        self.wait_timers.set((parked.number, queue.name, worker_id), None)
+        if not queue.parked:
+            del self.queues[queue.name]
+            self.queue_timers.set(queue.name, None)
+
+    def set_queue_timer(self, queue: Queue, now: Instant) -> None:
+        """Wake the parked claims of a queue when its first job is due, unless no job may be leased."""
+        self.queue_timers.set(queue.name, queue.next_grant(now))

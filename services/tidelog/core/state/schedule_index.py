@@ -1,0 +1,93 @@
+"""The schedules of a partition: when they are due, and how many of their jobs have not ended."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass, field
+from typing import Final
+
+from tidelog.core.state.timers import Timers
+from tidelog_events.cron import BUNDLED, Cron, ZoneDatabase, read_cron
+from tidelog_events.identity import JobId, ScheduleId
+from tidelog_events.instants import Instant
+from tidelog_events.schedule_record import ScheduleRecord
+
+_TRIGGER_MARK: Final = "@trigger-"
+
+
+class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
+    """A schedule, as the engine stores it in the changelog.
+
+    Attributes:
+        pinned_retry: whether its last `put_schedule` has named the default policy, which its jobs then keep.
+            Only their events have it: the `retry` of the definition is the same either way.
+    """
+
+    pinned_retry: bool = False
+
+
+def trigger_job_id(schedule_id: ScheduleId, name: str) -> JobId:
+    """The id of a triggered job (contract section 3, Schedules)."""
+    return JobId(f"{schedule_id}{_TRIGGER_MARK}{name}")
+
+
+@dataclass(slots=True)
+class ScheduleIndex:
+    """What a partition knows about its schedules besides their records.
+
+    Attributes:
+        zones: the time zone database that ticks are computed with.
+        release: the release of the time zone database that every `next_due` was computed with. After an
+            upgrade it differs from `zones.release` until all are recomputed.
+        live: the number of jobs that have not ended, by schedule. Removed schedules are included.
+    """
+
+    zones: ZoneDatabase = BUNDLED
+    release: str | None = BUNDLED.release
+    live: dict[ScheduleId, int] = field(default_factory=dict)
+    _ticks: Timers[ScheduleId] = field(default_factory=Timers)
+    _first_deferred: ScheduleId | None = None
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the next ticks were computed with another release of the time zone database."""
+        return self.release != self.zones.release
+
+    def cron_of(self, schedule: ScheduleRecord) -> Cron:
+        """Parse the cron expression of a schedule. Raises `NotACron` or `UnknownZone`."""
+        return read_cron(schedule.cron, schedule.time_zone, self.zones)
+
+    def set_timer(self, schedule_id: ScheduleId, next_due: Instant | None) -> None:
+        """Set when a schedule is due next; None if it never is."""
+        self._ticks.set(schedule_id, next_due)
+
+    def next_timer(self, now: Instant) -> Instant | None:
+        """The earliest instant at which a schedule may be due."""
+        return now if self.is_outdated else self._ticks.first()
+
+    def defer(self, schedule: ScheduleRecord) -> None:
+        """Leave a due schedule for the next decision."""
+        if self._first_deferred is None:
+            self._first_deferred = schedule.schedule_id
+        self.set_timer(schedule.schedule_id, schedule.next_due)
+
+    def take_due(self, now: Instant) -> list[ScheduleId]:
+        """The schedules that are due, by id, starting with the first deferred schedule."""
+        due = self._ticks.take_due(now)
+        if self._first_deferred is not None:
+            start = bisect_left(due, self._first_deferred)
+            due = due[start:] + due[:start]
+            self._first_deferred = None
+        return due
+
+    def job_changed(self, schedule_id: ScheduleId, *, was_ended: bool, is_ended: bool) -> None:
+        """Count the live jobs of a schedule after one changed. For a new job, `was_ended` is True."""
+        if was_ended is not is_ended:
+            self._count(schedule_id, -1 if is_ended else 1)
+
+    def _count(self, schedule_id: ScheduleId, change: int) -> None:
+        count = self.live.get(schedule_id, 0) + change
+        if count:
+            self.live[schedule_id] = count
+        else:
+            self.live.pop(schedule_id, None)

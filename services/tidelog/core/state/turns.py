@@ -1,0 +1,235 @@
+"""Chooses the next job of a queue by its concurrency key (contract section 3, Fair turns and Limits).
+
+A queue with fair turns, or with a rate for each key, moves its due jobs into a *lane* for each key. A heap
+has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and gets
+its new place when a claim comes. Nothing here is stored, so turns start again after a takeover.
+
+A key is often without a runnable job for a moment, for example between two jobs of an order key. Its last
+turn is remembered, since it would otherwise be new each time, and go first.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from heapq import heapify, heappop, heappush
+from typing import Final, TypeAlias
+
+from tidelog.core.state.entities import Job, QueueSettings
+from tidelog.core.state.key_rates import KeyBuckets
+from tidelog.core.state.timers import Timers
+from tidelog_events.identity import NO_SEQUENCE, JobId, Sequence
+from tidelog_events.instants import Instant
+from tidelog_events.specs import PRIORITY_STEP
+from tidelog_events.states import LEASED, SCHEDULED, JobState
+
+DueJobs: TypeAlias = list[tuple[int, Sequence, JobId]]
+"""A heap of due jobs in claim order: rank, enqueue sequence and id. Entries may be stale."""
+_Turn: TypeAlias = tuple[int, Sequence, int, Sequence, str]
+"""The place of a lane: its leased jobs, its last lease, rank and sequence of its first job, and its key."""
+
+_NO_KEY: Final = ""
+"""The lane of the jobs without a key. No key is empty."""
+_MIN_STALE: Final = 64
+"""A heap with fewer stale entries is not rebuilt."""
+_MAX_IDLE_KEYS: Final = 10_000
+"""A queue remembers the last turns of so many keys without a lane, and only while it has a lane."""
+
+
+def first_due(due: DueJobs, jobs: Mapping[JobId, Job]) -> Job | None:
+    """The first job of a heap. Drops the stale entries before it."""
+    while due:
+        rank, sequence, job_id = due[0]
+        job = jobs.get(job_id)
+        if (
+            job is not None
+            and job.enqueue_sequence == sequence
+            and job.state is SCHEDULED
+            and job.due_time - job.priority * PRIORITY_STEP == rank
+            and not job.paused
+        ):
+            return job
+        heappop(due)
+    return None
+
+
+@dataclass(slots=True)
+class _Lane:
+    """A key that has Scheduled or Leased jobs.
+
+    Attributes:
+        jobs: how many it has.
+        served: the sequence of its last lease under fair turns.
+        turn: its entry in the heap; None if it may start no job.
+        waits: whether a limit keeps it from starting a due job.
+    """
+
+    due: DueJobs = field(default_factory=list)
+    jobs: int = 0
+    leased: int = 0
+    served: Sequence = NO_SEQUENCE
+    turn: _Turn | None = None
+    waits: bool = False
+
+
+class Turns:
+    """The lanes of a queue. `has_next` must come before `take`, `next_token` and `has_full_key`."""
+
+    __slots__ = (
+        "_buckets",
+        "_busy",
+        "_changed",
+        "_full",
+        "_heap",
+        "_idle",
+        "_jobs",
+        "_lanes",
+        "_settings",
+        "_tokens",
+        "size",
+    )
+
+    def __init__(self, settings: QueueSettings, jobs: Mapping[JobId, Job], buckets: KeyBuckets) -> None:
+        self.size = 0
+        """The number of Scheduled and Leased jobs."""
+        self._settings = settings
+        self._jobs = jobs
+        self._buckets = buckets
+        self._lanes: dict[str, _Lane] = {}
+        self._idle: OrderedDict[str, Sequence] = OrderedDict()
+        """The `served` of keys without a lane, in the order in which they lost it."""
+        self._heap: list[_Turn] = []
+        self._changed: dict[str, _Lane] = {}
+        self._busy: dict[str, _Lane] = {}
+        """Changed lanes with leased jobs. In fair turns they need no place while an idle lane has one."""
+        self._full: set[str] = set()
+        """The keys whose due jobs wait for the key limit."""
+        self._tokens: Timers[str] = Timers()
+        """The keys whose due jobs wait for a token, and when that comes."""
+
+    @property
+    def has_full_key(self) -> bool:
+        """Whether the key limit keeps a due job from being granted."""
+        return bool(self._full)
+
+    @property
+    def next_token(self) -> Instant | None:
+        """When the next key that has a due job and no token gets one."""
+        return self._tokens.first()
+
+    def count(self, job: Job, before: JobState | None) -> None:
+        """Count a job that has changed, and was in the state `before`. None if it was not counted."""
+        key, state = job.concurrency_key or _NO_KEY, job.state
+        lane = self._lanes.get(key)
+        if lane is None:
+            lane = self._lanes[key] = _Lane(served=self._idle.pop(key, NO_SEQUENCE))
+        leased = (state is LEASED) - (before is LEASED)
+        lane.leased += leased
+        if added := leased + (state is SCHEDULED) - (before is SCHEDULED):
+            lane.jobs += added
+            self.size += added
+        if state is LEASED and before is SCHEDULED and self._settings.fair:
+            lane.served = job.sequence
+        if not lane.jobs:
+            self._remove(key, lane)
+        elif lane.due:
+            (self._busy if lane.leased and self._settings.fair else self._changed)[key] = lane
+
+    def add_due(self, job: Job) -> None:
+        """Add a job that has become due. If it is paused, its entry is stale at once."""
+        key = job.concurrency_key or _NO_KEY
+        lane = self._changed[key] = self._lanes[key]
+        heappush(lane.due, (job.due_time - job.priority * PRIORITY_STEP, job.enqueue_sequence, job.job_id))
+        if len(lane.due) > 2 * lane.jobs + _MIN_STALE:
+            lane.due = sorted({entry for entry in lane.due if first_due([entry], self._jobs)})
+
+    def reconsider(self) -> None:
+        """Give all lanes a new place, after a setting for keys has changed."""
+        self._changed = dict(self._lanes)
+        if not self._settings.fair:
+            self._idle.clear()
+            for lane in self._lanes.values():
+                lane.served = NO_SEQUENCE
+
+    def has_next(self, now: Instant) -> bool:
+        """Whether a key may start a job now."""
+        if self._settings.key_rate is not None:
+            for key in self._tokens.take_due(now):
+                self._changed[key] = self._lanes[key]
+        if self._changed:
+            self._place_all(self._changed, now)
+        heap = self._heap
+        while True:
+            if self._busy and (not heap or heap[0][0] > 0):
+                self._place_all(self._busy, now)
+            if not heap:
+                return False
+            first = self._lanes.get(heap[0][-1])
+            if first is not None and first.turn is heap[0]:
+                return True
+            heappop(heap)
+
+    def take(self) -> Job:
+        """Remove the next job, which the caller leases."""
+        key = heappop(self._heap)[-1]
+        lane = self._lanes[key]
+        lane.turn = None
+        job = self._jobs[heappop(lane.due)[2]]
+        if job.deadline is not None:  # if it is overdue, it is passed over, and no `count` marks the lane
+            self._changed[key] = lane
+        return job
+
+    def _remove(self, key: str, lane: _Lane) -> None:
+        del self._lanes[key]
+        self._changed.pop(key, None)
+        self._busy.pop(key, None)
+        if lane.waits:
+            self._stop_waiting(key, lane)
+        if not self._lanes:
+            self._idle.clear()
+        elif lane.served != NO_SEQUENCE:
+            self._idle[key] = lane.served
+            if len(self._idle) > _MAX_IDLE_KEYS:
+                self._idle.popitem(last=False)
+
+    def _place_all(self, lanes: dict[str, _Lane], now: Instant) -> None:
+        for key, lane in lanes.items():
+            self._place(key, lane, now)
+        lanes.clear()
+        if len(self._heap) > 2 * len(self._lanes) + _MIN_STALE:
+            self._heap[:] = [lane.turn for lane in self._lanes.values() if lane.turn is not None]
+            heapify(self._heap)
+
+    def _place(self, key: str, lane: _Lane, now: Instant) -> None:
+        """Put a lane into the heap, or note what it waits for."""
+        settings = self._settings
+        is_limited = (settings.key_limit is not None or settings.key_rate is not None) and key != _NO_KEY
+        if lane.waits:
+            self._stop_waiting(key, lane)
+        if first_due(lane.due, self._jobs) is None or (is_limited and self._must_wait(key, lane, now)):
+            lane.turn = None
+            return
+        rank, sequence, _ = lane.due[0]
+        turn = lane.leased if settings.fair else 0, lane.served, rank, sequence, key
+        if turn != lane.turn:
+            lane.turn = turn
+            heappush(self._heap, turn)
+
+    def _must_wait(self, key: str, lane: _Lane, now: Instant) -> bool:
+        """Whether a limit keeps a key from starting a job now. Notes which one."""
+        limit, rate = self._settings.key_limit, self._settings.key_rate
+        if limit is not None and lane.leased >= limit:
+            self._full.add(key)
+            lane.waits = True
+        elif rate is not None:
+            token = self._buckets.bucket(self._settings.name, key, rate).next_token(now)
+            if token > now:
+                self._tokens.set(key, token)
+                lane.waits = True
+        return lane.waits
+
+    def _stop_waiting(self, key: str, lane: _Lane) -> None:
+        lane.waits = False
+        self._full.discard(key)
+        self._tokens.set(key, None)

@@ -1,7 +1,0 @@
-"""The engine is the single writer of each partition. It reads commands, decides them, and commits."""
-
-from tidelog.engine.counters import EngineCounters
-from tidelog.engine.engine import Engine, EngineError, EngineSettings
-from tidelog.engine.processor import ProcessorSettings
-
-__all__ = ["Engine", "EngineCounters", "EngineError", "EngineSettings", "ProcessorSettings"]

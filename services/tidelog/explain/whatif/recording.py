@@ -1,0 +1,261 @@
+"""What a queue did in a period, read from the log: arrivals, attempts and settings, but no payloads."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from tidelog.inspection.active_workers import active_workers
+from tidelog.inspection.spans import of_queue, offsets_at, read_span, was_running
+from tidelog.log.port import TopicPartition
+from tidelog_events import transitions as events
+from tidelog_events.bounds import MAX_PRIORITY
+from tidelog_events.causes import is_dropped
+from tidelog_events.commands import PauseQueue, QueueCommand, ResumeQueue
+from tidelog_events.identity import JobId, QueueName, Sequence, partition_of
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import Json
+from tidelog_events.parsing import parse_command
+from tidelog_events.states import JobState
+from tidelog_events.wire import to_wire
+from tidelog_projections.read.queue_past import SETTING_COLUMNS
+
+if TYPE_CHECKING:
+    from tidelog.explain.whatif.question import Question
+    from tidelog.log.port import Log
+    from tidelog.log.topics import Topics
+    from tidelog_projections.tables.fold import QueueRow
+
+Progress: TypeAlias = Callable[[str, int, int], None]
+"""Takes the name of a step, how much of it is done, and its total."""
+
+_RECORDS_PER_ATTEMPT: Final = 40
+"""Bounds how much is read of a partition that other queues or heartbeats fill."""
+
+
+@dataclass(slots=True)
+class Attempt:
+    """An attempt. Durations are microseconds.
+
+    Attributes:
+        delay: from the arrival of the job, or the end of its previous attempt, to the due time.
+        wait: from the due time to the start. None if it did not start.
+        run: from the start to the end. None if it did not end.
+    """
+
+    delay: int
+    wait: int | None = None
+    run: int | None = None
+
+
+@dataclass(slots=True)
+class RecordedJob:
+    """A job, as far as it matters to the claim order. Times are microseconds since 1970.
+
+    Attributes:
+        is_counted: False if the period lacks its enqueue. It then only takes a slot, as soon as there is one.
+        since: its arrival, or when its last attempt started or ended.
+        due: the due time of its next attempt. None while it runs.
+    """
+
+    arrival: int
+    since: int
+    due: int | None
+    priority: int = MAX_PRIORITY
+    key: str | None = None
+    order_key: str | None = None
+    deadline: Instant | None = None
+    is_counted: bool = False
+    is_paused: bool = False
+    cancelled_at: int | None = None
+    missed_deadline: bool = False
+    attempts: list[Attempt] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Recording:
+    """A period of a queue.
+
+    Attributes:
+        settings: the commands that pause or limit the queue, in order, each with its time.
+        first: the sequence and time of the queue's first event.
+        slots: those of the workers that served the queue at its busiest.
+        guesses_slots: whether the log does not say. `slots` are then those of today, or at least `peak`.
+        peak: the most jobs that ran at once, which was at `peak_at`.
+        is_cut: whether `until` is earlier than was asked, because the period has too many events.
+        lacks_start: whether `since` is later than was asked, because the log has deleted older events.
+    """
+
+    queue: QueueName
+    since: Instant
+    until: Instant
+    settings: list[tuple[int, QueueCommand]] = field(default_factory=list)
+    jobs: list[RecordedJob] = field(default_factory=list)
+    first: tuple[Sequence, Instant] | None = None
+    slots: int = 0
+    guesses_slots: bool = False
+    peak: int = 0
+    peak_at: int = 0
+    is_cut: bool = False
+    lacks_start: bool = False
+
+
+class Recorder:
+    """Folds the events of a queue into a recording.
+
+    Attributes:
+        size: the number of jobs and later attempts, which bounds the memory and the work.
+    """
+
+    def __init__(self, recording: Recording) -> None:
+        self._recording = recording
+        self._open: dict[JobId, RecordedJob] = {}
+        self._gated: set[JobId] = set()
+        """The open jobs that wait for parents, members or a signal. They arrive when they are released."""
+        self._running = 0
+        self.size = 0
+
+    def add(self, event: events.Transition) -> None:
+        """Take the next event."""
+        if self._recording.first is None:
+            self._recording.first = event.sequence, event.at
+        if isinstance(event, events.QueueEvent) and event.AUDIT is not None:
+            command = _setting(event.queue, event.AUDIT.action, to_wire(event))
+            self._recording.settings.append((event.at, command))
+            self.size += 1
+        elif isinstance(event, events.Enqueued):
+            self._enqueued(event)
+        elif isinstance(event, events.JobEvent):
+            job = self._open.get(event.job_id) or self._earlier_job(event)
+            if job is not None:
+                self._changed(job, event)
+
+    def finish(self) -> None:
+        """Add the attempts that still wait at the end of the period."""
+        for job_id, job in self._open.items():
+            if job.due is not None and not job.is_paused and job_id not in self._gated:
+                job.attempts.append(Attempt(job.due - job.since))
+        jobs = (job for job in self._recording.jobs if job.attempts)
+        self._recording.jobs = sorted(jobs, key=lambda job: job.arrival)
+
+    def _begin(self, job_id: JobId, job: RecordedJob) -> RecordedJob:
+        self._open[job_id] = job
+        self._recording.jobs.append(job)
+        self.size += 1
+        return job
+
+    def _enqueued(self, event: events.Enqueued) -> None:
+        if event.state.is_terminal:
+            return
+        key = event.concurrency_key and sys.intern(event.concurrency_key)
+        at = int(event.at)
+        job = RecordedJob(at, at, int(event.due_time), event.priority, key, event.order_key, event.deadline)
+        self._begin(event.job_id, job).is_counted = True
+        if event.state is JobState.AWAITING_PARENT and event.order_key is None:
+            self._gated.add(event.job_id)
+
+    def _earlier_job(self, event: events.JobEvent) -> RecordedJob | None:
+        """A job without an enqueue that starts now, or that was running at the start of the period."""
+        if isinstance(event, events.Leased):
+            return self._begin(event.job_id, RecordedJob(event.at, event.at, event.at))
+        if was_running(event):
+            since = self._recording.since
+            self._running += 1
+            return self._begin(event.job_id, RecordedJob(since, since, None, attempts=[Attempt(0, 0)]))
+        return None
+
+    def _changed(self, job: RecordedJob, event: events.JobEvent) -> None:
+        at = int(event.at)
+        if type(event) in {events.JobPaused, events.JobResumed}:
+            job.is_paused = isinstance(event, events.JobPaused)
+            job.due = job.due and max(job.due, at)
+        elif isinstance(event, events.Leased) and job.due is not None:
+            self.size += bool(job.attempts)
+            job.attempts.append(Attempt(job.due - job.since, at - max(job.due, job.since)))
+            job.since, job.due = at, None
+            self._running += 1
+            if self._running >= self._recording.peak:
+                self._recording.peak, self._recording.peak_at = self._running, at
+        elif event.state is JobState.LEASED:
+            return
+        elif job.due is None:
+            job.attempts[-1].run = at - job.since
+            job.since, job.due = at, int(getattr(event, "due_time", None) or at)
+            self._running -= 1
+            if event.state.is_terminal or not job.is_counted:
+                del self._open[event.job_id]
+        elif event.state.is_terminal:
+            if event.job_id not in self._gated and not job.is_paused:
+                job.attempts.append(Attempt(job.due - job.since))
+                job.cancelled_at, job.missed_deadline = at, is_dropped(event)
+            self._gated.discard(event.job_id)
+            del self._open[event.job_id]
+        elif isinstance(event, events.Released) and event.job_id in self._gated:
+            self._gated.remove(event.job_id)
+            job.arrival, job.since, job.due = at, at, int(event.due_time)
+        elif isinstance(event, events.Rescheduled | events.JobSignalled) and event.due_time is not None:
+            job.due = max(int(event.due_time), at)
+
+
+def _setting(queue: QueueName, action: str, fields: Mapping[str, Json]) -> QueueCommand:
+    """The command for a change of a queue. A timed pause needs no duration, since its end is an event."""
+    given = {name: fields[name] for name in ("limit", "window_seconds", "burst", "fair") if name in fields}
+    command = parse_command({"type": action, "queue": queue, **given})
+    if not isinstance(command, QueueCommand):
+        raise TypeError(f"a recorded setting is not valid: {command}")
+    return command
+
+
+def initial_settings(since: Instant, row: QueueRow) -> list[tuple[int, QueueCommand]]:
+    """The commands that give a queue the settings of a row."""
+    settings = {**SETTING_COLUMNS, (PauseQueue if row.paused else ResumeQueue).TYPE: {}}
+    return [
+        (since, _setting(row.queue, action, {name: getattr(row, column) for column, name in columns.items()}))
+        for action, columns in settings.items()
+    ]
+
+
+async def record(
+    log: Log, topics: Topics, question: Question, max_attempts: int, progress: Progress
+) -> Recording:
+    """Read the period of a question, or as much of its start as has `max_attempts`. Raises as `scan`."""
+    queue = question.queue
+    partition = partition_of(queue, await log.partitions(topics.transitions))
+    source = TopicPartition(topics.transitions, partition)
+    offsets = range(*await offsets_at(log, source, (question.since, question.until)))
+    recording = Recording(queue, question.since, question.until)
+    if 0 < await log.start_offset(source) >= offsets.start:
+        recording.since, recording.lacks_start = question.until, True
+    recorder, max_records = Recorder(recording), max_attempts * _RECORDS_PER_ATTEMPT
+    async with aclosing(read_span(log, source, offsets, of_queue(queue), max_records)) as parts:
+        async for part in parts:
+            progress("Reading the log", part.first.offset - offsets.start, len(offsets))
+            recording.since = min(recording.since, part.first.at)
+            if part.records == max_records:
+                recording.until, recording.is_cut = part.first.at, True
+                break
+            for event in part.events:
+                if recorder.size >= max_attempts:
+                    recording.until, recording.is_cut = event.at, True
+                    break
+                recorder.add(event)
+            if recording.is_cut:
+                break
+    recorder.finish()
+    commands = TopicPartition(topics.commands, partition)
+    if recording.peak:
+        recording.slots = await _slots(log, commands, queue, Instant(recording.peak_at + SECOND))
+    if not recording.slots:
+        recording.slots = max(await _slots(log, commands, queue, None), recording.peak, 1)
+        recording.guesses_slots = True
+    return recording
+
+
+async def _slots(log: Log, commands: TopicPartition, queue: QueueName, at: Instant | None) -> int:
+    """The slots of the workers that served a queue at a time, or now. 0 if one of them did not say."""
+    workers = await active_workers(log, commands, until=at)
+    serving = {*workers.claiming.get(queue, ()), *workers.running.get(queue, ())}
+    return sum(workers.slots[worker] for worker in serving) if serving <= workers.slots.keys() else 0

@@ -1,0 +1,101 @@
+"""How a job ended, and what can still be done with it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidelog.explain.why.answer import Reason, ReasonCode
+from tidelog.util.formatting import at, optional, when
+from tidelog.util.shell import plain, suggest
+from tidelog_events.causes import CancelCause, CancelKind, exception_class, is_erasure
+from tidelog_events.jsontext import Json
+from tidelog_events.record import JobRecord
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_projections.read.archive import ArchivedJob
+from tidelog_projections.read.diagnostics import JobDiagnostics
+
+_BECAUSE: Final = {
+    CancelKind.PARENT_FAILURE: "a parent ended as {}",
+    CancelKind.NO_PARENT_FAILED: "no parent failed, and the job was to run after a failure",
+    CancelKind.MEMBER_FAILURE: "a member ended as {}",
+    CancelKind.NO_MEMBER_FAILED: "no member failed, and the batch was to run after a failure",
+    CancelKind.REPLACED: "a job with the same unique key replaced it: {}",
+    CancelKind.DEADLINE_PASSED: "its deadline passed",
+}
+
+
+def ended(diagnostics: JobDiagnostics, job: JobRecord) -> Reason:
+    """The reason of a job in a terminal state."""
+    return Reason(ReasonCode.ENDED, _end_of(job) + _next_step(diagnostics, job), _details(job))
+
+
+def purged(archived: ArchivedJob) -> Reason:
+    """The reason of a job that only the archive has."""
+    job, purged_at = archived.record, at(archived.purged_at)
+    return Reason(
+        ReasonCode.PURGED,
+        f"{_end_of(job)} It was purged at {purged_at}. To run it again, enqueue a new job.",
+        {**_details(job), "purged_at": purged_at},
+    )
+
+
+def traceback_hint(diagnostics: JobDiagnostics, job: JobRecord) -> str:
+    """How to see the traceback of the last failed attempt, if it has one."""
+    error = diagnostics.last_error
+    has_traceback = error is not None and error.traceback is not None
+    return f" To see the traceback: {suggest('job', job.job_id)}." if has_traceback else ""
+
+
+def cancelled_because(text: str) -> str | None:
+    """A terminal cause in words, if the engine itself cancelled the job."""
+    cause = CancelCause.parse(text)
+    return _BECAUSE[cause.kind].format(cause.detail) if cause.is_automatic else None
+
+
+def _end_of(job: JobRecord) -> str:
+    """`Cancelled by ann at 2026-01-31T09:00:00Z.`"""
+    moment = when(job.terminal_at)
+    cause = plain(job.terminal_cause or "").rstrip(".")
+    because = cancelled_because(cause)
+    if job.state is JobState.CANCELLED and because is not None:
+        return f"Cancelled{moment} because {because}."
+    if job.state is JobState.CANCELLED:
+        actor = CancelCause.parse(cause).detail
+        return f"Cancelled{f' by {actor}' if actor else ''}{moment}."
+    return f"{job.state}{moment}{f': {cause}' if cause else ''}."
+
+
+def _details(job: JobRecord) -> dict[str, Json]:
+    return {
+        "state": job.state.value,
+        "terminal_at": optional(job.terminal_at),
+        "terminal_cause": job.terminal_cause,
+    }
+
+
+def _next_step(diagnostics: JobDiagnostics, job: JobRecord) -> str:
+    if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
+        return f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
+    next_step = ""
+    if (
+        diagnostics.timed_out is not None
+        and exception_class(job.terminal_cause or "") == "tidelog.SignalTimeout"
+    ):
+        # A plain requeue would keep the recorded timeout.
+        command = suggest("requeue", job.job_id, from_step=diagnostics.timed_out)
+        next_step = f" To wait for the signal again: {command}."
+    elif job.state is JobState.DEAD_LETTERED:
+        next_step = f"{traceback_hint(diagnostics, job)} To run it again: {suggest('requeue', job.job_id)}."
+    elif job.state is JobState.QUARANTINED:
+        next_step = (
+            f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
+            "wrong, enqueue a corrected job instead."
+        )
+    elif job.is_revivable:
+        others = "parents" if job.batch is None else "failed members"
+        next_step = (
+            f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
+        )
+    if job.workflow_id is not None and (job.state in REQUEUEABLE_STATES or job.is_revivable):
+        next_step += f" To repair the whole workflow: {suggest('workflow', job.workflow_id, repair=True)}."
+    return next_step

@@ -1,0 +1,410 @@
+"""The reasons why a job is not running, from a snapshot. Pure: the same snapshot gives the same sentences."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final, assert_never
+
+from tidelog.explain.why.answer import Reason, ReasonCode
+from tidelog.explain.why.ending import ended, purged, traceback_hint
+from tidelog.explain.why.gates import closed_gates, order_reason
+from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
+from tidelog.inspection.lag import PartitionLag
+from tidelog.util.formatting import ago, at, first_few, optional, plural, span, when
+from tidelog.util.shell import plain, suggest
+from tidelog_events.identity import JobId, Partition
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import Json
+from tidelog_events.record import JobRecord
+from tidelog_events.states import JobState
+from tidelog_events.steps import JobWait, NamedWait, WaitKind
+from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
+
+if TYPE_CHECKING:
+    from tidelog_projections.tables.fold import QueueRow
+
+_LONG_SECONDS: Final = 30
+"""If a job is leased for longer, its handler may be unable to start."""
+
+
+class EngineState(Enum):
+    """Whether an engine serves the job's partition, by its consumer group."""
+
+    PRESENT = auto()
+    ABSENT = auto()
+    REBALANCING = auto()
+    UNKNOWN = auto()
+    """The consumer groups cannot be read, or it does not matter."""
+
+
+_MAX_WAITS: Final = 10
+"""Of the waits that a handler has side by side, only those that end first are listed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """A job and everything that may block it.
+
+    Attributes:
+        diagnostics: from Postgres.
+        lag: the events that Postgres does not have yet; None if it has them all.
+        workers: the active workers of the partition; None if they do not matter.
+    """
+
+    now: Instant
+    job_id: JobId
+    partition: Partition
+    diagnostics: JobDiagnostics
+    lag: PartitionLag | None
+    engine: EngineState
+    workers: ActiveWorkers | None
+
+
+def explain(snapshot: Evidence) -> list[Reason]:
+    """All reasons that apply, the most important first."""
+    job = snapshot.diagnostics.job
+    if job is not None:
+        return [*_reasons(snapshot, job), *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
+    if snapshot.diagnostics.archived is not None:
+        return [purged(snapshot.diagnostics.archived), *_projection_behind(snapshot)]
+    return [*_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot.job_id)]
+
+
+def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
+    match job.state:
+        case JobState.AWAITING_PARENT:
+            yield from _no_engine(snapshot)
+            yield from closed_gates(snapshot.diagnostics, job)
+            yield from _paused(snapshot, job)
+        case JobState.SCHEDULED:
+            yield from _scheduled(snapshot, job)
+        case JobState.LEASED:
+            yield from _no_engine(snapshot)
+            yield _leased(snapshot, job)
+            if job.cancel_requested:
+                yield _cancel_requested(snapshot, "The handler has not stopped yet.")
+        case JobState.SUCCEEDED | JobState.CANCELLED | JobState.DEAD_LETTERED | JobState.QUARANTINED:
+            yield ended(snapshot.diagnostics, job)
+            if snapshot.diagnostics.line is not None:
+                yield order_reason(job, snapshot.diagnostics.line)
+        case _:
+            assert_never(job.state)
+
+
+# --- Before it runs
+
+
+def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
+    yield from _no_engine(snapshot)
+    yield from _paused(snapshot, job)
+    diagnostics, queue = snapshot.diagnostics, snapshot.diagnostics.queue
+    is_due = job.due_time <= snapshot.now
+    if not is_due and job.wait is not None and job.wait.until > snapshot.now:
+        yield from (_waiting(snapshot, job, wait) for wait in job.wait.named[:_MAX_WAITS] or [job.wait])
+    elif not is_due:
+        yield _not_due(snapshot, job)
+    limit = None if queue is None else queue.concurrency_limit
+    is_full = is_due and limit is not None and diagnostics.leased >= limit
+    if is_full and queue is not None:
+        yield _limit_reached(snapshot, queue)
+    if is_due and queue is not None:
+        yield from _limited(snapshot, job, queue)
+    without_worker = list(_without_worker(snapshot, job))
+    yield from without_worker
+    is_blocked = snapshot.engine in {EngineState.ABSENT, EngineState.REBALANCING} or (
+        job.paused or (queue and queue.paused)
+    )
+    if is_due and not is_full and not without_worker and not is_blocked:
+        yield _soon(snapshot, job)
+    if job.cancel_requested:
+        yield _cancel_requested(snapshot, "It will end without running when a worker claims it.")
+
+
+def _waiting(snapshot: Evidence, job: JobRecord, wait: JobWait | NamedWait) -> Reason:
+    name = plain(wait.name or "")
+    end = wait.until if wait.kind is WaitKind.SIGNAL or (job.wait and job.wait.others) else job.due_time
+    until = f"until {at(end)}, in {span(snapshot.now, end)}{_deadline_before(job, end)}"
+    if wait.kind is WaitKind.SIGNAL:
+        return Reason(
+            ReasonCode.AWAITING_SIGNAL,
+            f"The handler waits for the signal {name!r} {until}. To send it: "
+            f"{suggest('signal-job', job.job_id, wait.name)}.",
+            {"name": wait.name, "timeout_at": at(end)},
+        )
+    remedy = f"To run it now: {suggest('reschedule', job.job_id)}."
+    if wait.kind is WaitKind.SLEEP:
+        details: dict[str, Json] = {"name": wait.name, "due_time": at(end)}
+        return Reason(ReasonCode.SLEEPING, f"The handler sleeps in {name!r} {until}. {remedy}", details)
+    return Reason(
+        ReasonCode.SNOOZED, f"The handler has snoozed the job {until}. {remedy}", {"due_time": at(end)}
+    )
+
+
+def _deadline_before(job: JobRecord, start: Instant) -> str:
+    """A clause about the deadline, if the job cannot wait until `start`."""
+    if job.deadline is None or job.deadline > start:
+        return ""
+    # A job that has run may have recorded steps, and is then dead-lettered.
+    return (
+        f", but the job will {'end' if job.attempt else 'be cancelled'} at its deadline, {at(job.deadline)}"
+    )
+
+
+def _paused(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
+    if job.paused:
+        request = snapshot.diagnostics.pause
+        actor, moment = (None, None) if request is None else (request.actor, request.at)
+        yield Reason(
+            ReasonCode.JOB_PAUSED,
+            f"The job was paused{'' if actor is None else f' by {actor}'}{when(moment)}. To resume it: "
+            f"{suggest('resume', job.job_id)}.",
+            {"paused_by": actor, "paused_at": optional(moment)},
+        )
+    queue = snapshot.diagnostics.queue
+    if queue is not None and queue.paused:
+        by = "" if queue.paused_by is None else f" by {queue.paused_by}"
+        until = "" if queue.paused_until is None else f", until {at(queue.paused_until)}"
+        yield Reason(
+            ReasonCode.QUEUE_PAUSED,
+            f"Queue {job.queue} was paused{by}{when(queue.paused_at)}{until}. To resume it: "
+            f"{suggest('resume', job.queue)}.",
+            {
+                "queue": job.queue,
+                "paused_by": queue.paused_by,
+                "paused_at": optional(queue.paused_at),
+                "paused_until": optional(queue.paused_until),
+            },
+        )
+
+
+def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
+    details: dict[str, Json] = {"due_time": at(job.due_time), "attempt": job.attempt}
+    due = f"due at {at(job.due_time)}, in {span(snapshot.now, job.due_time)}"
+    due += _deadline_before(job, job.due_time)
+    error = snapshot.diagnostics.last_error
+    if job.attempt == 0 or error is None or job.wait is not None:
+        subject = "The job" if job.attempt == 0 else f"Attempt {job.attempt + 1}"
+        return Reason(ReasonCode.NOT_DUE, f"{subject} is {due}.", details)
+    outcome = "was returned" if error.type == "returned" else "failed"
+    return Reason(
+        ReasonCode.NOT_DUE,
+        f"Attempt {error.attempt} {outcome}: {plain(error.error).rstrip('.')}. The next attempt is {due}."
+        f"{traceback_hint(snapshot.diagnostics, job)}",
+        {**details, "last_error": error.error},
+    )
+
+
+def _limit_reached(snapshot: Evidence, queue: QueueRow) -> Reason:
+    holders = snapshot.diagnostics.holders
+    named = first_few([f"{holder.job_id} ({holder.worker_id})" for holder in holders])
+    return Reason(
+        ReasonCode.LIMIT_REACHED,
+        f"Queue {queue.queue} has reached its concurrency limit of {queue.concurrency_limit}. Running: "
+        f"{named}. To change the limit: {suggest('limit', queue.queue, 'N')}.",
+        {
+            "queue": queue.queue,
+            "limit": queue.concurrency_limit,
+            "leased": snapshot.diagnostics.leased,
+            "jobs": [
+                {
+                    "job_id": holder.job_id,
+                    "worker_id": holder.worker_id,
+                    "lease_expiry": at(holder.lease_expiry),
+                }
+                for holder in holders
+            ],
+        },
+    )
+
+
+def _limited(snapshot: Evidence, job: JobRecord, queue: QueueRow) -> Iterator[Reason]:
+    """Whether the limit of the job's key keeps it from running, or a rate limit may."""
+    running = snapshot.diagnostics.leased_with_key
+    if queue.key_limit is not None and running >= queue.key_limit:
+        yield Reason(
+            ReasonCode.KEY_LIMIT_REACHED,
+            f"{plural(running, 'job')} with the concurrency key {job.concurrency_key!r} run, and queue "
+            f"{queue.queue} allows {queue.key_limit}. To change that: "
+            f"{suggest('limit', queue.queue, 'N', per_key=True)}.",
+            {"queue": queue.queue, "key": job.concurrency_key, "limit": queue.key_limit},
+        )
+    if queue.rate_limit is not None:
+        yield Reason(
+            ReasonCode.RATE_LIMITED,
+            f"Queue {queue.queue} starts at most {plural(queue.rate_limit, 'job')} in "
+            f"{queue.rate_window:g} s. To change that: {suggest('rate', queue.queue, 'N/min')}.",
+            {"queue": queue.queue, "limit": queue.rate_limit, "window_seconds": queue.rate_window},
+        )
+    if queue.key_rate_limit is not None and job.concurrency_key is not None:
+        yield Reason(
+            ReasonCode.KEY_RATE_LIMITED,
+            f"Queue {queue.queue} starts at most {plural(queue.key_rate_limit, 'job')} with the concurrency "
+            f"key {job.concurrency_key!r} in {queue.key_rate_window:g} s. To change that: "
+            f"{suggest('rate', queue.queue, 'N/min', per_key=True)}.",
+            {
+                "queue": queue.queue,
+                "key": job.concurrency_key,
+                "limit": queue.key_rate_limit,
+                "window_seconds": queue.key_rate_window,
+            },
+        )
+
+
+def _without_worker(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
+    """Whether no worker with a free slot serves the queue, and why."""
+    workers, queue = snapshot.workers, job.queue
+    if workers is None or workers.claiming.get(queue):
+        return
+    if hanging := snapshot.diagnostics.hanging:
+        named = first_few([f"{one.wire_name} ({plural(one.attempts, 'attempt')})" for one in hanging])
+        yield Reason(
+            ReasonCode.HANDLERS_HANG,
+            f"Handlers of queue {queue} did not stop after their timeout in the last hour: {named}. They "
+            "block their workers. Find what they wait for (a socket, a lock, a child process) and give it a "
+            "timeout; then restart the workers.",
+            {
+                "queue": queue,
+                "handlers": [{"wire_name": one.wire_name, "attempts": one.attempts} for one in hanging],
+            },
+        )
+    if busy := sorted(workers.running.get(queue, ())):
+        yield Reason(
+            ReasonCode.WORKERS_BUSY,
+            f"All workers of queue {queue} are busy: {first_few(busy)}. Start more workers, or raise their "
+            "--concurrency.",
+            {"queue": queue, "workers": list(busy)},
+        )
+    elif workers.is_complete:
+        others = sorted(workers.all)
+        active = f" Active in other queues: {first_few(others)}." if others else ""
+        yield Reason(
+            ReasonCode.NO_WORKER,
+            f"No worker has claimed jobs from queue {queue} in the last {ACTIVE_SECONDS} s.{active} Start "
+            f"one: {suggest('worker', 'MODULE:APP', queues=queue)}.",
+            {"queue": queue, "within_seconds": ACTIVE_SECONDS, "other_workers": list(others)},
+        )
+
+
+def _soon(snapshot: Evidence, job: JobRecord) -> Reason:
+    ahead = snapshot.diagnostics.ahead
+    before = f"{MAX_COUNTED:,} or more due jobs" if ahead >= MAX_COUNTED else plural(ahead, "due job")
+    queue = snapshot.diagnostics.queue
+    turns = " Its concurrency keys take turns, which changes that order." if queue and queue.fair else ""
+    return Reason(
+        ReasonCode.SOON,
+        f"The job has been due for {span(job.due_time, snapshot.now)} and waits for a free worker, with "
+        f"{before} before it in queue {job.queue}.{turns} If this does not change, start more workers, or "
+        "run `tidelog doctor`.",
+        {"queue": job.queue, "ahead": ahead, "due_time": at(job.due_time)},
+    )
+
+
+def _no_engine(snapshot: Evidence) -> Iterator[Reason]:
+    if snapshot.engine is EngineState.ABSENT:
+        sentence = (
+            f"No engine serves partition {snapshot.partition}, so no job of this queue can start or end. "
+            "Start one: `tidelog engine`. If `tidelog up` is running, one of its handlers blocks the whole "
+            "process, for example with a slow regular expression."
+        )
+    elif snapshot.engine is EngineState.REBALANCING:
+        sentence = (
+            f"The engines are rebalancing, and none serves partition {snapshot.partition} yet. Try again in "
+            "a few seconds."
+        )
+    else:
+        return
+    yield Reason(ReasonCode.NO_ENGINE, sentence, {"partition": snapshot.partition})
+
+
+# --- While it runs
+
+
+def _leased(snapshot: Evidence, job: JobRecord) -> Reason:
+    diagnostics, now = snapshot.diagnostics, snapshot.now
+    owner, expiry = job.lease_owner or "", job.lease_expiry or now
+    last_seen = job.updated_at if diagnostics.worker is None else diagnostics.worker.last_seen
+    if expiry < now:
+        code = ReasonCode.LEASE_OVERDUE
+        sentence = (
+            f"The lease of worker {owner} expired {ago(expiry, now)}, but no engine has released the job "
+            "yet. If this does not change, run `tidelog doctor`."
+        )
+    elif now - last_seen > (expiry - last_seen) / 2:  # workers renew after a third of the lease
+        code = ReasonCode.WORKER_SILENT
+        sentence = (
+            f"Worker {owner} runs attempt {job.attempt}, but was last seen {ago(last_seen, now)}. If it does "
+            f"not respond, another worker can claim the job at {at(expiry)}, in {span(now, expiry)}."
+        )
+    else:
+        code = ReasonCode.RUNNING
+        since = "" if diagnostics.leased_at is None else f" for {span(diagnostics.leased_at, now)}"
+        seen = ago(last_seen, now)
+        sentence = f"Running{since} on worker {owner} (attempt {job.attempt}). Last heartbeat: {seen}."
+        if now - (diagnostics.leased_at or now) > _LONG_SECONDS * SECOND:
+            sentence += (
+                " If it makes no progress, an async handler of this worker may block the event loop, for "
+                "example with `time.sleep`."
+            )
+    details: dict[str, Json] = {
+        "worker_id": owner,
+        "attempt": job.attempt,
+        "since": optional(diagnostics.leased_at),
+        "lease_expiry": at(expiry),
+        "last_seen": at(last_seen),
+    }
+    return Reason(code, sentence, details)
+
+
+def _cancel_requested(snapshot: Evidence, consequence: str) -> Reason:
+    requests = snapshot.diagnostics.cancel_requests
+    actor = requests[-1].actor if requests else None
+    moment = requests[-1].at if requests else None
+    by = "" if actor is None else f" by {actor}"
+    return Reason(
+        ReasonCode.CANCEL_REQUESTED,
+        f"Cancellation was requested{by}{when(moment)}. {consequence}",
+        {"actor": actor, "at": optional(moment)},
+    )
+
+
+# --- Without a job
+
+
+def _unknown(job_id: JobId) -> Reason:
+    return Reason(
+        ReasonCode.UNKNOWN_JOB,
+        f"There is no job {job_id}. It was never enqueued, its enqueue is still pending, or it was purged. "
+        f"To search the log: {suggest('history', job_id, from_log=True)}.",
+        {},
+    )
+
+
+# --- What makes the answer inexact
+
+
+def _clock_ahead(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
+    ahead = (job.updated_at - snapshot.now) / SECOND
+    if job.state.is_terminal or ahead <= 1:
+        return
+    yield Reason(
+        ReasonCode.CLOCK_AHEAD,
+        f"Partition {snapshot.partition} was {span(snapshot.now, job.updated_at)} ahead of this host's clock "
+        "when the job last changed, so the times above are off by that much. Retries and lease expiries take "
+        "up to twice as long until the clocks agree. Check NTP on all engine hosts.",
+        {"partition": snapshot.partition, "ahead_seconds": ahead},
+    )
+
+
+def _projection_behind(snapshot: Evidence) -> Iterator[Reason]:
+    lag = snapshot.lag
+    if lag is None:
+        return
+    age = "" if lag.oldest is None else f" (the oldest is from {ago(lag.oldest, snapshot.now)})"
+    yield Reason(
+        ReasonCode.PROJECTION_BEHIND,
+        f"This answer may be outdated: Postgres is {plural(lag.events, 'event')} behind the log in partition "
+        f"{lag.partition}{age}. Check that `tidelog projector` runs.",
+        {"partition": lag.partition, "events": lag.events, "oldest": optional(lag.oldest)},
+    )

@@ -1,0 +1,218 @@
+"""The answer to "why was it late?": where the time of a job went."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, Literal, TypeAlias
+
+from tidelog.util.formatting import at, optional, plural, seconds, three_digits
+from tidelog.util.shell import plain
+from tidelog_events.identity import JobId
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import Json
+
+MAX_RECORDS: Final = 200_000
+"""The most records of the log that are read for one timeline."""
+MAX_SECONDS: Final = 10.0
+"""How long the log is read at most."""
+
+Gap: TypeAlias = Literal["retention", "bound", "purged_jobs"]
+
+
+class TimeKind(StrEnum):
+    """What a job did or waited for. If several apply, the first one counts. New kinds may be added."""
+
+    RUNNING = "running"
+    ENDED = "ended"
+    """It had ended, and was requeued or revived later."""
+    LATE_ENQUEUE = "late_enqueue"
+    """From its due time to its enqueue, for example of a schedule while no engine ran."""
+    DELAYED = "delayed"
+    BACKOFF = "backoff"
+    """After a failure, an expired lease or a return."""
+    SNOOZED = "snoozed"
+    SLEEPING = "sleeping"
+    """`subject` is the name of the sleep."""
+    PARENTS = "parents"
+    """`jobs` are its parents."""
+    SIGNAL = "signal"
+    """`subject` is the key or name of the signal."""
+    MEMBERS = "members"
+    ORDER_KEY = "order_key"
+    """`subject` is the key. `jobs` has the job that came directly before it."""
+    JOB_PAUSED = "job_paused"
+    """`subject` is who paused it."""
+    QUEUE_PAUSED = "queue_paused"
+    """`subject` is who paused it."""
+    KEY_LIMIT = "key_limit"
+    """`subject` is its concurrency key. `jobs` held the limit."""
+    LIMIT = "limit"
+    """`subject` is the concurrency limit. `jobs` held it."""
+    KEY_RATE = "key_rate"
+    """`subject` is its concurrency key."""
+    RATE = "rate"
+    BEHIND_JOBS = "behind_jobs"
+    """It could have started, but the workers ran other `jobs` of the queue."""
+    NO_WORKER = "no_worker"
+    """It could have started, and no job of the queue ran. Or no engine ran."""
+    UNKNOWN = "unknown"
+    """The `gap` of the timeline says why."""
+
+
+_PHRASES: Final = {
+    TimeKind.RUNNING: "running {attempts}",
+    TimeKind.ENDED: "until it was requeued or revived",
+    TimeKind.LATE_ENQUEUE: "between its due time and its enqueue",
+    TimeKind.DELAYED: "until it was due",
+    TimeKind.BACKOFF: "in {backoffs}",
+    TimeKind.SNOOZED: "in {snoozes}",
+    TimeKind.SLEEPING: "sleeping in {subject!r}",
+    TimeKind.PARENTS: "waiting for its parents",
+    TimeKind.SIGNAL: "waiting for the signal {subject!r}",
+    TimeKind.MEMBERS: "waiting for the members of its batch",
+    TimeKind.ORDER_KEY: "behind earlier jobs with the order key {subject!r}",
+    TimeKind.JOB_PAUSED: "the job was paused{by}",
+    TimeKind.QUEUE_PAUSED: "the queue was paused{by}",
+    TimeKind.KEY_LIMIT: "behind the limit of its key {subject!r}",
+    TimeKind.LIMIT: "behind the queue's limit of {subject}",
+    TimeKind.KEY_RATE: "behind the rate limit of its key {subject!r}",
+    TimeKind.RATE: "behind the queue's rate limit",
+    TimeKind.BEHIND_JOBS: "behind other jobs",
+    TimeKind.NO_WORKER: "without a free worker",
+    TimeKind.UNKNOWN: "unknown",
+}
+_BEFORE_JOBS: Final = {
+    TimeKind.KEY_LIMIT: "held by ",
+    TimeKind.LIMIT: "held by ",
+    TimeKind.ORDER_KEY: "the last was ",
+    TimeKind.BEHIND_JOBS: "workers ran ",
+}
+_GAPS: Final[dict[Gap, str]] = {
+    "retention": "The log no longer has the first events of this job.",
+    "bound": f"Reading has stopped at its bound of {MAX_RECORDS:,} records or {MAX_SECONDS:.0f} s.",
+    "purged_jobs": "Other jobs of that time are purged, so their share of the limits of its key is missing.",
+}
+_NAMED_JOBS: Final = 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TimePart:
+    """All the time that a job spent on one thing, either before its first start or after it.
+
+    Attributes:
+        times: how often it began, such as the number of attempts.
+        subject: see `TimeKind`.
+        jobs: at most 16. Of those that ran meanwhile, the ones that did so for longest come first.
+        job_count: how many there were.
+    """
+
+    kind: TimeKind
+    microseconds: int
+    times: int = 1
+    subject: str | None = None
+    jobs: tuple[JobId, ...] = ()
+    job_count: int = 0
+
+    @property
+    def duration(self) -> str:
+        """For people, such as `4 min 10 s`."""
+        return _duration([self])
+
+    @property
+    def phrase(self) -> str:
+        """For people, such as `the queue was paused by ann`."""
+        subject = plain(self.subject or "")
+        phrase = _PHRASES[self.kind].format(
+            subject=subject,
+            by=subject and f" by {subject}",
+            attempts=plural(self.times, "attempt"),
+            backoffs=plural(self.times, "backoff"),
+            snoozes=plural(self.times, "snooze"),
+        )
+        if not self.jobs:
+            return phrase
+        named = self.jobs[:_NAMED_JOBS]
+        more = f" and {self.job_count - len(named):,} more" if self.job_count > len(named) else ""
+        return f"{phrase} ({_BEFORE_JOBS.get(self.kind, '')}{', '.join(named)}{more})"
+
+    def to_json(self) -> dict[str, Json]:
+        """The attributes, and the phrase."""
+        return {
+            "kind": self.kind.value,
+            "microseconds": self.microseconds,
+            "times": self.times,
+            "subject": self.subject,
+            "jobs": list(self.jobs),
+            "job_count": self.job_count,
+            "phrase": self.phrase,
+        }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeline:
+    """Where the time of a job went. The parts add up to `end` minus `start`, to the microsecond.
+
+    Attributes:
+        start: its enqueue, or its due time if that was earlier.
+        started_at: when its first attempt began. None if there was none, or that is unknown.
+        end: when it ended, or the time of the answer.
+        before: the parts before `started_at`, in the order in which they first occurred.
+        after: those from then on.
+        gap: what is missing. `retention`: the log no longer has the events. `bound`: there are too many to
+            read. `purged_jobs`: the concurrency keys of other jobs. None if nothing is.
+    """
+
+    job_id: JobId
+    start: Instant
+    started_at: Instant | None
+    end: Instant
+    before: tuple[TimePart, ...]
+    after: tuple[TimePart, ...]
+    gap: Gap | None = None
+
+    @property
+    def sentence(self) -> str:
+        """The whole answer, for people."""
+        return " ".join(
+            f"{heading} {', '.join(f'{part.duration} {part.phrase}' for part in parts)}."
+            if parts
+            else heading
+            for heading, parts in self.sections()
+        )
+
+    def sections(self) -> Iterator[tuple[str, Sequence[TimePart]]]:
+        """The answer as headings, each with the parts that it sums up. There may be none."""
+        if delay := [part for part in self.before if part.kind is TimeKind.DELAYED]:
+            yield f"It was delayed by {_duration(delay)}.", ()
+        late = [part for part in self.before if part.kind is not TimeKind.DELAYED]
+        if self.started_at is not None:
+            yield f"It started {_duration(late)} late:" if late else "It started on time.", late
+        elif late:
+            is_cut = late[-1].kind is TimeKind.UNKNOWN
+            yield f"It {'took' if is_cut else 'waited without a start for'} {_duration(late)}:", late
+        else:
+            yield "It has not started, and was not late.", ()
+        if self.after:
+            yield f"From then on it took {_duration(self.after)}:", self.after
+        if self.gap is not None:
+            yield _GAPS[self.gap], ()
+
+    def to_json(self) -> dict[str, Json]:
+        """The `timeline` that `tidelog why --json` prints."""
+        return {
+            "job_id": self.job_id,
+            "sentence": self.sentence,
+            "start": at(self.start),
+            "started_at": optional(self.started_at),
+            "end": at(self.end),
+            "before": [part.to_json() for part in self.before],
+            "after": [part.to_json() for part in self.after],
+            "gap": self.gap,
+        }
+
+
+def _duration(parts: Sequence[TimePart]) -> str:
+    total = sum(part.microseconds for part in parts) / SECOND
+    return seconds(total) if float(three_digits(total)) >= 1 else f"{three_digits(total * 1_000)} ms"

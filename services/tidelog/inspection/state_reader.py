@@ -1,0 +1,75 @@
+"""Reads the state of a partition from the log: its entries, and the events that these lack (docs/adr/0013).
+
+A takeover, an observer and a rebuild all read it this way. Each keeps the entries where it needs them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from itertools import chain
+from typing import NamedTuple
+
+from tidelog.core.changelog import Change, dirty_range
+from tidelog.core.state.checkpoint import collect_deferred
+from tidelog.log.port import Isolation, Log, TopicPartition
+from tidelog.log.scan import scan, scan_events
+from tidelog.log.topics import Topics
+from tidelog_events.identity import JobId, Sequence
+from tidelog_events.transitions import JobEvent
+
+
+class DeferredEvents(NamedTuple):
+    """The events to `replay` on the entries of jobs. `lost` counts those that the log no longer has."""
+
+    events: list[JobEvent]
+    lost: int
+
+
+class StateReader:
+    """Reads one partition. All methods may raise `LogError`.
+
+    Attributes:
+        state, transitions: that partition of each topic.
+    """
+
+    def __init__(self, log: Log, topics: Topics, partition: int) -> None:
+        self._log = log
+        self.state = TopicPartition(topics.state, partition)
+        self.transitions = TopicPartition(topics.transitions, partition)
+
+    async def end(self) -> int:
+        """The offset after the entries of every transaction that has begun.
+
+        It is the uncommitted end: an open transaction holds back the committed one, and entries may become
+        visible later than the events of their transaction.
+        """
+        return await self._log.end_offset(self.state, Isolation.UNCOMMITTED)
+
+    async def entries(self, end: int, *, begin: int | None = None) -> AsyncGenerator[list[Change], None]:
+        """Yield the entries between two offsets, in the order of the log. The last one of a key counts."""
+        async with aclosing(scan(self._log, self.state, end, begin=begin)) as parts:
+            async for records, _ in parts:
+                yield [Change((record.key or b"").decode(), record.value) for record in records]
+
+    async def deferred_events(self, position: bytes | None, last: Sequence | None = None) -> DeferredEvents:
+        """Read the events that the entries of jobs lack.
+
+        Args:
+            position: the newest entry of the position; None if there is none.
+            last: leave out the events after this one.
+
+        Raises:
+            UnreadableState, UnknownVersion: a later release wrote the position or an event.
+        """
+        wanted = range(0) if position is None else dirty_range(position)
+        if last is not None:
+            wanted = range(wanted.start, min(wanted.stop, last + 1))
+        found: dict[JobId, list[JobEvent]] = {}
+        count = 0
+        async with aclosing(scan_events(self._log, self.transitions, wanted)) as parts:
+            async for events in parts:
+                count += len(events)
+                for event in events:
+                    collect_deferred(found, event)
+        return DeferredEvents(list(chain.from_iterable(found.values())), max(len(wanted) - count, 0))

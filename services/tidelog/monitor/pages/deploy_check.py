@@ -1,0 +1,46 @@
+"""Can the monitor's application decode the stored jobs? The operation of the API, and the page."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fastapi import Request
+from starlette.responses import Response
+
+from tidelog.admin.check.result import DeployCheck
+from tidelog.handler.signature import DefinitionError
+from tidelog.monitor.api.common import V1, Viewer, connections_of, json_response, returns
+from tidelog.monitor.connections import Connections
+from tidelog.monitor.problems import Problem
+from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.settings import SettingsError
+
+_NO_APPLICATION: Final = (
+    "The check needs the code of the application. Start `tidelog monitor` or `tidelog mcp` with "
+    "`--app MODULE:APP`, or pass `application=app` to `monitor_app`."
+)
+
+
+@V1.get("/check", operation_id="check", responses=returns(DeployCheck))
+async def check(request: Request, _access: Viewer) -> Response:
+    """Whether the application that the monitor has loaded can decode waiting jobs, schedules and recent jobs.
+
+    At most a minute old. It reads for five seconds; `is_complete` says whether that was enough.
+    """
+    result = await _check(connections_of(request))
+    if result is None:
+        raise Problem(409, _NO_APPLICATION)
+    return json_response(result)
+
+
+@page("/check", "check.html", interval=None)
+async def check_page(page: Page) -> Variables:
+    """The findings, and what was not checked."""
+    return {"result": await _check(page.connections), "no_application": _NO_APPLICATION}
+
+
+async def _check(connections: Connections) -> DeployCheck | None:
+    try:
+        return await connections.deploy_check()
+    except (SettingsError, DefinitionError) as error:
+        raise Problem(409, f"The jobs of the project cannot be loaded. {error}") from error

@@ -1,6 +1,0 @@
-"""The projector, which writes the events in the log to Postgres, and the rebuild of its tables."""
-
-from tidelog.projector.projector import AnotherLog, PositionNotInLog, Projector
-from tidelog.projector.rebuild import rebuild
-
-__all__ = ["AnotherLog", "PositionNotInLog", "Projector", "rebuild"]

@@ -1,0 +1,272 @@
+"""The records of one transaction (contract section 2)."""
+
+from __future__ import annotations
+
+import logging
+import re
+from functools import cache, partial
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from tidelog.core.changelog import Change, InputPositions, position_change, take_changes
+from tidelog.core.decision import Decision, OutgoingReply
+from tidelog.core.messages import encode_message, target_of
+from tidelog.core.state.partition import PartitionState
+from tidelog.log.port import NewRecord, Record, truncate
+from tidelog.log.topics import Topics
+from tidelog_events.bounds import cut_text
+from tidelog_events.codec import arrays_of, encode_command, encode_reply
+from tidelog_events.commands import Cancel, Command
+from tidelog_events.identity import ClientId, JobId, Partition, ScheduleId, partition_of
+from tidelog_events.replies import Hello, Reply, Result
+from tidelog_events.states import JobState
+from tidelog_events.transitions import Enqueued, JobEvent, Transition
+from tidelog_events.wire import encode
+
+if TYPE_CHECKING:
+    from tidelog.roles.engine.metrics import Tally
+
+logger = logging.getLogger("tidelog.engine")
+
+Headers: TypeAlias = tuple[tuple[str, bytes], ...]
+
+TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
+"""A valid header `traceparent` of W3C Trace Context."""
+
+_REFUSED: Final = frozenset(
+    {
+        Result.INVALID,
+        Result.PAYLOAD_TOO_LARGE,
+        Result.WIRE_NAME_TOO_LONG,
+        Result.UNKNOWN_PARENT,
+        Result.TOO_MANY_PARENTS,
+        Result.BATCH_NOT_OPEN,
+        Result.CHANGED,
+        Result.SCHEDULE_NOT_FOUND,
+        Result.NOT_CANCELLABLE,
+        Result.NOT_REQUEUEABLE,
+        Result.NOT_REVIVABLE,
+        Result.NOT_PAUSABLE,
+        Result.NOT_RESCHEDULABLE,
+        Result.NOT_PURGEABLE,
+        Result.NOT_SKIPPABLE,
+        Result.NOT_WAITING,
+        Result.STALE_LEASE,
+    }
+)
+"""The results that say a command had no effect, without those that say its effect was there already."""
+
+MESSAGE = ("message", b"1")
+"""The header of a message between partitions. Forwarded commands in `links` do not have it."""
+
+_new_record: Final = partial(tuple.__new__, NewRecord)
+"""Makes a record of a tuple with all its fields, in half the time that `NewRecord(…)` takes."""
+
+
+def _is_refusal(state: PartitionState, reply: Reply, command: Command | None) -> bool:
+    job = state.jobs.get(command.job_id) if isinstance(command, Cancel) else None
+    is_repeat = job is not None and job.state is JobState.CANCELLED
+    return reply.result in _REFUSED and not is_repeat
+
+
+@cache
+def _type_header(cls: type[Transition]) -> Headers:
+    return (("type", cls.TYPE.encode()),)
+
+
+def _event_headers(state: PartitionState, event: Transition) -> Headers:
+    headers = _type_header(type(event))
+    job = state.jobs.get(event.job_id) if isinstance(event, JobEvent) else None
+    if job is not None and job.trace_context and TRACEPARENT.fullmatch(job.trace_context):
+        return (*headers, ("traceparent", job.trace_context.encode()))
+    return headers
+
+
+class CommitBatch:
+    """Collects the records of one transaction.
+
+    Attributes:
+        size: an estimate of input plus output, in bytes. It counts the large fields of each changed job or
+            schedule, because its state entry repeats them.
+        inputs: how many input records the transaction processes.
+        parked: how many of them are claims that now wait.
+        has_changes: whether state must be written even if the batch has no records. True when an input
+            position has moved past offsets that hold no records, when dirty jobs are checkpointed, or when
+            the store needs a commit.
+        changes: the entries that it writes to the state topic, once `records` was called.
+        tally: counts what it does, for the metrics; None without `--metrics`.
+    """
+
+    def __init__(
+        self,
+        topics: Topics,
+        partition: Partition,
+        partitions: int,
+        reply_partitions: int,
+        tally: Tally | None = None,
+        *,
+        with_headers: bool = False,
+    ) -> None:
+        self._topics = topics
+        self._transitions_topic = topics.transitions  # cached: `topics` rebuilds the name on every access
+        self._replies_topic = topics.replies
+        self._partition = partition
+        self._partitions = partitions
+        self._reply_partitions = reply_partitions
+        self._with_headers = with_headers
+        self._records: list[NewRecord] = []
+        self._arrays: dict[ClientId, list[bytes]] = {}
+        self._changed: set[str] = set()
+        self.size = 0
+        self.inputs = 0
+        self.parked = 0
+        self.has_changes = False
+        self.changes: tuple[Change, ...] = ()
+        self.tally = tally
+
+    def __bool__(self) -> bool:
+        """Whether there is something to write, even if only the state or the input positions changed."""
+        return bool(self._records or self.inputs or self.has_changes)
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether the commit can be deferred: the batch is empty or has only parked claims.
+
+        Parked claims need no commit, because they do not survive a takeover.
+        """
+        return not (self._records or self.has_changes) and self.inputs == self.parked
+
+    def count_input(self, size: int) -> None:
+        """Count a command or message that was processed, with its bytes."""
+        self.inputs += 1
+        self.size += size
+
+    def add(
+        self, decision: Decision, sender: ClientId | None = None, source: tuple[Command, Record] | None = None
+    ) -> None:
+        """Add events, messages and replies of a decision.
+
+        A command without `reply_to` gets no reply, and goes to `rejects` if it is refused. Pass such a
+        command and its record as `source`.
+
+        Pass the client's id as `sender` if the command came in an array. Replies to that client are then
+        grouped into arrays for the rest of the transaction, which keeps them in order.
+        """
+        if self.tally is not None:
+            self.tally.add(decision)
+        for output in decision.outputs:
+            if not isinstance(output, OutgoingReply):
+                self._add_event(decision.state, output)
+            elif (to := output.to) is not None:
+                reply = output.encoded or encode(output.answer)
+                if to == sender or to in self._arrays:
+                    self._arrays.setdefault(to, []).append(reply)
+                    self.size += len(reply)
+                else:
+                    self._append(
+                        self._replies_topic, partition_of(to, self._reply_partitions), to.encode(), reply
+                    )
+            elif isinstance(output.answer, Reply) and _is_refusal(
+                decision.state, output.answer, output.command
+            ):
+                self._reject_refused(output.answer, output.command, source)
+        for message in decision.messages:
+            self._append(
+                self._topics.links,
+                target_of(message, self._partitions),
+                message.queue.encode(),
+                encode_message(message),
+                (MESSAGE,),
+            )
+
+    def _add_event(self, state: PartitionState, event: Transition) -> None:
+        key = event.record_key
+        if key in state.jobs.changed or key in state.schedules:
+            self._count_change(state, key)
+        if type(event) is Enqueued and event.member_of is not None:
+            self._count_change(state, event.member_of)
+        encoded_key, value = key.encode(), encode(event)
+        headers = _event_headers(state, event) if self._with_headers else ()
+        self._records.append(
+            _new_record((self._transitions_topic, self._partition, encoded_key, value, headers))
+        )
+        self.size += len(encoded_key) + len(value)
+
+    def _count_change(self, state: PartitionState, key: str) -> None:
+        """Count the large fields of a job or schedule whose state entry will be written again."""
+        if key in self._changed:
+            return
+        if key in state.jobs.changed and (job := state.jobs.get(JobId(key))) is not None:
+            self._changed.add(key)
+            self.size += len(job.payload) + len(job.output) + (0 if job.journal is None else job.journal.size)
+        if key in state.schedules:
+            self._changed.add(key)
+            self.size += len(state.schedules[ScheduleId(key)].payload)
+
+    def announce_takeover(self, position: int) -> None:
+        """Write a `hello` to all partitions of `replies`. Workers then repeat their parked claims."""
+        hello = encode_reply(Hello(partition=self._partition, position=position))
+        for partition in range(self._reply_partitions):
+            self._append(self._replies_topic, partition, None, hello)
+
+    def forward(self, record: Record, partition: int) -> None:
+        """Forward a command to its partition, in `links`."""
+        self._append(self._topics.links, partition, record.key, record.value)
+
+    def reject(self, record: Record, reason: str) -> None:
+        """Copy a record to `rejects`, with headers that say why and where the original is.
+
+        The value is truncated if the headers make the record too large.
+        """
+        place = (
+            ("topic", record.topic.encode()),
+            ("partition", str(record.partition).encode()),
+            ("offset", str(record.offset).encode()),
+        )
+        where = f"{record.topic}[{record.partition}] offset {record.offset}"
+        self._reject(where, record.key, record.value, reason, place)
+
+    def _reject_refused(
+        self, reply: Reply, command: Command | None, source: tuple[Command, Record] | None
+    ) -> None:
+        message = getattr(reply, "message", None)
+        reason = f"{reply.result.value}: {message}" if message else reply.result.value
+        if source is not None and (command is None or command is source[0]):
+            self.reject(source[1], reason)
+        elif command is not None:  # it has waited for another partition, and its record is no longer known
+            key = next((queue.encode() for queue in command.routing_keys()), None)
+            where = f"a command of partition {self._partition}"
+            self._reject(where, key, encode_command(command), reason, ())
+
+    def _reject(
+        self, where: str, key: bytes | None, value: bytes | None, reason: str, place: Headers
+    ) -> None:
+        reason = cut_text(reason)  # it may quote the record, and must fit into a header
+        logger.warning("Rejected %s: %s", where, reason)
+        if self.tally is not None:
+            self.tally.rejects += 1
+        headers = (("reason", reason.encode()), *place)
+        self._append(*truncate(NewRecord(self._topics.rejects, 0, key, value, headers)))
+
+    def records(self, state: PartitionState, positions: InputPositions) -> list[NewRecord]:
+        """All records of the transaction, including the changes of the state and the input positions."""
+        for to, replies in self._arrays.items():
+            partition = partition_of(to, self._reply_partitions)
+            for array in arrays_of(replies):
+                self._append(self._replies_topic, partition, to.encode(), array)
+        self.changes = (*take_changes(state), position_change(state, positions))
+        topic, partition = self._topics.state, self._partition
+        self._records += [
+            _new_record((topic, partition, key.encode(), value, ())) for key, value in self.changes
+        ]
+        return self._records
+
+    def _append(
+        self,
+        topic: str,
+        partition: int,
+        key: bytes | None,
+        value: bytes | None,
+        headers: Headers = (),
+    ) -> None:
+        self._records.append(_new_record((topic, partition, key, value, headers)))
+        self.size += len(key or b"") + len(value or b"")

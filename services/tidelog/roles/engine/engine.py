@@ -1,0 +1,331 @@
+"""An engine: serves the partitions that its consumer group assigns to it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass, field
+from itertools import chain
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.retention import Retention
+from tidelog.inspection.origin import ForeignState, check_origins
+from tidelog.log.port import (
+    Fenced,
+    Log,
+    LogError,
+    LogMoved,
+    LogUnavailable,
+    Member,
+    OutcomeUnknown,
+    TopicPartition,
+)
+from tidelog.log.topics import PARTITIONS_ADVICE, Topics
+from tidelog.roles.engine.counters import EngineCounters
+from tidelog.roles.engine.processor import Processor, ProcessorSettings
+from tidelog.util.clock import Backoff, Clock, Reminder, pause, unless_stopped, wall_clock
+from tidelog.util.formatting import listed
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import Partition
+
+if TYPE_CHECKING:
+    from tidelog.roles.engine.metrics import EngineMetrics
+
+logger = logging.getLogger("tidelog.engine")
+
+
+_FAILURES_TO_DECLINE = 5
+
+
+class EngineError(TidelogError):
+    """An engine cannot start."""
+
+
+@dataclass(frozen=True, slots=True)
+class EngineSettings:
+    """The waits of an engine, in seconds.
+
+    Attributes:
+        poll: between two checks of the partitions, while some are taken over or given up.
+        stalled: a partition without progress for this long is taken over again. It is longer than all
+            timeouts of a partition, so that only a real hang counts.
+        first_pause, longest_pause: before a partition is taken over again after a failure. The pause
+            doubles each time.
+        declined: how long it leaves a partition to other engines, after it has failed to serve it.
+    """
+
+    poll: float = 0.25
+    stalled: float = 60.0
+    first_pause: float = 0.1
+    longest_pause: float = 5.0
+    declined: float = 600.0
+
+
+@dataclass(slots=True)
+class _Served:
+    """A partition that this engine serves, or takes over, in a task."""
+
+    task: asyncio.Task[None]
+    processor: Processor | None = None
+    stopping: bool = False
+
+    def stop(self) -> None:
+        """Stop after the transaction in flight."""
+        self.stopping = True
+        if self.processor is not None:
+            self.processor.stop()
+
+
+@dataclass(slots=True)
+class Engine:
+    """Serves the partitions that its consumer group assigns to it.
+
+    Run as many engines as you like: they share the partitions, and one without any is a standby. Two may have
+    the same partition for a moment. Then the fence ensures that only the newer one can write.
+
+    `store` is a folder on the local disk for the state of its partitions. Without one, each takeover reads
+    the whole state from the log.
+    """
+
+    log: Log
+    topics: Topics
+    retention: Retention = field(default_factory=Retention)
+    store: Path | None = None
+    clock: Clock = wall_clock
+    settings: EngineSettings = field(default_factory=EngineSettings)
+    processor_settings: ProcessorSettings = field(default_factory=ProcessorSettings)
+    counters: EngineCounters = field(default_factory=EngineCounters)
+    metrics: EngineMetrics | None = None
+    _partitions: int = 0
+    _reply_partitions: int = 0
+    _served: dict[int, _Served] = field(default_factory=dict)
+    _stop: asyncio.Event = field(default_factory=asyncio.Event)
+    _term_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    _logged: frozenset[int] | None = None
+    _failures: set[str] = field(default_factory=set)
+    _declined_until: dict[int, float] = field(default_factory=dict)
+    _reminder: Reminder = field(default_factory=Reminder)
+
+    @property
+    def serving(self) -> frozenset[int]:
+        """The partitions whose takeover is complete."""
+        return frozenset(
+            partition
+            for partition, served in self._served.items()
+            if served.processor is not None and served.processor.serving
+        )
+
+    @property
+    def states(self) -> list[PartitionState]:
+        """The states of the partitions that it serves. Only for reading, and they change at any time."""
+        processors = [served.processor for served in tuple(self._served.values())]
+        states = [processor.state for processor in processors if processor is not None]
+        return [state for state in states if state is not None]
+
+    @property
+    def next_offsets(self) -> dict[TopicPartition, int]:
+        """The next command and the next message of each partition that it serves."""
+        processors = [served.processor for served in self._served.values()]
+        offsets = [processor.next_offsets for processor in processors if processor is not None]
+        return dict(chain.from_iterable(each.items() for each in offsets))
+
+    @property
+    def partitions(self) -> int:
+        """How many partitions the installation has; 0 until the engine runs."""
+        return self._partitions
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Serve until `stop` is set. Then finish the transactions in flight and leave the group.
+
+        Raises:
+            EngineError: the topics have different partition counts.
+            ForeignState: the state was written for other topics, or partitions were added.
+            LogMoved: the log has moved to another address.
+            LogError: the log cannot be reached at the start.
+
+        A cancellation stops immediately. Commands whose transaction is not committed are decided again by the
+        next engine.
+        """
+        self._stop = stop
+        await self._check_topics()
+        member = await self.log.join(self.topics.engine_group, self.topics.commands)
+        try:
+            member.report_offsets(lambda: self.next_offsets)
+            while not stop.is_set():
+                await self._poll(member)
+                now = time.monotonic()
+                member.decline(frozenset(one for one, until in self._declined_until.items() if until > now))
+                self._follow_assignment(member.assignment)
+                self._restart_stalled()
+                self._log_assignment(member.assignment)
+        finally:
+            await self._stop_serving(is_graceful=stop.is_set())
+            await member.close()
+
+    async def _check_topics(self) -> None:
+        counts = {name: await self.log.partitions(name) for name in self.topics.partitioned}
+        if len(set(counts.values())) > 1:
+            found = ", ".join(f"{name} has {count}" for name, count in counts.items())
+            raise EngineError(
+                f"These topics must have the same number of partitions: {found}. {PARTITIONS_ADVICE}"
+                " For a new installation, set another TIDELOG_PREFIX and run `tidelog init`."
+            )
+        await check_origins(self.log, self.topics)
+        self._partitions = counts[self.topics.commands]
+        self._reply_partitions = await self.log.partitions(self.topics.replies)
+
+    async def _poll(self, member: Member) -> None:
+        """Wait for a stop, a new assignment, the end of an ownership term, or the next check."""
+        self._term_ended.clear()
+        try:
+            changed = member.changed(timeout=self._seconds_until_check(member.assignment))
+            await unless_stopped(self._stop, unless_stopped(self._term_ended, changed))
+        except LogError as error:
+            logger.log(self._reminder.log_level, "Cannot read the partition assignment, retrying: %s", error)
+            await pause(self._stop, self.settings.poll)
+
+    def _seconds_until_check(self, assignment: frozenset[int]) -> float:
+        """While it serves just what is assigned, nothing needs a check before a partition may be stalled."""
+        if not self.serving == assignment == self._served.keys():
+            return self.settings.poll
+        progress = [each.processor.last_progress for each in self._served.values() if each.processor]
+        stalled_in = min(progress, default=inf) + self.settings.stalled - time.monotonic()
+        return max(min(stalled_in, self.processor_settings.idle_seconds), self.settings.poll)
+
+    def _follow_assignment(self, assignment: frozenset[int]) -> None:
+        for partition in sorted(assignment - self._served.keys()):
+            task = asyncio.create_task(self._keep_serving(Partition(partition)))
+            self._served[partition] = _Served(task)
+        for partition, served in list(self._served.items()):
+            if partition not in assignment and not served.stopping:
+                served.stop()
+            if served.task.done():
+                del self._served[partition]
+                if not served.task.cancelled():
+                    served.task.result()
+
+    def _restart_stalled(self) -> None:
+        """Cancel each partition that makes no progress. It is then taken over again from the log."""
+        for partition, served in self._served.items():
+            processor = served.processor
+            if processor is None or not processor.serving or served.task.cancelling():
+                continue  # a cancelled one may need a few seconds to close its connections
+            if time.monotonic() - processor.last_progress > self.settings.stalled:
+                self.counters.stalled += 1
+                logger.error(
+                    "Partition %d made no progress for %.0f s. Taking it over again.",
+                    partition,
+                    self.settings.stalled,
+                )
+                served.task.cancel()
+
+    def _log_assignment(self, assignment: frozenset[int]) -> None:
+        """Log the partitions in one line, once all that are assigned are taken over."""
+        serving = self.serving
+        if serving >= assignment and (serving != self._logged or self._failures):
+            self._logged = serving
+            self._failures.clear()
+            if serving:
+                logger.info("Serving %s.", listed(serving))
+            else:
+                logger.info(
+                    "Serving no partition: this engine is a standby, or the consumer group is still forming."
+                )
+
+    async def _keep_serving(self, partition: Partition) -> None:
+        """Serve a partition, and take it over again after each failure."""
+        backoff = Backoff(self.settings.first_pause, self.settings.longest_pause)
+        served, failures = self._served[partition], 0
+        while not self._stop.is_set() and not served.stopping:
+            processor = Processor(
+                self.log,
+                self.topics,
+                partition,
+                partitions=self._partitions,
+                reply_partitions=self._reply_partitions,
+                retention=self.retention,
+                store=self.store,
+                clock=self.clock,
+                settings=self.processor_settings,
+                metrics=self.metrics,
+            )
+            served.processor = processor
+            self.counters.takeovers += 1
+            began = time.monotonic()
+            cause: Exception | None = None
+            try:
+                await processor.serve()
+            except Fenced:
+                self.counters.fenced += 1
+                if not served.stopping:  # otherwise, it has been assigned to that engine
+                    # Not a warning: it happens when several engines start at the same time.
+                    logger.info("Partition %d was taken over by another engine", partition)
+            except OutcomeUnknown as error:
+                self.counters.outcome_unknown += 1
+                cause = error
+                self._log_failure(partition, error)
+            except (LogMoved, ForeignState):
+                raise
+            except TidelogError as error:
+                self.counters.failures += 1
+                cause = error
+                self._log_failure(partition, error)
+            except Exception as error:
+                # A bug that one partition meets must not stop the others.
+                self.counters.failures += 1
+                cause = error
+                logger.exception("Partition %d failed. Taking it over again.", partition)
+            else:
+                return
+            finally:
+                self._term_ended.set()
+            has_served = processor.last_progress - began > self.settings.longest_pause
+            failures = 0 if has_served or cause is None or _is_outage(cause) else failures + 1
+            if failures >= _FAILURES_TO_DECLINE:
+                self._decline(partition, str(cause))
+            cause = None  # its traceback holds the jobs of the partition
+            if time.monotonic() - began > self.settings.longest_pause:
+                backoff.reset()
+            await backoff.pause(self._stop)
+
+    def _decline(self, partition: Partition, reason: str) -> None:
+        """Offer a partition to the other engines. This one keeps trying for as long as it is assigned."""
+        now = time.monotonic()
+        if self._declined_until.get(partition, now) <= now:
+            self._declined_until[partition] = now + self.settings.declined
+            logger.error(
+                "This engine cannot serve partition %d, and leaves it to any other engine for %.0f s: %s",
+                partition,
+                self.settings.declined,
+                reason,
+            )
+
+    def _log_failure(self, partition: Partition, error: TidelogError) -> None:
+        """Log an outage once a minute, not for each partition and each retry."""
+        level = self._reminder.log_level
+        if str(error) not in self._failures:
+            self._failures.add(str(error))
+            level = logging.WARNING
+        logger.log(level, "Taking over partition %d again: %s", partition, error)
+
+    async def _stop_serving(self, *, is_graceful: bool) -> None:
+        """Stop all partitions. If it is graceful, first wait for their transactions in flight."""
+        for served in self._served.values():
+            served.stop()
+        tasks = {served.task for served in self._served.values()}
+        if tasks and is_graceful:
+            timeout = self.processor_settings.commit_seconds + self.settings.poll
+            _, tasks = await asyncio.wait(tasks, timeout=timeout)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._served.clear()
+
+
+def _is_outage(error: Exception) -> bool:
+    """Whether the log is unavailable. Other engines would fare no better, so the partition stays."""
+    return isinstance(error, LogUnavailable | OutcomeUnknown) and not error.is_denied

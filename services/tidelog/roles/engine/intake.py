@@ -1,0 +1,162 @@
+"""Decides the input of a partition: commands of clients, and messages of other partitions."""
+
+from __future__ import annotations
+
+import logging
+
+from msgspec.structs import replace
+
+from tidelog.core.decide import decide, partition_for, receive
+from tidelog.core.messages import UnreadableMessage, decode_message
+from tidelog.core.state.partition import PartitionState
+from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
+from tidelog.log.topics import Topics
+from tidelog.roles.engine.commit_batch import MESSAGE, TRACEPARENT, CommitBatch
+from tidelog.util.clock import Reminder
+from tidelog_events.codec import encode_command
+from tidelog_events.commands import Claim, Command, Enqueue
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
+
+logger = logging.getLogger("tidelog.engine")
+
+_SHOWN_KEY_BYTES = 200
+_LONGEST_WAIT = 60 * SECOND
+"""A claim that waits up to this long is parked without a commit. For a longer wait, commit the offset now.
+Otherwise retention could delete the claim first, and a takeover would report it as lost."""
+
+
+def is_message(record: Record) -> bool:
+    """Whether a record is a message of another partition, not a command."""
+    return MESSAGE in record.headers
+
+
+def _single(record: Record, value: bytes | None, index: int | None) -> Record:
+    """A record with only one of its commands, to reject or forward."""
+    key = record.key
+    if key and index is not None:
+        key = key[:TRUNCATED_KEY_BYTES]  # it is written again for every such command of the array
+    return record._replace(key=key, value=value)
+
+
+def _completed(command: Enqueue, record: Record, now: Instant) -> Enqueue:
+    """A command with what its record adds: the time of its writing, and a valid header `traceparent`."""
+    if command.expires_in is not None:
+        command = command.written_at(_written_at(record, now))
+    parent = (dict(record.headers).get("traceparent") or b"").decode("latin-1")
+    if command.trace_context is None and TRACEPARENT.fullmatch(parent):
+        command = replace(command, trace_context=parent)
+    return command
+
+
+def _written_at(record: Record, now: Instant) -> Instant:
+    """When a record was written. `now` if its producer has set no time, or one in the future."""
+    millis = record.written_at
+    return now if millis is None or millis <= 0 else Instant(min(millis * 1_000, now))
+
+
+class Intake:
+    """Decides the input records of one partition, and adds the results to a batch.
+
+    Args:
+        topics: the topic names of the installation.
+        state: the state of the partition.
+        partitions: the number of partitions.
+        claims_from: claims with a lower offset get no jobs, because their workers may be dead. Those with
+            `wait_seconds` get no reply either. Live workers resend them after the takeover.
+    """
+
+    def __init__(self, topics: Topics, state: PartitionState, partitions: int, claims_from: int) -> None:
+        self._commands_topic = topics.commands
+        self._claims_from = claims_from
+        self._state = state
+        self._partitions = partitions
+        self._key_reminder = Reminder()
+
+    def decide_message(self, batch: CommitBatch, record: Record, now: Instant, commands_end: int) -> None:
+        """Decide a message of another partition.
+
+        If it asks about an unknown job, a command that creates this job may still be unread, since `commands`
+        and `links` are two topics. So the engine replies only after it has decided all commands before
+        `commands_end`. That is the end offset of `commands`, fetched after the message was read.
+        """
+        try:
+            message = decode_message(record.value)
+        except UnreadableMessage as error:
+            batch.reject(record, str(error))
+            return
+        batch.add(receive(self._state, message, now, until=commands_end))
+
+    def decide_command(
+        self, batch: CommitBatch, record: Record, value: bytes | None, index: int | None, now: Instant
+    ) -> None:
+        """Decide a command, forward it to its partition, or reject a value that is not a command.
+
+        `value` is one of `values_in` the record. `index` is its place in an array, and None if it is alone.
+        The reply to a command in an array is in an array, too.
+        """
+        try:
+            command = parse_command(read_object(value))
+        except NotACommand as error:
+            batch.reject(_single(record, value, index), str(error))
+            return
+        forwarded = value
+        if type(command) is Enqueue:
+            if index is None and record.key and record.key != command.target_queue.encode():
+                self._warn_of_key(record, command)
+            if command.expires_in is not None or record.headers:
+                command = _completed(command, record, now)
+                forwarded = encode_command(command)
+        if not isinstance(command, Invalid):
+            target = partition_for(command, self._partitions)
+            if target is not None and target != self._state.partition:
+                if not isinstance(target, Invalid):
+                    self._forward(batch, _single(record, forwarded, index), command, target)
+                    return
+                command = target
+        if command.reply_to is None and isinstance(command, Invalid):
+            batch.reject(_single(record, value, index), command.message)
+            return
+        source = 0 if record.topic == self._commands_topic else 1
+        waits = False
+        if type(command) is Claim and source == 0:
+            waits = 0 < command.wait_seconds <= _LONGEST_WAIT
+            if record.offset < self._claims_from:
+                if command.wait_seconds:
+                    return
+                command = replace(command, max_jobs=0)
+        position = (source, record.offset) if index is None else (source, record.offset, index)
+        decision = decide(self._state, command, now, position)
+        if waits and not decision.outputs:
+            batch.parked += 1
+        if command.reply_to is None and not isinstance(command, Invalid):
+            batch.add(decision, source=(command, _single(record, value, index)))
+        else:
+            batch.add(decision, None if index is None else command.reply_to)
+
+    def _warn_of_key(self, record: Record, command: Enqueue) -> None:
+        """Once a minute, point out a job that is not in the queue that the key of its record names."""
+        if record.topic == self._commands_topic:  # a forwarded element of an array has the array's key
+            logger.log(
+                self._key_reminder.log_level,
+                "%s[%d] offset %d has the key %r, but its job is for the queue %r. The key only selects the"
+                ' partition: name the queue in "queue" or "job_id", and use it as the key.',
+                record.topic,
+                record.partition,
+                record.offset,
+                (record.key or b"")[:_SHOWN_KEY_BYTES].decode(errors="replace"),
+                command.target_queue,
+            )
+
+    def _forward(self, batch: CommitBatch, record: Record, command: Command, target: int) -> None:
+        """Forward a command to its partition. One that was forwarded before is rejected."""
+        if record.topic != self._commands_topic:
+            batch.reject(
+                record,
+                f"a {command.TYPE} for partition {target} was forwarded to partition {self._state.partition}",
+            )
+        elif record_size(record.key, record.value) > MAX_RECORD_BYTES:
+            # Other producers may write larger records than the port accepts.
+            batch.reject(record, f"a {command.TYPE} for partition {target} is too large to be forwarded")
+        else:
+            batch.forward(record, target)

@@ -1,0 +1,372 @@
+"""Serves one partition: reads commands and messages, decides them, and commits the results."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.retention import Retention
+from tidelog.log.port import Isolation, Log, Reader, Record, TopicPartition
+from tidelog.log.topics import Topics
+from tidelog.roles.engine.commit_batch import CommitBatch
+from tidelog.roles.engine.intake import Intake, is_message
+from tidelog.roles.engine.pipeline import Pipeline
+from tidelog.roles.engine.takeover import Term, release_free_memory, take_over
+from tidelog.util.clock import Backoff, Clock, PartitionClock, unless_stopped, wall_clock
+from tidelog.util.formatting import span
+from tidelog_events.codec import values_in
+from tidelog_events.identity import Partition
+from tidelog_events.instants import LAST_INSTANT, SECOND, Instant
+
+if TYPE_CHECKING:
+    from tidelog.roles.engine.metrics import EngineMetrics
+
+logger = logging.getLogger("tidelog.engine")
+
+_YIELD_INTERVAL = 32
+"""Commands between two yields to the event loop. Each yield takes a millisecond or two, but the transaction
+in flight needs several turns of that loop, and so do other partitions."""
+_LARGE_BYTES = 4_000
+"""A command of this size, such as a report of 40 jobs, may block the event loop for milliseconds."""
+_SLOW_SECONDS = 0.2
+"""After a command that took longer, the processor waits for the transaction in flight. Several such commands
+in a row would use up its timeout."""
+_BUSY_SECONDS = 0.25
+"""The longest wait for input after a transaction. A checkpoint or a save of the store may have to follow."""
+_FREEZE_EVENTS = 50_000
+_CLOCK_TOLERANCE = SECOND
+"""Synchronised clocks differ by milliseconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessorSettings:
+    """The limits of the work on one partition.
+
+    Attributes:
+        max_commands: the most commands in one transaction. An array is only divided above `max_bytes`.
+        max_timers: the most timers of each kind that fire before the next commands are decided.
+        max_bytes: a batch of this size is committed, even if more commands are waiting. What was read counts
+            as well as what will be written, so that a row of large invalid commands is interrupted, too.
+        commit_seconds: the longest wait for a commit. After that its outcome is unknown.
+        idle_seconds: the longest wait for input. Waits double up to this while there is nothing to commit.
+        exempt_jobs: whether to exempt jobs from garbage collection. Only for a process that runs no handlers,
+            because their reference cycles could become exempt, too, and would never be freed.
+    """
+
+    max_commands: int = 1_000
+    max_timers: int = 1_000
+    max_bytes: int = 4 * 1024 * 1024
+    commit_seconds: float = 15.0
+    idle_seconds: float = 5.0
+    exempt_jobs: bool = False
+
+
+class Processor:
+    """Serves one partition until another engine takes it over.
+
+    It decides the next batch while a transaction is in flight, and commits that batch when the transaction
+    has ended. So an engine under load hardly waits for its log, and an idle one replies immediately.
+
+    Attributes:
+        serving: whether the takeover is complete.
+    """
+
+    def __init__(
+        self,
+        log: Log,
+        topics: Topics,
+        partition: Partition,
+        *,
+        partitions: int,
+        reply_partitions: int,
+        retention: Retention,
+        store: Path | None = None,
+        clock: Clock = wall_clock,
+        settings: ProcessorSettings | None = None,
+        metrics: EngineMetrics | None = None,
+    ) -> None:
+        self.serving = False
+        self._log = log
+        self._topics = topics
+        self._partition = partition
+        self._partitions = partitions
+        self._reply_partitions = reply_partitions
+        self._retention = retention
+        self._store = store
+        self._save: asyncio.Task[None] | None = None
+        self._clock = PartitionClock(clock)
+        self._warned_of_clock = False
+        self._settings = settings or ProcessorSettings()
+        self._metrics = metrics
+        self._commands = TopicPartition(topics.commands, partition)
+        self._links = TopicPartition(topics.links, partition)
+        self._stop = asyncio.Event()
+        self._waits = Backoff(min(_BUSY_SECONDS, self._settings.idle_seconds), self._settings.idle_seconds)
+        self._frozen_at = 0
+        self._left: list[Record] = []
+        self._backlog_end = 0  # of the commands that were sent before the takeover
+        self._step_began = time.monotonic()
+        self._pipeline: Pipeline | None = None
+
+    @property
+    def last_progress(self) -> float:
+        """The monotonic time of the last progress.
+
+        The last read or command began then, or the transaction in flight, whichever is earlier. So a hanging
+        commit is noticed although commands are still being decided.
+        """
+        commit_began = None if self._pipeline is None else self._pipeline.commit_began
+        return self._step_began if commit_began is None else min(self._step_began, commit_began)
+
+    @property
+    def state(self) -> PartitionState | None:
+        """The state of the partition, while it is served."""
+        return None if self._pipeline is None else self._pipeline.state
+
+    @property
+    def next_offsets(self) -> dict[TopicPartition, int]:
+        """The next record of each input, while the partition is served."""
+        if self._pipeline is None:
+            return {}
+        positions = self._pipeline.positions
+        return {self._commands: positions.commands, self._links: positions.links}
+
+    def stop(self) -> None:
+        """Stop serving once everything decided is committed."""
+        self._stop.set()
+
+    async def serve(self) -> None:
+        """Take the partition over and serve it until `stop`.
+
+        Raises:
+            Fenced: another engine has taken the partition over.
+            TidelogError: the takeover or a transaction failed. Take the partition over again.
+
+        After an error or a cancellation nothing is kept in memory. Commands whose transaction is not
+        committed are decided again after the next takeover.
+        """
+        began = time.monotonic()
+        term = await take_over(
+            self._log, self._topics, self._partition, self._partitions, self._retention, self._store
+        )
+        if self._metrics is not None:
+            self._metrics.takeovers.add(round((time.monotonic() - began) * SECOND))
+        try:
+            await self._serve(term)
+        finally:
+            self.serving = False
+            await term.close()
+
+    async def _serve(self, term: Term) -> None:
+        self._pipeline = pipeline = Pipeline(term, self._new_batch, self._settings.commit_seconds)
+        try:
+            self._backlog_end = await self._log.end_offset(self._commands, Isolation.UNCOMMITTED)
+            pipeline.batch.announce_takeover(self._backlog_end)
+            await pipeline.drain()
+            await self._process_inputs(term, pipeline)
+            await self._save_changes(term)
+            await self._end_save()
+        finally:
+            await pipeline.abort()
+            if self._save is not None:  # its thread writes to the store, which is closed next
+                await asyncio.gather(self._save, return_exceptions=True)
+            self._pipeline = None  # breaks a reference cycle: `gc.freeze` would keep its jobs forever
+
+    async def _process_inputs(self, term: Term, pipeline: Pipeline) -> None:
+        reader = await self._log.reader(
+            {self._commands: term.positions.commands, self._links: term.positions.links}
+        )
+        term.state.has_backlog = term.positions.commands < self._backlog_end
+        intake = Intake(self._topics, term.state, self._partitions, self._backlog_end)
+        self._clock.continue_from(term.state.now)
+        self._frozen_at = term.state.sequence - len(term.state.jobs)
+        self.serving = True
+        logger.debug("Serving partition %d from event %d", self._partition, term.state.sequence)
+        try:
+            while not self._stop.is_set():
+                self._step_began = time.monotonic()
+                pipeline.batch.has_changes |= term.store.needs_commit
+                await self._process_next(term, pipeline, intake, reader)
+                if term.store.is_due(term.state):
+                    await self._save_changes(term)
+            await pipeline.flush()
+            while self._checkpoint(term.state, pipeline, LAST_INSTANT):
+                await pipeline.flush()  # the next engine then need not read these events
+                if term.store.is_due(term.state):
+                    await self._save_changes(term)
+            await pipeline.drain()
+        finally:
+            await reader.close()
+
+    async def _process_next(self, term: Term, pipeline: Pipeline, intake: Intake, reader: Reader) -> None:
+        """Wait for commands or a timer, and decide them until the transaction is full.
+
+        The other records wait for the next call. If they are arrays, they may have 1,000,000 commands.
+        """
+        state = term.state
+        records, self._left = self._left, []
+        if not records:
+            room = self._settings.max_commands - pipeline.batch.inputs
+            records = await pipeline.wait_while_committing(self._read(state, room, reader))
+        due = state.next_timer()
+        await term.watch.check(is_idle=not records and (due is None or self._clock.seconds_until(due) > 0))
+        now = self._clock()
+        self._check_clock(now)
+        self._fire_timers(state, pipeline.batch, now)
+        self._checkpoint(state, pipeline, now)
+        commands_end = 0
+        if any(map(is_message, records)):
+            commands_end = await self._log.end_offset(self._commands, Isolation.UNCOMMITTED)
+        for number, record in enumerate(records, 1):
+            await self._decide(term, pipeline, intake, record, now, commands_end)
+            if self._is_full(pipeline.batch):
+                self._left = records[number:]
+                break
+        if not self._left:
+            self._pass_gaps(term, reader, pipeline.batch)
+        if state.has_backlog:
+            state.has_backlog = term.positions.commands < self._backlog_end
+        if state.deferred:
+            pipeline.batch.add(commands_decided(state, now, term.positions.commands))
+        self._exempt_jobs_from_gc(state)
+        if records or not pipeline.batch.can_wait:
+            self._waits.reset()
+        if self._is_full(pipeline.batch):
+            await pipeline.flush()
+        else:
+            pipeline.flush_if_idle()
+        await asyncio.sleep(0)  # sends the transaction before the next read is prepared
+
+    async def _read(self, state: PartitionState, room: int, reader: Reader) -> list[Record]:
+        """Wait for input, at most until a timer is due. A stop ends a long wait."""
+        seconds = self._waits.take()
+        due = state.next_timer()
+        if due is not None:
+            seconds = min(self._clock.seconds_until(due), seconds)
+        read = reader.read(max_records=room, timeout=seconds)
+        if seconds <= _BUSY_SECONDS:
+            return await read
+        return await unless_stopped(self._stop, read) or []
+
+    async def _decide(
+        self, term: Term, pipeline: Pipeline, intake: Intake, record: Record, now: Instant, commands_end: int
+    ) -> None:
+        """Decide the message or the commands of a record. A large array takes several transactions."""
+        values, has_message = values_in(record.value), is_message(record)
+        is_from_clients = record.topic == self._commands.topic  # `links` has messages and forwarded commands
+        decided = term.positions.decided if is_from_clients else 0
+        for index, value in enumerate(values[decided:], decided):
+            if is_from_clients and index and pipeline.batch.size >= self._settings.max_bytes:
+                term.positions.commands, term.positions.decided = record.offset, index
+                await pipeline.flush()
+                self._checkpoint(term.state, pipeline, now)
+            size = len(value or b"")
+            if size > _LARGE_BYTES:
+                await pipeline.yield_to_commit()
+            self._step_began = time.monotonic()
+            if has_message:
+                intake.decide_message(pipeline.batch, record, now, commands_end)
+            else:
+                intake.decide_command(pipeline.batch, record, value, None if len(values) == 1 else index, now)
+            pipeline.batch.count_input(size)
+            if time.monotonic() - self._step_began > _SLOW_SECONDS:
+                await pipeline.finish_commit()
+                await asyncio.sleep(0)
+            elif not pipeline.batch.inputs % _YIELD_INTERVAL:
+                await asyncio.sleep(0)
+        if is_from_clients:
+            term.positions.commands, term.positions.decided = record.offset + 1, 0
+            term.positions.last_command = term.command_marks.next(record.written_at, record.value)
+        else:
+            term.positions.links = record.offset + 1
+            term.positions.last_link = term.link_marks.next(record.written_at, record.value)
+
+    async def _save_changes(self, term: Term) -> None:
+        """Start to save what was committed, once the last save has ended."""
+        await self._end_save()
+        source = TopicPartition(self._topics.state, self._partition)
+        self._save = asyncio.create_task(term.store.save(self._log, source, term.state))
+
+    async def _end_save(self) -> None:
+        """Wait for the last save. Raises what it raised."""
+        if self._save is not None:
+            await asyncio.shield(self._save)  # a cancelled task would not wait for its thread
+
+    def _is_full(self, batch: CommitBatch) -> bool:
+        return batch.size >= self._settings.max_bytes or batch.inputs >= self._settings.max_commands
+
+    def _pass_gaps(self, term: Term, reader: Reader, batch: CommitBatch) -> None:
+        """Advance the positions past transaction markers and aborted transactions, which have no records.
+
+        Retention may delete them before the next record arrives. A takeover would then report them as
+        commands that were never read.
+        """
+        read_to = reader.position(self._commands), reader.position(self._links)
+        if read_to != (term.positions.commands, term.positions.links):
+            term.positions.commands, term.positions.links = read_to
+            batch.has_changes = True
+
+    def _exempt_jobs_from_gc(self, state: PartitionState) -> None:
+        """Exempt all jobs from garbage collection, after each 50,000 events. Restored jobs count as events.
+
+        A full collection stops every thread: for 0.4 s with 150,000 jobs. It would free nothing, because jobs
+        are in no reference cycles; each is freed when it is purged.
+        """
+        if self._settings.exempt_jobs and state.sequence - self._frozen_at >= _FREEZE_EVENTS:
+            self._frozen_at = state.sequence
+            gc.collect(1)
+            gc.freeze()
+            release_free_memory()
+
+    def _check_clock(self, now: Instant) -> None:
+        """Warn once if the partition's time is ahead: after a takeover, or when the clock was set back."""
+        ahead = self._clock.ahead
+        if ahead > _CLOCK_TOLERANCE and not self._warned_of_clock:
+            host = Instant(now - ahead)
+            logger.warning(
+                "Partition %d is %s ahead of this host's clock: that clock was set back, or an earlier"
+                " engine's was ahead. The partition's timers run at half speed until the clocks agree, in %s."
+                " Check NTP on all engine hosts.",
+                self._partition,
+                span(host, now),
+                span(host, Instant(now + ahead)),
+            )
+        self._warned_of_clock = ahead > _CLOCK_TOLERANCE
+
+    def _new_batch(self) -> CommitBatch:
+        tally = None if self._metrics is None else self._metrics.tally()
+        return CommitBatch(
+            self._topics,
+            self._partition,
+            self._partitions,
+            self._reply_partitions,
+            tally,
+            with_headers=self._log.is_shared,
+        )
+
+    def _checkpoint(self, state: PartitionState, pipeline: Pipeline, now: Instant) -> bool:
+        """Add the dirty jobs that are due to the next transaction. Returns whether it added any.
+
+        They may end soon. So a busy engine waits until a takeover would take too long without them.
+        """
+        is_urgent = self._stop.is_set() or state.dirty.is_urgent(now, state.sequence)
+        if not is_urgent and pipeline.commit_began is not None:
+            return False
+        batch = pipeline.batch
+        size = state.checkpoint(now, self._settings.max_bytes // (2 if is_urgent else 8) - batch.size)
+        batch.size += size
+        batch.has_changes = batch.has_changes or size > 0
+        return size > 0
+
+    def _fire_timers(self, state: PartitionState, batch: CommitBatch, now: Instant) -> None:
+        due = state.next_timer()
+        if due is not None and due <= now:
+            batch.add(fire_timers(state, now, self._settings.max_timers))
+            batch.add(end_parked_waits(state, now))

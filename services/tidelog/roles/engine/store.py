@@ -1,0 +1,551 @@
+"""Keeps the state of a partition on the local disk, so that ended jobs need no memory.
+
+The store is a copy of `tidelog.state`. It may be deleted while no engine runs: the next engine then reads the
+whole topic, not only what is new since the last save. RocksDB verifies a checksum of everything it reads. So
+damage raises `StoreFailed`, and never leads to a wrong decision (docs/adr/0012).
+
+Keys, where D is the digest of a job id:
+
+| key | value |
+|---|---|
+| `l` D | the entry of a job that has not ended, stops its order key, or whose purge was requested |
+| `j` D | the entry of an ended job. After its purge: `#`, and `at` and `first` of its `PurgedJobs` |
+| `e` state, time, D | the id of a job that ended in this state at this time |
+| `m` D of the batch, D | the id of an ended member that did not succeed at once |
+| `t` key | any other entry of the changelog |
+| `@` | the `StoreCheckpoint` |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import struct
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import mkdtemp
+from threading import Lock
+from typing import Any, Final, TypeAlias, cast
+
+import msgspec
+from rocksdict import (
+    BlockBasedOptions,
+    Cache,
+    DbClosedError,
+    DBCompressionType,
+    Options,
+    Rdict,
+    ReadOptions,
+    WriteBatch,
+)
+
+from tidelog.core.changelog import (
+    POSITION_KEY,
+    Change,
+    JobIndex,
+    UnreadableState,
+    decode_index,
+    decode_job,
+    is_job_key,
+)
+from tidelog.core.state.entities import PURGED_JOBS, Job, PurgedJobs, id_digest
+from tidelog.core.state.partition import PartitionState
+from tidelog.log.port import Isolation, Log, TopicPartition
+from tidelog.util.private import create_folder, make_private
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, queue_of
+from tidelog_events.instants import Instant
+from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
+from tidelog_events.wire import decode
+
+logger = logging.getLogger("tidelog.engine")
+
+Changes: TypeAlias = Mapping[str, bytes | None]
+"""Entries of the changelog by key. None deletes one."""
+
+_FORMAT: Final = 2
+_SAVE_SECONDS: Final = 1.0
+_SAVE_ENTRIES: Final = 10_000
+"""Changes are saved after one second or 10,000 entries, whichever comes first."""
+_MAX_UNSAVED: Final = 100_000
+"""Backpressure: with this many unsaved entries, the engine waits for the disk."""
+_SLICE: Final = 25
+"""The entries that are written at once. The event loop waits for one slice after each of its system calls,
+because this thread then has the interpreter lock."""
+_FOLDERS: Final = 8
+"""An engine that hangs may still use the folder of a partition. The next one then uses another."""
+MAX_AGE: Final = 1_800.0
+"""An older store is not used. Postgres keeps tombstones for an hour. Without them, purged jobs would be
+back."""
+_REFRESH_SECONDS: Final = 300.0
+"""The store of an idle partition is saved this often, so that it never reaches `MAX_AGE`."""
+
+_STATES: Final = sorted(TERMINAL_STATES)
+_STATE_NUMBERS: Final = {state: bytes([number]) for number, state in enumerate(_STATES)}
+_TIME: Final = struct.Struct(">Q")
+_PURGED: Final = struct.Struct(">cQQ")
+_PURGED_PREFIX: Final = PURGED_JOBS.encode()
+_CHECKPOINT_KEY: Final = b"@"
+_LAST_KEY: Final = b"\xff" * 32
+"""After a prefix, it sorts behind all keys with that prefix."""
+_ANY_JOB: Final = "queue/job"
+"""A placeholder key for the entries of jobs. `restore` takes the id from the entry."""
+_ENDED: Final = b'"terminal_at":'
+"""The entry of every ended job contains this. Searching for it is faster than decoding the entry."""
+
+_cache: Final = Cache(16 * 1024 * 1024)
+"""Caches the data blocks of all partitions. Indexes and filters are in memory outside it: 3 MB for a million
+jobs. Most are larger than a shard of the cache, so each look-up would read them from the disk."""
+
+
+_opening: Final = Lock()
+"""So that no partition deletes the store that another one opens."""
+
+
+class StoreFailed(TidelogError):
+    """The store cannot be read or written. It is deleted, and the partition taken over again."""
+
+
+class StoreCheckpoint(msgspec.Struct):
+    """How far a store is complete: it has every entry of `tidelog.state` before `offset`.
+
+    Attributes:
+        format: the version of the store's layout.
+        source: the log's address, the topic and the partition.
+        offset: entries after it may be missing.
+        saved_at: when `offset` was the end of the log, in seconds since 1970. The save may be much later.
+    """
+
+    format: int
+    source: str
+    offset: int
+    saved_at: float
+
+
+class Store:
+    """An open store. `save` and `close` use a thread. The other methods block for a moment.
+
+    Attributes:
+        checkpoint: the one that the store had when it was opened; None if it was empty.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.checkpoint: StoreCheckpoint | None = None
+        self._folder = folder
+        self._db = _open_database(folder)
+        self._is_disposable = False
+        self._first_ends: dict[JobState, Instant] = {}
+        self._taken = dict.fromkeys(_STATES, b"")
+        self._taken_purges = ""
+        self._begun = self._committed = 0  # transactions
+        self._in_flight: dict[str, bytes | None] = {}
+        self._unsaved: dict[str, bytes | None] = {}
+        self._saving: dict[str, bytes | None] = {}
+        self._proposal: StoreCheckpoint | None = None
+        """The next checkpoint. It waits for a commit."""
+        self._begun_before_proposal = 0
+        self._saved_at = self._proposed_at = time.monotonic()
+        self._is_saving = False
+        self._has_failed = False
+        try:
+            raw = self._get(_CHECKPOINT_KEY)
+            if raw is not None:
+                self.checkpoint = msgspec.json.decode(raw, type=StoreCheckpoint)
+            self._find_first_ends()
+        except Exception:
+            self._db.close()  # releases the lock
+            raise
+
+    @classmethod
+    def open(cls, folder: Path | None) -> Store:
+        """Open the store in a folder. If it is damaged, start a new one. Raises `StoreFailed`.
+
+        None uses a temporary folder until the store is closed.
+        """
+        if folder is None:
+            store = cls(Path(mkdtemp(prefix="tidelog-store-")))
+            store._is_disposable = True
+            return store
+        with _opening:
+            _delete_unused(folder)
+            for file in _stores_beside(folder):  # earlier releases left them open
+                make_private(file.parent)
+            return cls._open_first_free(folder)
+
+    @classmethod
+    def _open_first_free(cls, folder: Path) -> Store:
+        error: Exception | None = None
+        for number in range(_FOLDERS):
+            path = folder if not number else folder.with_name(f"{folder.name}-{number}")
+            try:
+                create_folder(path)
+                make_private(path)
+                try:
+                    return cls(path)
+                except Exception as reason:
+                    if "/LOCK:" in str(reason):
+                        raise
+                    shutil.rmtree(path, ignore_errors=True)
+                    create_folder(path)
+                    return cls(path)
+            except Exception as reason:  # noqa: BLE001  RocksDB has no class for its errors
+                error = reason
+        raise StoreFailed(
+            f"Cannot write to {folder}: {error}. Set TIDELOG_STORE to a folder on a local disk that the"
+            " engine may write to."
+        )
+
+    def clear(self) -> None:
+        """Delete everything. Raises `StoreFailed`."""
+        with self._failing():
+            self._db.close()
+            Rdict.destroy(str(self._folder), _options())  # fails if another engine has just opened it
+            create_folder(self._folder)
+            self._db = _open_database(self._folder)
+            self.checkpoint = None
+
+    async def close(self) -> None:
+        """Close it, and delete it if it is damaged or temporary."""
+        with suppress(DbClosedError):  # after `clear` has failed
+            await asyncio.to_thread(self._db.close)
+        if self._is_disposable:
+            await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
+
+    # What the engine commits
+
+    def begin(self, changes: Iterable[Change]) -> None:
+        """Note the changes of a transaction that begins now."""
+        self._in_flight = dict(changes)
+        self._begun += 1
+
+    def commit(self) -> None:
+        """The transaction in flight is committed."""
+        self._unsaved.update(self._in_flight)
+        self._in_flight = {}
+        self._committed += 1
+
+    @property
+    def needs_commit(self) -> bool:
+        """Whether an idle partition should commit a transaction, so that the next checkpoint is written."""
+        is_idle = self._begun == self._begun_before_proposal
+        return is_idle and time.monotonic() - self._proposed_at >= _REFRESH_SECONDS / 2
+
+    def is_due(self, state: PartitionState) -> bool:
+        """Whether committed changes should be saved now, once the last `save` has ended."""
+        waiting = len(self._unsaved)
+        if self._is_saving:
+            return waiting >= _MAX_UNSAVED
+        # The claims of idle workers change only the position. So do duplicates, but they also read jobs into
+        # memory, which a save evicts again.
+        is_idle = (
+            self._unsaved.keys() <= {POSITION_KEY}
+            and not state.jobs.evictable
+            and not state.jobs.purged.purged_at
+        )
+        longest = _REFRESH_SECONDS if is_idle else _SAVE_SECONDS
+        is_full = waiting >= _SAVE_ENTRIES and not self._has_failed
+        return is_full or time.monotonic() - self._saved_at >= longest
+
+    async def save(self, log: Log, source: TopicPartition, state: PartitionState) -> None:
+        """Save what was committed, and evict ended jobs from memory.
+
+        If the disk is full, they stay in memory, and the next call tries again. Raises `LogError`.
+        """
+        self._is_saving = True
+        try:
+            checkpoint = await self._next_checkpoint(log, source)
+            self._saving, self._unsaved = self._unsaved, {}
+            await asyncio.to_thread(self.write, self._saving, checkpoint)
+        except StoreFailed as error:
+            self._saving.update(self._unsaved)
+            self._unsaved, self._saving = self._saving, {}
+            if not self._has_failed:
+                logger.warning("Ended jobs stay in memory until this is solved: %s", error)
+            self._has_failed = True
+        else:
+            saved, self._saving = self._saving, {}
+            self._has_failed = False
+            state.retained.evict([JobId(key) for key in saved if is_job_key(key)], state.now)
+        finally:
+            self._saved_at = time.monotonic()
+            self._is_saving = False
+
+    async def _next_checkpoint(self, log: Log, source: TopicPartition) -> StoreCheckpoint | None:
+        """The checkpoint to write with this save; None if it must wait. Raises `LogError`.
+
+        The end offset may be behind records that the store lacks: those of the transaction in flight, or of a
+        newer owner. So a later save writes it, after the commit of a transaction that began after it was
+        read. That commit has passed the fence, so there was no newer owner.
+        """
+        if self._committed <= self._begun_before_proposal and self._proposal is not None:
+            return None
+        confirmed, self._proposal = self._proposal, await checkpoint_at_end(log, source)
+        self._begun_before_proposal, self._proposed_at = self._begun, time.monotonic()
+        return confirmed
+
+    def write(self, changes: Changes, checkpoint: StoreCheckpoint | None = None) -> None:
+        """Write entries of the changelog, then the checkpoint. Raises `StoreFailed` or `UnreadableState`."""
+        jobs: list[str] = []
+        purges: list[str] = []
+        others: list[str] = []
+        for key in changes:
+            (jobs if is_job_key(key) else purges if key.startswith(PURGED_JOBS) else others).append(key)
+        with self._failing():
+            # A purge deletes the job's entry, then writes its id.
+            for keys, add in ((others, _write_entries), (jobs, _write_jobs), (purges, _write_entries)):
+                for start in range(0, len(keys), _SLICE):
+                    batch = WriteBatch(raw_mode=True)
+                    add(batch, self._db, keys[start : start + _SLICE], changes)
+                    self._db.write(batch)
+                    time.sleep(0)
+            if checkpoint is not None:
+                self._db.put(_CHECKPOINT_KEY, msgspec.json.encode(checkpoint))
+            self._find_first_ends()
+
+    # What a takeover reads
+
+    def position(self) -> bytes | None:
+        """The entry of the position. Raises `StoreFailed`."""
+        return self._get(b"t" + POSITION_KEY.encode())
+
+    def entries(self) -> Iterator[tuple[str, bytes]]:
+        """All entries except those that stay in the archive. Raises `StoreFailed`."""
+        for key, value in self._scan(b"t"):
+            if not key.startswith(_PURGED_PREFIX, 1):
+                yield key[1:].decode(), value
+        for _, value in self._scan(b"l"):
+            yield _ANY_JOB, value
+
+    # `tidelog.core.state.archive.Archive`. These methods may raise `StoreFailed`
+
+    def find(self, job_id: JobId) -> Job | Instant | None:
+        for changes in (self._in_flight, self._unsaved, self._saving):
+            if job_id in changes:
+                raw = changes[job_id]
+                return None if raw is None else decode_job(raw)
+        raw = self._get(b"j" + id_digest(job_id))
+        if raw is None:
+            return None
+        if raw.startswith(_PURGED_PREFIX):
+            return Instant(_PURGED.unpack(raw)[1])
+        return decode_job(raw)
+
+    def members(self, batch_id: JobId) -> Iterator[Job]:
+        prefix = b"m" + id_digest(batch_id)
+        for key, _ in self._scan(prefix):
+            raw = self._get(b"j" + key[len(prefix) :])
+            if raw is not None and not raw.startswith(_PURGED_PREFIX):
+                job = decode_job(raw)
+                if self.is_saved(job.job_id):
+                    yield job
+
+    def first_ends(self) -> Mapping[JobState, Instant]:
+        return self._first_ends
+
+    def take_ended(self, state: JobState, until: Instant, limit: int) -> list[JobId]:
+        prefix = b"e" + _STATE_NUMBERS[state]
+        found: list[JobId] = []
+        for key, job_id in self._scan(prefix, self._taken[state]):
+            if len(found) == limit or _TIME.unpack_from(key, len(prefix))[0] > until:
+                break
+            self._taken[state] = key + b"\0"
+            found.append(JobId(job_id.decode()))
+        self._find_first_ends()
+        return found
+
+    def count_failed(self) -> Mapping[tuple[QueueName, JobState], int]:
+        return Counter(
+            (queue_of(JobId(job_id.decode())), state)
+            for state in REQUEUEABLE_STATES
+            for _, job_id in self._scan(b"e" + _STATE_NUMBERS[state])
+        )
+
+    def is_saved(self, key: str) -> bool:
+        return key not in self._in_flight and key not in self._unsaved and key not in self._saving
+
+    def take_purges(self, until: Instant, limit: int) -> list[str]:
+        prefix = b"t" + _PURGED_PREFIX
+        found: list[str] = []
+        for key, raw in self._scan(prefix, prefix + self._taken_purges.encode()):
+            if len(found) == limit or decode(PurgedJobs, raw).at > until:
+                break
+            found.append(key[len(prefix) :].decode())
+            self._taken_purges = f"{found[-1]}\0"
+        return found
+
+    # RocksDB
+
+    @contextmanager
+    def _failing(self) -> Iterator[None]:
+        try:
+            yield
+        except UnreadableState:
+            raise
+        except Exception as error:  # noqa: BLE001  RocksDB has no class for its errors
+            raise self._failure(error) from None
+
+    def _failure(self, error: Exception) -> StoreFailed:
+        self._is_disposable = self._is_disposable or "corruption" in str(error).lower()
+        return StoreFailed(f"The store in {self._folder} failed: {error}")
+
+    def _get(self, key: bytes) -> bytes | None:
+        try:
+            found: bytes | None = self._db.get(key)
+        except Exception as error:  # noqa: BLE001  without `_failing`, which would take as long as the read
+            raise self._failure(error) from None
+        return found
+
+    def _scan(self, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """The keys with a prefix, and their values."""
+        # Without a bound, RocksDB would pass over all deleted keys after the prefix, to find one that exists.
+        options = ReadOptions()
+        options.set_iterate_upper_bound(prefix + _LAST_KEY)
+        with self._failing():
+            entries = self._db.iter(options)
+            entries.seek(max(prefix, start))
+            while entries.valid():
+                yield entries.key(), entries.value()
+                entries.next()
+            entries.status()  # raises if a block was damaged
+
+    def _find_first_ends(self) -> None:
+        ends: dict[JobState, Instant] = {}
+        for state, number in _STATE_NUMBERS.items():
+            for key, _ in self._scan(b"e" + number, self._taken[state]):
+                ends[state] = Instant(_TIME.unpack_from(key, 2)[0])
+                break
+        self._first_ends = ends
+
+
+def _write_entries(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Changes) -> None:
+    """Write or delete entries that are not jobs."""
+    for key in keys:
+        row, value = b"t" + key.encode(), changes[key]
+        if key.startswith(PURGED_JOBS):
+            _write_purged(batch, db, row, value)
+        if value is None:
+            batch.delete(row)
+        else:
+            batch.put(row, value)
+
+
+def _write_jobs(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Changes) -> None:
+    """Write or delete jobs. Deletes the keys of their old entries, which may be of earlier jobs."""
+    digests = [id_digest(JobId(key)) for key in keys]
+    for key, digest, old in zip(keys, digests, _ended_entries(db, digests), strict=True):
+        value = changes[key]
+        if old is not None:
+            batch.delete(b"j" + digest)
+            if not old.startswith(_PURGED_PREFIX):
+                for row in _index(digest, decode_index(old)):
+                    batch.delete(row)
+        if value is None:
+            batch.delete(b"l" + digest)
+            continue
+        job = decode_index(value) if _ENDED in value else None
+        if job is None or job.terminal_at is None:
+            batch.put(b"l" + digest, value)
+            continue
+        if job.stays_in_memory:
+            batch.put(b"l" + digest, value)
+        else:
+            batch.delete(b"l" + digest)
+        batch.put(b"j" + digest, value)
+        for row in _index(digest, job):
+            batch.put(row, key.encode())
+
+
+def _ended_entries(db: Rdict, digests: Sequence[bytes]) -> list[bytes | None]:
+    """The values of the `j` keys, in one look-up."""
+    return cast("list[bytes | None]", db.get([b"j" + digest for digest in digests]))
+
+
+def _index(digest: bytes, job: JobIndex) -> list[bytes]:
+    """The keys that lead to an ended job, besides its own."""
+    keys = []
+    if job.terminal_at is not None and not job.stays_in_memory:
+        keys.append(_end_key(digest, job.state, job.terminal_at))
+    if job.member_of is not None and (job.state is not JobState.SUCCEEDED or job.last_end != NO_SEQUENCE):
+        keys.append(b"m" + id_digest(job.member_of) + digest)
+    return keys
+
+
+def _end_key(digest: bytes, state: JobState, ended: Instant) -> bytes:
+    return b"e" + _STATE_NUMBERS[state] + _TIME.pack(ended) + digest
+
+
+def _write_purged(batch: WriteBatch, db: Rdict, key: bytes, value: bytes | None) -> None:
+    """Write or delete the ids of purged jobs. Skips ids that a later job has."""
+    raw = db.get(key) if value is None else value
+    if raw is None:
+        return
+    purged = decode(PurgedJobs, raw)
+    row = _PURGED.pack(_PURGED_PREFIX, purged.at, purged.first)
+    digests = purged.split()
+    for digest, old in zip(digests, _ended_entries(db, digests), strict=True):
+        if value is None and old == row:
+            batch.delete(b"j" + digest)
+        elif value is not None and (old is None or old.startswith(_PURGED_PREFIX)):
+            batch.put(b"j" + digest, row)
+
+
+async def checkpoint_at_end(log: Log, source: TopicPartition) -> StoreCheckpoint:
+    """The checkpoint of a store that has the entries of all transactions so far. Raises `LogError`."""
+    now = time.time()  # before the request: the process may be suspended during it
+    end = await log.end_offset(source, Isolation.UNCOMMITTED)
+    return StoreCheckpoint(_FORMAT, f"{log.address} {source.topic} {source.partition}", end, now)
+
+
+def _stores_beside(folder: Path) -> Iterator[Path]:
+    """The file `CURRENT` of each store of this installation."""
+    return folder.parent.glob(f"{folder.name.rpartition('-')[0]}-[0-9]*/CURRENT")
+
+
+def _delete_unused(folder: Path) -> None:
+    """Delete the stores that are too old, mostly of partitions that other hosts serve now."""
+    for file in _stores_beside(folder):
+        with suppress(Exception):  # it is in use, or another engine deletes it, too
+            saved_at = max(found.stat().st_mtime for found in file.parent.iterdir())
+            if time.time() - saved_at > MAX_AGE:
+                Rdict.destroy(str(file.parent), _options())
+
+
+def is_usable(checkpoint: StoreCheckpoint, wanted: StoreCheckpoint) -> bool:
+    """Whether a store is young enough, and may be an earlier copy of the partition than the wanted one."""
+    return (
+        (checkpoint.format, checkpoint.source) == (wanted.format, wanted.source)
+        and checkpoint.offset <= wanted.offset
+        and abs(wanted.saved_at - checkpoint.saved_at) < MAX_AGE
+    )
+
+
+def _open_database(folder: Path) -> Rdict:
+    # Without `column_families`, rocksdict reopens a database with options from its folder. Those have no
+    # Bloom filter, so each look-up of a new id would read from the disk.
+    options = _options()
+    return Rdict(str(folder), options, column_families={"default": options})
+
+
+def _options() -> Any:
+    blocks = BlockBasedOptions()
+    blocks.set_block_cache(_cache)
+    blocks.set_block_size(16 * 1024)
+    blocks.set_bloom_filter(10, False)
+    options = Options(raw_mode=True)
+    options.set_block_based_table_factory(blocks)
+    options.set_compression_type(DBCompressionType.lz4())
+    options.set_write_buffer_size(8 * 1024 * 1024)
+    options.set_max_write_buffer_number(2)
+    # Each enqueue looks for its id. With a Bloom filter, it need not search the write buffers.
+    options.set_memtable_prefix_bloom_ratio(0.02)
+    options.set_memtable_whole_key_filtering(True)
+    # A file has 64 MB. Looking for an id in a closed one takes four times as long.
+    options.set_max_open_files(512)
+    options.set_stats_dump_period_sec(0)
+    options.set_keep_log_file_num(1)
+    options.set_max_log_file_size(1024 * 1024)
+    return options

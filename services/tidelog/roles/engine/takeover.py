@@ -1,0 +1,339 @@
+"""Takes over a partition: fences the previous owner and restores the state (architecture: the engine).
+
+The store on the local disk has what this host knew last. Only entries after that are read from the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import logging
+import time
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
+from itertools import chain
+from pathlib import Path
+from threading import Lock
+from typing import ParamSpec, TypeVar
+from uuid import uuid4
+
+from tidelog.core.changelog import (
+    POSITION_KEY,
+    InputMarks,
+    InputPositions,
+    Origin,
+    Restored,
+    continues,
+    misplaced_queue,
+    origin_in,
+    restore,
+)
+from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.retention import Retention
+from tidelog.inspection.origin import (
+    check_origin,
+    current_origin,
+    ids_by_topic,
+    is_replaced,
+    partitions_added,
+    state_lost,
+)
+from tidelog.inspection.state_reader import StateReader
+from tidelog.log.port import Isolation, Log, TopicPartition, Writer
+from tidelog.log.tail import newest_records
+from tidelog.log.topics import Topics
+from tidelog.log.watch import TopicWatch, is_another
+from tidelog.roles.engine.store import (
+    MAX_AGE,
+    Store,
+    StoreCheckpoint,
+    StoreFailed,
+    checkpoint_at_end,
+    is_usable,
+)
+from tidelog.util.shell import suggest
+from tidelog_events.identity import Partition
+from tidelog_events.transitions import JobEvent
+
+logger = logging.getLogger("tidelog.engine")
+
+_LOST_COMMANDS = (
+    "Up to %d commands are lost: enqueue missing jobs again. If engines may be down for so long, raise the"
+    " topic's retention.ms."
+)
+_AFTER_LINKS = (
+    "Jobs may wait forever for a parent in another partition. Look through `tidelog jobs --state"
+    " AwaitingParent`, cancel jobs whose parents have ended, and enqueue them again."
+)
+_LOST_LINKS = f"Up to %d messages between partitions are lost. {_AFTER_LINKS}"
+_LOST_EVENTS = (
+    "%s[%d]: %d events are missing that an engine wrote before it was killed. Jobs that were enqueued then"
+    " may be lost: enqueue them again. If retention has deleted these events while no engine was running,"
+    " raise the topic's retention.ms."
+)
+_REPLACED_INPUT = (
+    "%s[%d] was deleted and created again, so the engine reads it from its start. What the old topic had from"
+    " offset %d on is lost. %s"
+)
+_ORPHANS = (
+    "Partition %d has jobs or settings of the queue %s, which belongs to another partition since partitions"
+    " were added. These jobs never run, and other queues may be affected too. Enqueue them again (%s), and"
+    " set pauses, limits and schedules again."
+)
+_AFTER_COMMANDS = "Enqueue missing jobs again."
+_REPLACED_EVENTS = (
+    "%s[%d] was deleted and created again. Jobs continue, but their history is lost. Run `tidelog rebuild`,"
+    " and `tidelog observers seek NAME beginning` for each observer."
+)
+
+_KNOWN_TERMS = 4
+"""How many earlier owners a position names. A store that was saved by a still earlier one is not used."""
+_SEARCH_SECONDS = 10.0
+_SCANNED_BYTES = 4 * 1024 * 1024
+"""Entries are written to the store in parts of about this size."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_LIBC = ctypes.CDLL(None)
+_restoring = Lock()
+"""One state at a time is restored, because garbage collection can only be disabled for all threads."""
+
+
+@dataclass(slots=True)
+class Term:
+    """An ownership term: the writer, state and input positions of a partition since its last takeover."""
+
+    writer: Writer
+    store: Store
+    state: PartitionState
+    positions: InputPositions
+    watch: TopicWatch
+    command_marks: InputMarks
+    link_marks: InputMarks
+
+    async def close(self) -> None:
+        """Close the writer and the store."""
+        try:
+            await self.writer.close()
+        finally:
+            await self.store.close()
+
+
+async def take_over(
+    log: Log,
+    topics: Topics,
+    partition: Partition,
+    partitions: int,
+    retention: Retention,
+    folder: Path | None = None,
+) -> Term:
+    """Fence the previous owner, then restore everything that it committed.
+
+    The order matters. Once the new writer is open, no older one can commit. So the end offset of the state is
+    final if it is read after that.
+
+    Args:
+        log: the log.
+        topics: the topics of the installation.
+        partition: the partition to take over.
+        partitions: how many there are.
+        retention: how long ended jobs are kept.
+        folder: holds the stores of all partitions; None for a temporary one.
+
+    Raises:
+        LogError: the log failed, or the state could not be read to its end.
+        ForeignState: the state was written for other topics, or was deleted.
+        StoreFailed: the store on the local disk failed.
+        UnreadableState, UnknownVersion: a later release wrote the state or an event.
+    """
+    if partition >= partitions:
+        raise partitions_added(topics, partitions, await log.partitions(topics.commands))
+    writer = await log.writer(topics.transactional_id(partition))
+    store: Store | None = None
+
+    def open_store() -> Store:
+        nonlocal store  # so that it is closed even if the takeover is cancelled now
+        store = Store.open(None if folder is None else folder / f"{topics.prefix}-{partition}")
+        return store
+
+    try:
+        # Before any offset is read: if a topic is replaced after this, the watch notices.
+        origin = await current_origin(log, topics, partitions)
+        reader = StateReader(log, topics, partition)
+        end = await checkpoint_at_end(log, reader.state)
+        store = await _in_thread(open_store)
+        await _update(store, log, reader, end, origin)
+        position = store.position()
+        if origin is not None:
+            await _check_state(log, topics, reader, position, origin)
+        events, lost = await reader.deferred_events(position)
+        if lost:
+            logger.error(_LOST_EVENTS, *reader.transitions, lost)
+        # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
+        restored = await _in_thread(_restore, store, events, partition, partitions, retention)
+        positions = await _next_positions(log, topics, restored, origin)
+    except BaseException:
+        try:
+            await writer.close()
+        finally:
+            if store is not None:
+                await store.close()
+        raise
+    state = restored.state
+    state.terms = (*state.terms[-_KNOWN_TERMS:], (uuid4().hex[:8], state.sequence))
+    if origin is not None and restored.positions is not None and restored.positions.origin is None:
+        _report_orphans(state, partitions)
+    watch = TopicWatch(log, ids_by_topic(origin, topics))
+    marks = InputMarks(positions.last_command), InputMarks(positions.last_link)
+    return Term(writer, store, state, positions, watch, *marks)
+
+
+def _report_orphans(state: PartitionState, partitions: int) -> None:
+    """Engines before 0.4 went on with added partitions. No count fits such a state, so it is served."""
+    keys = chain(state.jobs, state.settings, state.schedules)
+    if (queue := misplaced_queue(keys, state.partition, partitions)) is not None:
+        logger.error(_ORPHANS, state.partition, queue, suggest("jobs", queue=queue))
+
+
+async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a function in a thread. Waits for it even after a cancellation, since the store is closed next."""
+    task = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        while not task.done():
+            with suppress(asyncio.CancelledError, Exception):
+                await asyncio.shield(task)
+        raise
+
+
+async def _update(
+    store: Store, log: Log, reader: StateReader, end: StoreCheckpoint, origin: Origin | None
+) -> None:
+    """Read what the store lacks from the log: the newest entries, or all if it belongs to another log."""
+    source, begin = reader.state, None
+    if store.checkpoint is not None and is_usable(store.checkpoint, end):
+        newest = await newest_records(log, [source], timeout=_SEARCH_SECONDS, key=POSITION_KEY.encode())
+        position, saved = newest.get(source), store.position()
+        if position is not None and saved is not None and continues(position.value or b"", saved):
+            known = origin_in(saved)
+            if known is None or origin is None or not is_another(known.state, origin.state):
+                begin = store.checkpoint.offset
+    if begin is None:
+        await _in_thread(store.clear)
+    newest_values: dict[str, bytes | None] = {}
+    size, read_at = 0, end.saved_at
+    async with aclosing(reader.entries(end.offset, begin=begin)) as parts:
+        async for entries in parts:
+            read_at = _check_not_suspended(read_at)
+            for key, value in entries:
+                newest_values.pop(key, None)  # keeps the order of the log
+                newest_values[key] = value
+                size += len(key) + len(value or b"")
+            if size >= _SCANNED_BYTES:
+                await _in_thread(store.write, newest_values)
+                newest_values, size = {}, 0
+    _check_not_suspended(read_at)
+    await _in_thread(store.write, newest_values, end)
+
+
+def _check_not_suspended(read_at: float) -> float:
+    """Return the time. Raises `StoreFailed` if the log may have deleted tombstones since the last read."""
+    now = time.time()
+    if now - read_at > MAX_AGE:
+        raise StoreFailed(f"The engine was suspended for {now - read_at:.0f} s while it read the state.")
+    return now
+
+
+def _restore(
+    store: Store, events: list[JobEvent], partition: Partition, partitions: int, retention: Retention
+) -> Restored:
+    """Restore the state without garbage collection.
+
+    A collection would visit all jobs, free nothing, and stop every thread while it runs.
+    """
+    with _restoring:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return restore(store.entries(), partition, partitions, retention, archive=store, events=events)
+        finally:
+            if was_enabled:
+                gc.enable()
+            release_free_memory()
+
+
+def release_free_memory() -> None:
+    """Return freed memory to the system. Otherwise glibc keeps 20 to 60 MB after a takeover or an import."""
+    if trim := getattr(_LIBC, "malloc_trim", None):
+        trim(0)
+
+
+async def _check_state(
+    log: Log, topics: Topics, reader: StateReader, position: bytes | None, origin: Origin
+) -> None:
+    """Raise `ForeignState` unless the partition is new, or its state was written for these topics."""
+    if position is None:
+        if await newest_records(log, [reader.transitions], timeout=_SEARCH_SECONDS):
+            raise state_lost(topics, reader.state.partition)
+        return
+    saved = origin_in(position)
+    check_origin(saved, origin, topics)
+    if saved is not None and is_another(saved.transitions, origin.transitions):
+        logger.error(_REPLACED_EVENTS, *reader.transitions)
+
+
+async def _next_positions(
+    log: Log, topics: Topics, restored: Restored, origin: Origin | None
+) -> InputPositions:
+    """Where to continue: at the saved offsets, or at the start of an input that is another topic now."""
+    state, saved = restored.state, restored.positions
+    commands, links = (TopicPartition(topic, state.partition) for topic in (topics.commands, topics.links))
+    if saved is None:
+        return InputPositions(await log.start_offset(commands), await log.start_offset(links), origin=origin)
+    known, found = ids_by_topic(saved.origin, topics), ids_by_topic(origin, topics)
+
+    async def is_new(source: TopicPartition, offset: int) -> bool:
+        return origin is not None and await is_replaced(
+            log, source, offset, known=known.get(source.topic), found=found[source.topic]
+        )
+
+    positions = replace(saved, origin=origin)
+    if await is_new(commands, saved.commands):
+        logger.error(_REPLACED_INPUT, *commands, saved.commands, _AFTER_COMMANDS)
+        positions.commands, positions.decided, positions.last_command = 0, 0, None
+        end = await log.end_offset(commands, Isolation.UNCOMMITTED)
+        for key, dependent in state.deferred.items():  # they wait for an offset of the old topic
+            dependent.until = end
+            state.remote_dependents.changed[key] = None
+    if await is_new(links, saved.links):
+        logger.error(_REPLACED_INPUT, *links, saved.links, _AFTER_LINKS)
+        positions.links, positions.last_link = 0, None
+    next_command = await _next_offset(log, commands, positions.commands, _LOST_COMMANDS)
+    if next_command != positions.commands:
+        positions.commands, positions.decided = next_command, 0
+    positions.links = await _next_offset(log, links, positions.links, _LOST_LINKS)
+    return positions
+
+
+async def _next_offset(log: Log, source: TopicPartition, saved: int, advice: str) -> int:
+    """The offset to continue at: the saved one, or the start of the log if that is higher.
+
+    If it is higher, retention has deleted records that no engine has read. Some may be of aborted
+    transactions, so the error says "up to".
+    """
+    start = await log.start_offset(source)
+    if saved >= start:
+        return saved
+    logger.error(
+        "%s[%d]: retention deleted offsets %d to %d before an engine read them. " + advice,
+        source.topic,
+        source.partition,
+        saved,
+        start - 1,
+        start - saved,
+    )
+    return start

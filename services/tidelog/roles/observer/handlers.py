@@ -1,0 +1,185 @@
+"""Runs an observer's handler in other threads, so that it cannot stop the observer's heartbeats.
+
+Async handlers share an event loop, plain functions have a thread each. A handler that still runs after its
+timeout is abandoned: it keeps its loop or thread, and the next handler gets another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from concurrent.futures import Future
+from contextvars import Context
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from tidelog.handler.failure import FailureText, failure_text
+from tidelog.observer.context import ObserverContext
+from tidelog.observer.definition import ObserverDefinition
+from tidelog.observer.errors import DeliveryRefused
+from tidelog.util.formatting import escape
+from tidelog.util.threads import DaemonThreads, LoopThread
+
+_logger: Final = logging.getLogger("tidelog.observer")
+
+MAX_HANGING: Final = 16
+"""How many abandoned handlers may still run. At that number the observer waits until one ends."""
+_CHECK_SECONDS: Final = 1.0
+
+Outcome: TypeAlias = Future[FailureText | None]
+"""The result of a call: the failure, or None if the handler returned."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal(FailureText):
+    """A failure after which the next try waits at least `retry_after` seconds."""
+
+    retry_after: float
+
+
+class Handlers:
+    """Calls the handler of one observer, also for several partitions at the same time.
+
+    Args:
+        definition: the observer.
+        cancel_seconds: how long a cancelled handler may take to end before it is abandoned.
+    """
+
+    def __init__(self, definition: ObserverDefinition, *, cancel_seconds: float) -> None:
+        self._definition = definition
+        self._cancel_seconds = cancel_seconds
+        self._name = f"tidelog-observer-{definition.observer_id}"
+        self._threads = DaemonThreads(self._name)
+        self._loop: _HandlerLoop | None = None
+        self._hanging: set[Outcome] = set()
+
+    async def run(self, context: ObserverContext) -> FailureText | None:
+        """Call the handler once. Returns the failure, or None if it returned.
+
+        After the timeout, an async handler is cancelled. If it still does not end, it is abandoned, and so is
+        a plain function. The same happens if this call is cancelled.
+        """
+        await self._wait_for_hanging()
+        outcome: Outcome = Future()
+        outcome.set_running_or_notify_cancel()  # else a cancellation of this call would mark it as done
+        loop: _HandlerLoop | None = None
+        if self._definition.is_async:
+            loop = self._loop = self._loop or _HandlerLoop(self._name, self._definition)
+            loop.call(outcome, context)
+        else:
+            self._threads.submit(lambda: outcome.set_result(_call(self._definition, context)))
+        ended = asyncio.wrap_future(outcome)
+        try:
+            await asyncio.wait([ended], timeout=self._definition.timeout)
+            if ended.done():
+                return ended.result()
+            if loop is not None:
+                loop.cancel_call(outcome)
+                await asyncio.wait([ended], timeout=self._cancel_seconds)
+        finally:
+            if not outcome.done():
+                self._abandon(outcome, loop)
+        message = f"TimeoutError: the handler did not end within {self._definition.timeout:g} s"
+        return FailureText(message, message)
+
+    def close(self) -> None:
+        """End idle threads. Does not wait."""
+        if self._loop is not None:
+            self._loop.retire()
+            self._loop = None
+        self._threads.close()
+
+    def _abandon(self, outcome: Outcome, loop: _HandlerLoop | None) -> None:
+        self._hanging.add(outcome)
+        if loop is not None:
+            loop.cancel_call(outcome)
+            if loop is self._loop:  # it may be blocked, so the next handler gets a new one
+                loop.retire()
+                self._loop = None
+
+    async def _wait_for_hanging(self) -> None:
+        """Wait while `MAX_HANGING` abandoned handlers still run."""
+        self._hanging = {outcome for outcome in self._hanging if not outcome.done()}
+        if len(self._hanging) < MAX_HANGING:
+            return
+        _logger.critical(
+            "Observer %s is waiting: %d of its handlers still run after their timeout. Find what they wait "
+            "for and give it a timeout, then restart the process.",
+            self._definition.observer_id,
+            len(self._hanging),
+        )
+        while len(self._hanging) >= MAX_HANGING:
+            waiting = [asyncio.wrap_future(outcome) for outcome in self._hanging]
+            await asyncio.wait(waiting, timeout=_CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            self._hanging = {outcome for outcome in self._hanging if not outcome.done()}
+
+
+class _HandlerLoop(LoopThread[object]):
+    """The event loop of async handlers. After `retire` it ends with its last handler."""
+
+    def __init__(self, name: str, definition: ObserverDefinition) -> None:
+        super().__init__(name)
+        self._definition = definition
+        self._tasks: dict[Outcome, asyncio.Task[FailureText | None]] = {}
+        self._is_retired = False
+        self.start(asyncio.Event().wait)
+
+    def call(self, outcome: Outcome, context: ObserverContext) -> None:
+        self.call_soon(lambda: self._call(outcome, context))
+
+    def cancel_call(self, outcome: Outcome) -> None:
+        self.call_soon(lambda: outcome in self._tasks and self._tasks[outcome].cancel())
+
+    def retire(self) -> None:
+        self.call_soon(self._retire)
+
+    def _call(self, outcome: Outcome, context: ObserverContext) -> None:
+        task = self._loop.create_task(_await(self._definition, context), context=Context())
+        self._tasks[outcome] = task
+        task.add_done_callback(lambda _: self._end(outcome))
+
+    def _retire(self) -> None:
+        self._is_retired = True
+        self._stop_if_idle()
+
+    def _end(self, outcome: Outcome) -> None:
+        task = self._tasks.pop(outcome)
+        never_ran = FailureText("CancelledError", "CancelledError: before its first step")
+        outcome.set_result(never_ran if task.cancelled() else task.result())
+        self._stop_if_idle()
+
+    def _stop_if_idle(self) -> None:
+        if self._is_retired and not self._tasks:
+            self._loop.stop()
+
+    def _run_to_end(self) -> None:
+        # `run_forever` ends if a handler calls `loop.stop()`, or if a task that it started raises SystemExit.
+        # The handlers of other partitions must continue.
+        while not self._is_retired or self._tasks:
+            try:
+                self._loop.run_forever()
+            except (SystemExit, KeyboardInterrupt) as error:
+                _logger.error(  # noqa: TRY400  the exception may have secrets
+                    "%s: a task started by a handler tried to end the process: %s",
+                    self._name,
+                    escape(failure_text(error, self._definition.redact).detail),
+                )
+
+
+async def _await(definition: ObserverDefinition, context: ObserverContext) -> FailureText | None:
+    try:
+        await definition.call(context)
+    except DeliveryRefused as error:
+        text = failure_text(error, definition.redact)
+        return Refusal(text.error, text.detail, error.retry_after)
+    except BaseException as error:  # noqa: BLE001  any exception of a handler is a failed try
+        return failure_text(error, definition.redact)
+    return None
+
+
+def _call(definition: ObserverDefinition, context: ObserverContext) -> FailureText | None:
+    try:
+        definition.call_in_thread(context)
+    except BaseException as error:  # noqa: BLE001  any exception of a handler is a failed try
+        return failure_text(error, definition.redact)
+    return None

@@ -1,0 +1,195 @@
+"""Finds the job of an event, for `ObserverContext.job`.
+
+Only a job's first event has its payload. So when a handler first asks for a job, all jobs of the partition
+are loaded from `state`, the engines' changelog. Those that are ahead of the observer there are rebuilt from
+their events, in one search. From then on each event is applied to them. A job that the changelog no longer
+has is rebuilt when it is asked for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import aclosing
+from copy import copy
+from typing import Final
+
+from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key
+from tidelog.core.state.checkpoint import replay
+from tidelog.inspection.state_reader import StateReader
+from tidelog.log.port import Log, Record, TopicPartition
+from tidelog.log.scan import scan
+from tidelog.log.topics import Topics
+from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
+from tidelog_events.identity import JobId, Sequence
+from tidelog_events.record import JobRecord
+from tidelog_events.states import JobState
+from tidelog_events.transitions import Enqueued, JobEvent, Purged, Transition
+from tidelog_events.wire import derive
+
+_FIRST_WINDOW: Final = 1_000
+_WINDOW_GROWTH: Final = 8
+
+
+class PartitionJobs:
+    """The jobs of one partition, as the last applied event left them. They are loaded by the first `find`."""
+
+    def __init__(self, log: Log, topics: Topics, partition: int) -> None:
+        self._log = log
+        self._reader = StateReader(log, topics, partition)
+        self._jobs: dict[JobId, JobRecord] | None = None
+        self._loading: asyncio.Task[None] | None = None
+        self._changed: set[JobId] = set()
+        """Jobs that had events while the changelog was being read."""
+        self._ended: JobId | None = None
+        """The job that the last event ended. It is kept for the handler of that event."""
+        self._sequence = Sequence(-1)
+        self._offset = -1
+
+    def apply(self, event: Transition, offset: int) -> None:
+        """Apply the next event of the partition."""
+        self._sequence, self._offset = event.sequence, offset
+        if not isinstance(event, (JobEvent, Purged)):
+            return
+        if self._jobs is None:
+            if self._loading is not None:
+                self._changed.add(event.job_id)
+            return
+        if self._ended is not None:
+            self._jobs.pop(self._ended, None)
+            self._ended = None
+        if _apply(self._jobs, event) or isinstance(event, Purged):  # the events of a later job follow
+            self._ended = event.job_id
+
+    async def find(self, event: Transition, offset: int) -> JobRecord | None:
+        """The job of an event: as the event left it. Newer or None if the log has lost its first event.
+
+        Raises:
+            LogUnavailable: the log does not respond.
+            UnreadableState, UnknownVersion: a later release wrote the changelog or an event.
+        """
+        if not isinstance(event, (JobEvent, Purged)):
+            return None
+        while self._jobs is None:
+            if self._loading is None:
+                self._loading = asyncio.create_task(self._keep_loaded())
+            # It may take longer than the timeout of a handler. The next try then waits for the rest.
+            await asyncio.shield(self._loading)
+        record = self._jobs.get(event.job_id)
+        if (
+            record is not None
+            and event.sequence == self._sequence  # else the handler has outlived its delivery
+            and (record.sequence >= event.sequence or isinstance(event, Purged))
+        ):
+            return copy(record)
+        return await rebuild_job(self._log, self._reader.transitions, event, offset)
+
+    async def close(self) -> None:
+        """Stop loading."""
+        if self._loading is not None:
+            self._loading.cancel()
+            await asyncio.wait([self._loading])
+
+    async def _keep_loaded(self) -> None:
+        try:
+            self._jobs = await self._load()
+        finally:
+            self._loading = None
+
+    async def _load(self) -> dict[JobId, JobRecord]:
+        """The jobs as the last event left them, without those that were already final before it."""
+        jobs: dict[JobId, JobRecord] = {}
+        position: bytes | None = None
+        last, end_of_events = self._sequence, self._offset + 1
+        self._changed.clear()
+        async with aclosing(self._reader.entries(await self._reader.end())) as parts:
+            async for entries in parts:
+                for key, value in entries:
+                    if key == POSITION_KEY:
+                        position = value
+                    if not is_job_key(key):
+                        continue
+                    jobs.pop(JobId(key), None)
+                    record = None if value is None else derive(JobRecord, decode_job(value))
+                    if record is None or record.enqueue_sequence > last:
+                        continue
+                    if record.sequence >= last or not _is_final(record):
+                        jobs[record.job_id] = record
+                await asyncio.sleep(0)  # the loop also sends the group's heartbeats
+        deferred = await self._reader.deferred_events(position, last)
+        for number, _ in enumerate(replay(jobs, deferred.events, JobRecord.created), 1):
+            if number % _FIRST_WINDOW == 0:
+                await asyncio.sleep(0)
+        ahead = [job_id for job_id, record in jobs.items() if record.sequence > last]
+        jobs |= await _rebuild_jobs(self._log, self._reader.transitions, ahead, end_of_events)
+        for job_id in self._changed:
+            jobs.pop(job_id, None)
+        return jobs
+
+
+def _apply(jobs: dict[JobId, JobRecord], event: JobEvent | Purged) -> bool:
+    """Apply an event to its job, unless the record is newer.
+
+    Returns whether the job is there, and this event has purged it or only its purge can follow.
+    """
+    record = jobs.get(event.job_id)
+    if isinstance(event, Purged):
+        return record is not None and record.sequence < event.sequence
+    if isinstance(event, Enqueued) and (record is None or record.sequence < event.sequence):
+        record = jobs[event.job_id] = JobRecord.created(event)
+    elif record is not None and record.sequence < event.sequence:
+        record.apply(event)
+    return record is not None and record.sequence == event.sequence and _is_final(record)
+
+
+def _is_final(record: JobRecord) -> bool:
+    """Whether only the purge of the job can follow."""
+    return record.state is JobState.SUCCEEDED or (
+        record.state is JobState.CANCELLED and not record.is_revivable
+    )
+
+
+async def rebuild_job(log: Log, source: TopicPartition, event: Transition, offset: int) -> JobRecord | None:
+    """Rebuild a job from its events, up to the one at `offset`. None if the log has lost the first one."""
+    if not isinstance(event, (JobEvent, Purged)):
+        return None
+    return (await _rebuild_jobs(log, source, [event.job_id], offset + 1)).get(event.job_id)
+
+
+async def _rebuild_jobs(
+    log: Log, source: TopicPartition, job_ids: Iterable[JobId], end: int
+) -> dict[JobId, JobRecord]:
+    """Rebuild jobs from their events before the offset `end`, if the log still has their first one.
+
+    Reads backwards in growing windows, since most jobs do not take long.
+    """
+    jobs: dict[JobId, JobRecord] = {}
+    later: dict[bytes | None, list[JobEvent]] = {job_id.encode(): [] for job_id in job_ids}
+    """The events that were found so far of each job that is still wanted, newest first."""
+    start, window = await log.start_offset(source), _FIRST_WINDOW
+    while later and end > start:
+        begin = max(start, end - window)
+        found: list[Record] = []
+        async with aclosing(scan(log, source, end, begin=begin)) as batches:
+            async for records, _ in batches:
+                found += [record for record in records if record.key in later]
+        for number, record in enumerate(reversed(found), 1):
+            event = _job_event_in(record) if record.key in later else None
+            if isinstance(event, Enqueued):
+                job = jobs[event.job_id] = JobRecord.created(event)
+                for fact in reversed(later.pop(record.key)):
+                    job.apply(fact)
+            elif event is not None:
+                later[record.key].append(event)
+            if number % _FIRST_WINDOW == 0:
+                await asyncio.sleep(0)  # the loop also sends the group's heartbeats
+        end, window = begin, window * _WINDOW_GROWTH
+    return jobs
+
+
+def _job_event_in(record: Record) -> JobEvent | None:
+    try:
+        event = decode_transition(record.value)
+    except (Undecodable, UnknownVersion):
+        return None  # it is reported when it is delivered itself
+    return event if isinstance(event, JobEvent) else None

@@ -1,0 +1,391 @@
+"""Writes the events in the log to Postgres.
+
+The consumer group only distributes the partitions. The offset to continue from is in Postgres, written in the
+same transaction as the rows. So a projector may be killed at any time, and two may work on one partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from tidelog.inspection.mismatches import find_mismatches
+from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
+from tidelog.log.watch import TopicWatch
+from tidelog.roles.projector.batching import READ_SECONDS, Batcher
+from tidelog.roles.projector.records import entry_of, store
+from tidelog.util.clock import Backoff, Clock, unless_stopped, wall_clock
+from tidelog.util.formatting import listed
+from tidelog_events.codec import UnknownVersion
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import Partition
+from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, ProjectionUnavailable, SequenceGap
+from tidelog_projections.postgres.address import PostgresAddress
+from tidelog_projections.postgres.wakeups import Listener
+from tidelog_projections.tables.position import EventBatch, LogEntry, ProjectionPosition
+
+if TYPE_CHECKING:
+    from tidelog.inspection.mismatches import Mismatch
+    from tidelog.log.port import Log, Member, Reader, Record
+    from tidelog.log.topics import Topics
+    from tidelog_events.instants import Instant
+    from tidelog_projections.projection import Projection
+
+_logger: Final = logging.getLogger("tidelog.projector.projector")
+
+BATCH_RECORDS: Final = 5_000
+"""The most records in a batch. It takes some tenths of a second, so a stop is quick."""
+_SMALL_BATCH: Final = 500
+"""After fewer records, the projector pauses for as long as it took to write them, so that more can come.
+
+A batch takes 3 ms of CPU time, however small it is.
+"""
+_PAUSE_SECONDS: Final = 0.25
+_FIND_SECONDS: Final = 20.0
+_DELETE_OLD_SECONDS: Final = 3_600.0
+_CHECK_SECONDS: Final = 2.0
+_FINISH_SECONDS: Final = 5.0
+
+
+class PositionNotInLog(TidelogError):
+    """The next record is not in the log: it was deleted too early, or this is another log."""
+
+
+class AnotherLog(TidelogError):
+    """The last record that was read is not in the log: the rows in Postgres come from another log."""
+
+
+@dataclass(slots=True)
+class ProjectorCounters:
+    """What a projector has done since it was created.
+
+    Attributes:
+        records: records that were written.
+        rejected: how many of them went to `projection_rejects`.
+        retries: retries after errors of the log or Postgres.
+    """
+
+    records: int = 0
+    rejected: int = 0
+    retries: int = 0
+
+
+class _PositionChanged(Exception):
+    """A rebuild, a crash or another projector changed the position in Postgres."""
+
+
+class Projector:
+    """Writes the events of its partitions to Postgres.
+
+    Args:
+        log: has the events.
+        topics: the names of the installation's topics.
+        projection: the database.
+        delay: how long to collect events before writing them, in seconds. Readers who wait end it.
+        log_address: the DSN of a log in Postgres. Readers are heard there if the tables are behind a pooler.
+        batch_records: the most records read at once.
+        clock: the wall clock.
+
+    Attributes:
+        stopped: the partitions that need an operator, and why. The others continue. After a rebuild, these
+            continue too.
+        counters: what was done so far.
+        complete_until: Postgres shows everything that happened up to this time. None until that is known, and
+            while this projector has no partitions.
+    """
+
+    def __init__(
+        self,
+        log: Log,
+        topics: Topics,
+        projection: Projection,
+        *,
+        delay: float = 0.0,
+        log_address: str | None = None,
+        batch_records: int = BATCH_RECORDS,
+        clock: Clock = wall_clock,
+    ) -> None:
+        self._log = log
+        self._topics = topics
+        self._projection = projection
+        self._delay = delay
+        self._others = [] if log_address is None else [PostgresAddress.resolve(log_address)]
+        self._batch_records = batch_records
+        self._clock = clock
+        self._assigned: frozenset[Partition] = frozenset()
+        self._positions: dict[Partition, ProjectionPosition] = {}
+        self._watch = TopicWatch(log, {})
+        self._backoff = Backoff()
+        self._deleted_old_at = -inf
+        self._checked_at = -inf
+        self.stopped: dict[Partition, TidelogError] = {}
+        self.counters = ProjectorCounters()
+        self.complete_until: Instant | None = None
+
+    @property
+    def next_offsets(self) -> dict[TopicPartition, int]:
+        """The next event of each partition of this projector, as far as it has read its position."""
+        return {
+            self._source(partition): self._positions[partition].next_offset
+            for partition in self._assigned & self._positions.keys()
+        }
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run until `stop` is set, then read what is in the log, for up to 5 s, and leave the consumer group.
+
+        If the log or Postgres is unavailable, it logs a warning and retries.
+
+        Raises:
+            SequenceGap, PositionNotInLog, AnotherLog, UnknownVersion: all partitions of this process need an
+                operator. If only some do, the reasons are in `stopped` and in the log file.
+            ProjectionRefused: Postgres rejects the writes.
+            LogMoved: the log has moved to another address.
+        """
+        while not stop.is_set():
+            try:
+                member = await self._log.join(self._topics.projector_group, self._topics.transitions)
+                try:
+                    member.report_offsets(lambda: self.next_offsets)
+                    await self._project(member, stop)
+                finally:
+                    await member.close()
+            except LogUnavailable as error:
+                await self._back_off(stop, error)
+
+    async def _project(self, member: Member, stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            try:
+                await self._project_assigned(member, stop)
+            # After `OffsetOutOfRange`, `_open` finds the partition and stops it.
+            except (ProjectionUnavailable, OffsetOutOfRange) as error:
+                await self._back_off(stop, error)
+            except (_PositionChanged, BatchesLost):
+                _logger.info(
+                    "A rebuild, a crash or another projector changed the position in Postgres. Continuing"
+                    " from there."
+                )
+
+    async def _back_off(self, stop: asyncio.Event, error: TidelogError) -> None:
+        self.counters.retries += 1
+        _logger.log(self._backoff.log_level, "The projector cannot continue; retrying: %s", error)
+        await self._backoff.pause(stop)
+
+    async def _project_assigned(self, member: Member, stop: asyncio.Event) -> None:
+        """Read the assigned partitions from their positions in Postgres, until the assignment changes."""
+        assigned = frozenset(map(Partition, member.assignment))
+        if assigned != self._assigned:
+            self.complete_until = None
+        self._assigned = assigned
+        complete: dict[Partition, Instant] = {}
+        reader = await self._open(assigned)
+        listener = Listener(self._projection.postgres, self._others)
+        batcher = Batcher(listener, self._delay, self._batch_records)
+        try:
+            while not stop.is_set() and member.assignment == assigned:
+                self._raise_if_all_stopped(assigned)
+                await self._delete_old()
+                await self._check_positions(assigned)
+                if reader is None:
+                    await listener.release()
+                    await unless_stopped(stop, member.changed(timeout=READ_SECONDS))
+                    continue
+                records = await batcher.read(reader, stop)
+                now, began = self._clock(), time.monotonic()
+                if await self._write(reader, records, assigned):
+                    await reader.close()
+                    reader = await self._open(assigned)
+                elif self.stopped.keys().isdisjoint(assigned):
+                    if len(records) < self._batch_records:  # the other partitions had no more
+                        complete = dict.fromkeys(assigned, now)
+                    for partition in {Partition(record.partition) for record in records}:
+                        complete[partition] = self._positions[partition].last_event_at or now
+                    if complete.keys() == assigned:
+                        self.complete_until = min(complete.values())
+                pause = (
+                    min(time.monotonic() - began, _PAUSE_SECONDS) if 0 < len(records) < _SMALL_BATCH else 0
+                )
+                await member.changed(timeout=pause)
+            if reader is not None and member.assignment == assigned:
+                await self._finish(reader, assigned)
+        finally:
+            await listener.close()
+            if reader is not None:
+                await reader.close()
+
+    async def _finish(self, reader: Reader, assigned: frozenset[Partition]) -> None:
+        """Read to the end of the log as it is now.
+
+        If the engines have stopped too, Postgres would otherwise show their last jobs as running until the
+        next start.
+        """
+        deadline = time.monotonic() + _FINISH_SECONDS
+        sources = map(self._source, assigned - self.stopped.keys())
+        ends = {source: await self._log.end_offset(source) for source in sources}
+        while any(reader.position(source) < end for source, end in ends.items()):
+            records = await reader.read(max_records=self._batch_records, timeout=_PAUSE_SECONDS)
+            if await self._write(reader, records, assigned) or time.monotonic() > deadline:
+                return
+
+    async def _delete_old(self) -> None:
+        """Once an hour, delete the rows that are too old to keep."""
+        if time.monotonic() - self._deleted_old_at >= _DELETE_OLD_SECONDS:
+            await self._projection.delete_old(self._clock())
+            self._deleted_old_at = time.monotonic()
+
+    def _raise_if_all_stopped(self, assigned: frozenset[Partition]) -> None:
+        if assigned and self.stopped.keys() >= assigned:
+            # The first reason: other partitions may have stopped because of it.
+            raise next(error for partition, error in self.stopped.items() if partition in assigned)
+
+    async def _check_positions(self, assigned: frozenset[Partition]) -> None:
+        """Raise `_PositionChanged` if Postgres has lost batches, or a stopped partition was rebuilt.
+
+        Postgres loses its newest commits in a crash. On a quiet partition, no later batch would reveal that.
+        """
+        if time.monotonic() - self._checked_at < _CHECK_SECONDS:
+            return
+        self._checked_at = time.monotonic()
+        stored = await self._projection.positions()
+        for partition in assigned - self.stopped.keys():
+            position = stored.get(partition, ProjectionPosition(partition))
+            if position.is_before(self._positions[partition].last):
+                raise _PositionChanged
+        for partition in sorted(self.stopped.keys() & assigned):
+            if await self._has_position_changed(partition):
+                del self.stopped[partition]
+                raise _PositionChanged
+
+    async def _open(self, assigned: frozenset[Partition]) -> Reader | None:
+        """A reader of the partitions that have not stopped, from their positions in Postgres."""
+        positions = await self._projection.positions()
+        await self._log.check_not_moved()  # otherwise the positions may be those of the new log
+        self._watch = TopicWatch(self._log, await self._log.topic_ids([self._topics.transitions]))
+        marks = {
+            self._source(partition): last
+            for partition in sorted(assigned)
+            if partition in positions and (last := positions[partition].last) is not None
+        }
+        mismatches = await find_mismatches(self._log, marks, timeout=_FIND_SECONDS)
+        offsets: dict[TopicPartition, int] = {}
+        for partition in sorted(assigned - self.stopped.keys()):
+            source = self._source(partition)
+            start, end = await self._log.start_offset(source), await self._log.end_offset(source)
+            position = positions.get(partition, ProjectionPosition(partition, next_offset=start))
+            self._positions[partition] = position
+            if not start <= position.next_offset <= end:
+                self._stop(partition, _position_not_in_log(source, position.next_offset, start, end))
+            elif source in mismatches:
+                self._stop(partition, _another_log(source, marks[source].offset, mismatches[source]))
+            else:
+                offsets[source] = position.next_offset
+        if mismatches and mismatches.keys() == marks.keys():
+            # None of the records that were read is in this log. Unread partitions must be of another log too.
+            self._stop_unread([source for source in offsets if source not in marks])
+            offsets = {source: offset for source, offset in offsets.items() if source in marks}
+        return await self._log.reader(offsets) if offsets else None
+
+    async def _write(self, reader: Reader, records: list[Record], assigned: frozenset[Partition]) -> bool:
+        """Write records, all partitions at the same time. Returns whether a partition was stopped."""
+        await self._watch.check(is_idle=not records)
+        by_partition: defaultdict[Partition, list[Record]] = defaultdict(list)
+        for record in records:
+            by_partition[Partition(record.partition)].append(record)
+        for partition in assigned - self.stopped.keys():
+            # Store the position after aborted transactions, too, although they have no records. Otherwise it
+            # looks as if unread events were lost, once retention has deleted them.
+            if reader.position(self._source(partition)) > self._positions[partition].next_offset:
+                by_partition.setdefault(partition, [])
+        if not by_partition:
+            return False
+        results = await asyncio.gather(
+            *(self._write_partition(reader, partition, part) for partition, part in by_partition.items()),
+            return_exceptions=True,
+        )
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        self._backoff.reset()
+        return not self.stopped.keys().isdisjoint(by_partition)
+
+    async def _write_partition(self, reader: Reader, partition: Partition, records: list[Record]) -> None:
+        source = self._source(partition)
+        next_offset = reader.position(source)
+        entries: list[LogEntry] = []
+        unreadable: UnknownVersion | None = None
+        for record in records:
+            try:
+                entries.append(entry_of(record))
+            except UnknownVersion as error:
+                next_offset = record.offset
+                unreadable = UnknownVersion(f"{source.topic}[{partition}], offset {next_offset}: {error}")
+                break
+        try:
+            _, rejected = await store(self._apply, partition, records[: len(entries)], entries, next_offset)
+        except SequenceGap as error:
+            if await self._has_position_changed(partition):
+                raise _PositionChanged from error
+            self._stop(partition, error)
+            return
+        self.counters.records += len(entries)
+        self.counters.rejected += len(rejected)
+        for entry in rejected:
+            _logger.error(
+                "%s[%d], offset %d: the record was not applied, see tidelog.projection_rejects: %s",
+                source.topic,
+                partition,
+                entry.offset,
+                entry.reason,
+            )
+        if unreadable is not None:
+            self._stop(partition, unreadable)
+
+    async def _apply(self, batch: EventBatch) -> ProjectionPosition:
+        batch = replace(batch, previous=self._positions[batch.partition].last)
+        position = self._positions[batch.partition] = await self._projection.apply(batch, now=self._clock())
+        return position
+
+    async def _has_position_changed(self, partition: Partition) -> bool:
+        position = (await self._projection.positions()).get(partition)
+        if position is None:
+            start = await self._log.start_offset(self._source(partition))
+            position = ProjectionPosition(partition, next_offset=start)
+        # Compare the whole position: after a rebuild from another log the offset may be the same.
+        return position != self._positions[partition]
+
+    def _source(self, partition: Partition) -> TopicPartition:
+        return TopicPartition(self._topics.transitions, partition)
+
+    def _stop(self, partition: Partition, error: TidelogError) -> None:
+        self.stopped[partition] = error
+        _logger.critical("The projector has stopped partition %d: %s", partition, error)
+
+    def _stop_unread(self, sources: Sequence[TopicPartition]) -> None:
+        if not sources:
+            return
+        partitions = [Partition(source.partition) for source in sources]
+        error = AnotherLog(
+            f"{listed(partitions)} of {sources[0].topic}: nothing was read yet, and the rows of the other "
+            f"partitions come from another log. {MISMATCH_ADVICE}"
+        )
+        self.stopped |= dict.fromkeys(partitions, error)
+        _logger.critical("The projector does not start with some partitions: %s", error)
+
+
+def _position_not_in_log(source: TopicPartition, offset: int, start: int, end: int) -> PositionNotInLog:
+    return PositionNotInLog(
+        f"the projector must continue at offset {offset} of {source.topic}[{source.partition}], but the log "
+        f"has offsets {start} to {end}: it lost unread records, or it is another log. {MISMATCH_ADVICE}"
+    )
+
+
+def _another_log(source: TopicPartition, offset: int, mismatch: Mismatch) -> AnotherLog:
+    return AnotherLog(
+        f"at offset {offset}, {source.topic}[{source.partition}] holds {mismatch.value}: the rows in "
+        f"Postgres come from another log than this one. {MISMATCH_ADVICE}"
+    )

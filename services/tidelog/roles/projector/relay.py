@@ -1,0 +1,85 @@
+"""Forwards the jobs that applications enqueued in their own transactions, if the log is elsewhere.
+
+It runs in projectors, because they need Postgres anyway. A batch that was appended before a crash is appended
+again. Engines answer it as a repeat, so each job exists once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from tidelog.log.port import LogMoved, NewRecord, join_commands
+from tidelog.log.postgres.outbox import HoldsLog, Outbox
+from tidelog.util.clock import Backoff
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import partition_of
+
+if TYPE_CHECKING:
+    from tidelog.log.port import Log
+    from tidelog.log.topics import Topics
+
+_logger: Final = logging.getLogger("tidelog.projector.relay")
+
+_APPEND_SECONDS: Final = 10.0
+_WAIT_SECONDS: Final = 0.25
+"""How long a stop may take."""
+
+
+class Relay:
+    """Forwards the jobs of one outbox to the log. Any number may run; one at a time forwards.
+
+    Args:
+        log: where the engines read.
+        topics: the names of the installation's topics.
+        address: the database with the outbox.
+        create: whether to create the outbox.
+    """
+
+    def __init__(self, log: Log, topics: Topics, address: str, *, create: bool = False) -> None:
+        self._log = log
+        self._topics = topics
+        self._address = address
+        self._create = create
+        self._backoff = Backoff()
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run until `stop` is set. After an error it logs a warning and tries again."""
+        while not stop.is_set():
+            try:
+                async with await Outbox.open(
+                    self._address, self._topics.commands, create=self._create
+                ) as outbox:
+                    await self._forward(outbox, stop)
+            except HoldsLog as error:
+                _logger.warning("%s", error)
+                return
+            except LogMoved as error:
+                _logger.log(self._backoff.log_level, "%s", error)
+                await self._backoff.pause(stop)
+            except TidelogError as error:
+                _logger.log(
+                    self._backoff.log_level, "Jobs in an outbox are not forwarded; retrying: %s", error
+                )
+                await self._backoff.pause(stop)
+
+    async def _forward(self, outbox: Outbox, stop: asyncio.Event) -> None:
+        partitions = await self._log.partitions(self._topics.commands)
+        producer = await self._log.producer()
+
+        async def send(commands: Sequence[tuple[bytes, bytes]]) -> None:
+            records = (
+                NewRecord(self._topics.commands, partition_of(queue.decode(), partitions), queue, command)
+                for queue, command in commands
+            )
+            await producer.append(join_commands(records), timeout=_APPEND_SECONDS)
+
+        try:
+            while not stop.is_set():
+                if await outbox.changed(timeout=_WAIT_SECONDS):
+                    while await outbox.forward(send) and not stop.is_set():
+                        self._backoff.reset()
+        finally:
+            await producer.close()

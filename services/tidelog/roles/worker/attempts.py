@@ -1,0 +1,472 @@
+"""The attempts of a worker, each from the grant of its job until an engine has confirmed the outcome.
+
+Handles cancellations, timeouts, lost leases and handlers that do not stop. An attempt whose lease is lost is
+not reported, since the job may run elsewhere.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import assert_never
+
+from tidelog.handler.attempt_log import AttemptLog
+from tidelog.handler.context import ReadProgress
+from tidelog.handler.cursor import ReadCursor
+from tidelog.handler.failure import FailureText
+from tidelog.handler.step_records import FEWER_STEPS
+from tidelog.retry import BY_POLICY, NextDue
+from tidelog.roles.worker import outcomes
+from tidelog.roles.worker.driver_port import Action, Extend, LeaseKey, Outgoing, Start, Stop, StopReason
+from tidelog.roles.worker.leases import Heartbeats, HeldLease, Phase
+from tidelog.roles.worker.outcomes import job_fields, log_failure, log_lost_lease, logger
+from tidelog.roles.worker.reports import ReportedRow, Reports
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.util.formatting import first_few
+from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEPS
+from tidelog_events.commands import Failure, Outcome, Success
+from tidelog_events.identity import CommandId, JobId, Sequence, partition_of
+from tidelog_events.replies import Grant, HeartbeatReply, RowResult
+from tidelog_events.steps import MAX_WAIT_NAMES_BYTES
+
+CANCEL_SECONDS = 5.0
+"""How long a handler may take to stop after its timeout, before the attempt fails without it."""
+SHUTDOWN_CANCEL_SECONDS = 0.5
+"""How long a handler may take to stop after the worker's grace time."""
+_BLOCKED_SECONDS = 60.0
+"""If one handler hangs and another one has not started after this time, the event loop counts as blocked."""
+
+
+class Attempts:
+    """The attempts of one worker.
+
+    Args:
+        reports: takes the outcomes.
+        heartbeats: renews the leases.
+        settings: of the worker.
+        partitions: of the commands topic.
+    """
+
+    def __init__(
+        self, reports: Reports, heartbeats: Heartbeats, settings: WorkerSettings, partitions: int
+    ) -> None:
+        self._reports = reports
+        self._heartbeats = heartbeats
+        self._concurrency = settings.concurrency
+        self._lease_seconds = settings.lease_seconds
+        self._max_hanging = max(settings.max_hanging, settings.concurrency)
+        self._partitions = partitions
+        self._held: dict[LeaseKey, HeldLease] = {}
+        self._newest: dict[JobId, LeaseKey] = {}
+        self._actions: list[Action] = []
+        self._check_at = inf
+        """When the first lease needs attention, so that most steps need not look at hundreds of leases."""
+        self.running = 0
+        """Occupied slots."""
+        self.started = 0
+        """How many attempts got a slot so far."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no lease is held and no handler runs."""
+        return not self._held
+
+    @property
+    def are_reported(self) -> bool:
+        """Whether each attempt has an outcome."""
+        return all(lease.phase is not Phase.RUNNING for lease in self._held.values())
+
+    def unfinished(self) -> list[JobId]:
+        """The jobs whose handlers still run."""
+        return [lease.grant.job_id for lease in self._held.values() if not lease.has_ended]
+
+    def take_actions(self) -> list[Action]:
+        """The actions since the last call."""
+        actions, self._actions = self._actions, []
+        return actions
+
+    def take_heartbeats(self, now: float) -> list[Outgoing]:
+        """The heartbeats that are due."""
+        return self._heartbeats.take(self._held.values(), now) if now >= self._check_at else []
+
+    def next_wake(self, now: float) -> float:
+        """When `check` or `take_heartbeats` should be called even if nothing happens; `inf` for never."""
+        if now >= self._check_at:
+            self._check_at = min(map(self._due_at, self._held.values()), default=inf)
+        return self._check_at
+
+    # Grants and handlers
+
+    def add(self, grant: Grant, requested_at: float, now: float, *, may_start: bool) -> None:
+        """Start a job that was granted. If it may not start, return it to its queue.
+
+        `requested_at` is when its claim was sent.
+        """
+        key = LeaseKey(grant.job_id, grant.lease)
+        if key in self._held:
+            return
+        older = self._held.get(self._newest.get(grant.job_id, key))
+        if older is not None and older.phase is not Phase.CLOSED:
+            self._lose(older, "the job was granted again")
+        valid_until = requested_at + self._lease_seconds
+        if valid_until <= now:
+            # A takeover may have delayed the claim. Then the engine's lease is still valid, and if the worker
+            # let it expire, the attempt would count.
+            logger.warning(
+                "Returned job %s (%s) to its queue: it arrived after its lease may have expired. The attempt "
+                "is not charged.",
+                grant.job_id,
+                grant.wire_name,
+                extra=job_fields(grant),
+            )
+            self._reports.add(outcomes.returned(grant), give_up_at=now + self._lease_seconds)
+            return
+        lease = self._held[key] = HeldLease(
+            grant=grant,
+            key=key,
+            partition=partition_of(grant.queue, self._partitions),
+            received_at=now,
+            requested_at=requested_at,
+            valid_until=valid_until,
+        )
+        self._newest[grant.job_id] = key
+        self._schedule_check(lease)
+        if grant.cancel_requested:
+            self._report(lease, outcomes.cancelled(grant))
+        elif not may_start or self.running >= self._concurrency:
+            # If an abandoned claim is granted after all, there are more jobs than slots.
+            self._report(lease, outcomes.returned(grant))
+        else:
+            lease.occupies_slot = True
+            self.running += 1
+            self.started += 1
+            self._actions.append(Start(grant))
+
+    def begin(self, key: LeaseKey, timeout: float | None, log: AttemptLog | None, now: float) -> None:
+        """A handler started."""
+        lease = self._held.get(key)
+        if lease is not None:
+            lease.has_begun = True
+            lease.began_at = now
+            lease.log = log
+            lease.timeout = inf if timeout is None else timeout
+            lease.timeout_at = now + lease.timeout
+            self._schedule_check(lease)
+
+    def progress(self, key: LeaseKey, read: ReadProgress) -> None:
+        """A handler reported progress, which `read` returns. Send it soon."""
+        lease = self._held.get(key)
+        if lease is not None and lease.phase is Phase.RUNNING:
+            lease.read_progress, lease.has_news = read, True
+            self._schedule_check(lease)
+
+    def cursor(self, key: LeaseKey, read: ReadCursor) -> None:
+        """A handler saved a cursor, which `read` returns. Send it soon, and with the outcome."""
+        lease = self._held.get(key)
+        if lease is not None and lease.phase is Phase.RUNNING:
+            lease.read_cursor, lease.has_news = read, True
+            self._schedule_check(lease)
+
+    def end(self, key: LeaseKey, outcome: Outcome | None) -> None:
+        """A handler ended. Report its outcome, unless the attempt already has one or the lease is lost."""
+        lease = self._held.get(key)
+        if lease is None or lease.has_ended:
+            return
+        lease.read_progress, lease.has_news = None, False
+        if lease.is_hanging:
+            lease.is_hanging = False
+            logger.info(
+                "The hanging handler of job %s (%s) has stopped after all.",
+                lease.grant.job_id,
+                lease.grant.wire_name,
+                extra=job_fields(lease.grant),
+            )
+        else:
+            lease.occupies_slot = False
+            self.running -= 1
+        if lease.phase is Phase.RUNNING and outcome is not None:
+            self._report(lease, outcome)
+        elif lease.phase is not Phase.REPORTED:
+            self._close(lease)
+
+    def cancel(self, key: LeaseKey) -> None:
+        """The job was cancelled: ask its handler to stop."""
+        lease = self._held.get(key)
+        if lease is not None and lease.phase is Phase.RUNNING:
+            self._stop(lease, StopReason.CANCELLED)
+
+    # Replies
+
+    def renew(self, reply: HeartbeatReply) -> None:
+        """Take the reply to a heartbeat."""
+        for lease, answer, sent_at in self._heartbeats.complete(reply):
+            if answer.renewed:
+                expiry = lease.renew(sent_at, self._lease_seconds)
+                if lease.occupies_slot:
+                    self._actions.append(Extend(lease.key, expiry))
+                if answer.cancel_requested:
+                    self.cancel(lease.key)
+            elif lease.phase is Phase.RUNNING:
+                self._lose(lease, "the engine did not renew it")
+
+    def confirm(self, row: ReportedRow) -> None:
+        """Take an engine's result for an outcome."""
+        outcome = row.outcome
+        lease = self._held.get(_key(outcome))
+        match row.result:
+            case RowResult.APPLIED:
+                self._close(lease)
+            case RowResult.STALE_LEASE:
+                if row.was_repeated:
+                    logger.info(
+                        "The engine rejected a repeated report of job %s, attempt %d (%s): it had applied "
+                        "the first one, or the lease had expired.",
+                        outcome.job_id,
+                        outcome.attempt,
+                        outcome.TYPE,
+                        extra=job_fields(outcome if lease is None else lease.grant),
+                    )
+                else:
+                    logger.warning(
+                        "The engine rejected the outcome of job %s, attempt %d (%s): the lease had expired. "
+                        "The job may run again.",
+                        outcome.job_id,
+                        outcome.attempt,
+                        outcome.TYPE,
+                        extra=job_fields(outcome if lease is None else lease.grant),
+                    )
+                self._close(lease)
+            case RowResult.OUTPUT_TOO_LARGE:
+                size = len(outcome.output) if isinstance(outcome, Success) else 0
+                self._report_failure(
+                    lease,
+                    f"OutputTooLarge: the handler finished, but the engine cannot store its output of "
+                    f"{size:,} bytes of JSON. Store the data elsewhere and return a reference to it.",
+                    due=None,
+                )
+            case RowResult.FOLLOW_UP_REFUSED:
+                self._report_failure(
+                    lease,
+                    "FollowUpRefused: the handler finished, but the engine rejected one of its follow-ups, "
+                    "and enqueued none. Check that workers and engines have the same release.",
+                    due=None,
+                )
+            case RowResult.WAIT_REFUSED:
+                self._report_failure(
+                    lease,
+                    f"WaitRefused: a sleep or a signal needs a step, and the job has reached the limit of "
+                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes, or its waits side by side "
+                    f"have over {MAX_WAIT_NAMES_BYTES} bytes of names. {FEWER_STEPS} To wait in a loop, "
+                    "raise `Snooze`.",
+                    due=None,
+                )
+            case _:
+                assert_never(row.result)
+
+    def reject(self, rows: list[Outcome], message: str) -> None:
+        """An engine rejected a report as invalid. Report each row alone, and then as a failure."""
+        for row in rows:
+            lease = self._held.get(_key(row))
+            if lease is None:
+                continue
+            if len(rows) > 1:
+                self._reports.add(row, give_up_at=self._report_deadline(lease), alone=True)
+            elif isinstance(row, Failure):
+                logger.error(
+                    "Could not report that job %s (%s) failed at attempt %d: the engine rejects the report. "
+                    "The job runs again when its lease expires.",
+                    row.job_id,
+                    lease.grant.wire_name,
+                    row.attempt,
+                    extra=job_fields(lease.grant),
+                )
+                self._close(lease)
+            else:
+                # No retry after a success: it would repeat the handler's work.
+                self._report_failure(
+                    lease,
+                    f"ReportRejected: the engine rejected the outcome {row.TYPE}: {message}",
+                    due=None if isinstance(row, Success) else BY_POLICY,
+                )
+
+    def give_up(self, outcome: Outcome) -> None:
+        """No engine has confirmed an outcome in time."""
+        lease = self._held.get(_key(outcome))
+        logger.error(
+            "The outcome of job %s, attempt %d (%s), was not confirmed before its lease expired, so the "
+            "job may run again. Either this process stalled, or no engine serves the queue: see "
+            "`tidelog doctor`.",
+            outcome.job_id,
+            outcome.attempt,
+            outcome.TYPE,
+            extra=job_fields(outcome if lease is None else lease.grant),
+        )
+        self._close(lease)
+
+    def fail_heartbeat(self, command_id: CommandId) -> bool:
+        """A heartbeat was rejected or not sent. Returns False if the id is unknown."""
+        return self._heartbeats.fail(command_id)
+
+    # Time
+
+    def check(self, now: float) -> str | None:
+        """Do what is due: expired leases, timeouts, handlers that do not stop.
+
+        Returns why the worker has to be restarted, if it has to.
+        """
+        self._heartbeats.expire(now)
+        if now < self._check_at:
+            return None
+        restart: str | None = None
+        for lease in list(self._held.values()):
+            if lease.phase is Phase.RUNNING:
+                restart = self._check_running(lease, now) or restart
+            elif lease.occupies_slot and now >= lease.abandon_at:
+                restart = self._mark_hanging(lease, now) or restart
+        return restart
+
+    def stop_waiting(self, now: float) -> None:
+        """The worker stops: return the jobs whose handlers have not started."""
+        for lease in self._held.values():
+            if lease.phase is Phase.RUNNING and not lease.has_begun:
+                self._stop_for_shutdown(lease, now)
+
+    def stop_all(self, now: float) -> None:
+        """The grace time is over: ask all handlers to stop."""
+        for lease in self._held.values():
+            if lease.phase is Phase.RUNNING:
+                self._stop_for_shutdown(lease, now)
+
+    def describe_hanging(self, now: float) -> str:
+        """Which handlers hang, and how long they have been running."""
+        return first_few(
+            [
+                f"{lease.grant.job_id} ({lease.grant.wire_name}), running for {now - lease.began_at:.0f} s"
+                for lease in self._held.values()
+                if lease.is_hanging
+            ]
+        )
+
+    def _check_running(self, lease: HeldLease, now: float) -> str | None:
+        if now >= lease.valid_until:
+            self._lose(lease, "no renewal was confirmed in time")
+        elif now >= lease.abandon_at:
+            lease.abandon_at = inf
+            if lease.stop is StopReason.TIMED_OUT:
+                failure = outcomes.timed_out(lease.grant, lease.timeout, hangs=True)
+                if lease.log is not None:
+                    outcomes.add_log(failure, lease.log)
+                log_failure(lease.grant, failure.error)
+                self._report(lease, failure)
+                return self._mark_hanging(lease, now)
+            logger.warning(
+                "The handler of job %s (%s) did not stop within the grace time. The job is returned to "
+                "its queue; the handler may run until the process ends.",
+                lease.grant.job_id,
+                lease.grant.wire_name,
+                extra=job_fields(lease.grant),
+            )
+            self._report(lease, outcomes.returned(lease.grant))
+        elif now >= lease.timeout_at:
+            lease.timeout_at = inf
+            self._stop(lease, StopReason.TIMED_OUT)
+            lease.abandon_at = min(lease.abandon_at, now + CANCEL_SECONDS)
+        elif not lease.has_begun and now >= lease.received_at + _BLOCKED_SECONDS and self._hanging:
+            return "A handler that does not stop blocks the event loop, so no async handler starts"
+        return None
+
+    def _mark_hanging(self, lease: HeldLease, now: float) -> str | None:
+        """Free the slot of a handler that still runs after its timeout.
+
+        Returns why the worker has to be restarted, if it has to.
+        """
+        lease.occupies_slot = False
+        lease.is_hanging = True
+        self.running -= 1
+        count = self._hanging
+        logger.critical(
+            "The handler of job %s (%s) does not stop after its timeout. Another job gets its slot. %d of at "
+            "most %d handlers hang: %s. Find what they wait for (a socket, a lock, a child process), and set "
+            "a timeout for it. Only a restart of the worker ends them.",
+            lease.grant.job_id,
+            lease.grant.wire_name,
+            count,
+            self._max_hanging,
+            self.describe_hanging(now),
+            extra=job_fields(lease.grant),
+        )
+        return f"{count} handlers do not stop after their timeout" if count >= self._max_hanging else None
+
+    @property
+    def _hanging(self) -> int:
+        return sum(lease.is_hanging for lease in self._held.values())
+
+    def _due_at(self, lease: HeldLease) -> float:
+        """When a lease needs attention if nothing happens before; `inf` for never."""
+        match lease.phase:
+            case Phase.RUNNING:
+                heartbeat_at = self._heartbeats.due_at(lease)
+                return min(heartbeat_at, lease.valid_until, lease.timeout_at, lease.abandon_at)
+            case Phase.REPORTED:
+                return self._heartbeats.due_at(lease)
+            case Phase.CLOSED:
+                return lease.abandon_at if lease.occupies_slot else inf
+
+    def _schedule_check(self, lease: HeldLease) -> None:
+        """Call this when a lease may need attention earlier than before."""
+        self._check_at = min(self._check_at, self._due_at(lease))
+
+    # Outcomes
+
+    def _report(self, lease: HeldLease, outcome: Outcome) -> None:
+        lease.phase = Phase.REPORTED
+        if lease.read_cursor is not None:
+            outcomes.add_cursor(outcome, lease.read_cursor())
+        self._reports.add(outcome, give_up_at=self._report_deadline(lease))
+
+    def _report_failure(self, lease: HeldLease | None, error: str, *, due: NextDue) -> None:
+        """Report a failure in place of an outcome that the engine rejected."""
+        if lease is not None:
+            log_failure(lease.grant, error, due=due)
+            failure = outcomes.failed(lease.grant, FailureText(error, error), due=due)
+            if lease.read_cursor is not None:
+                outcomes.add_cursor(failure, lease.read_cursor())
+            self._reports.add(failure, give_up_at=self._report_deadline(lease), alone=True)
+
+    def _report_deadline(self, lease: HeldLease) -> float:
+        """When the lease has certainly expired, even if it was renewed and the reply was lost."""
+        return lease.valid_until + self._lease_seconds
+
+    def _stop(self, lease: HeldLease, reason: StopReason) -> None:
+        """Ask a handler to stop, unless it was already asked for the same or a higher reason."""
+        if lease.stop is None or lease.stop < reason:
+            lease.stop = reason
+            self._actions.append(Stop(lease.key, reason))
+
+    def _stop_for_shutdown(self, lease: HeldLease, now: float) -> None:
+        self._stop(lease, StopReason.SHUT_DOWN)
+        lease.abandon_at = min(lease.abandon_at, now + SHUTDOWN_CANCEL_SECONDS)
+        self._schedule_check(lease)
+
+    def _lose(self, lease: HeldLease, why: str) -> None:
+        log_lost_lease(lease.grant, why)
+        if lease.occupies_slot:
+            self._stop(lease, StopReason.LEASE_LOST)
+            lease.abandon_at = min(lease.abandon_at, lease.timeout_at + CANCEL_SECONDS)
+        self._close(lease)
+        self._schedule_check(lease)
+
+    def _close(self, lease: HeldLease | None) -> None:
+        """Report nothing more about a lease, and forget it when its handler has ended."""
+        if lease is None:
+            return
+        lease.phase = Phase.CLOSED
+        if lease.has_ended:
+            self._held.pop(lease.key, None)
+            if self._newest.get(lease.key.job_id) == lease.key:
+                del self._newest[lease.key.job_id]
+
+
+def _key(outcome: Outcome) -> LeaseKey:
+    if outcome.lease is None:
+        raise ValueError(f"the outcome of {outcome.job_id} has no lease")
+    return LeaseKey(outcome.job_id, Sequence(outcome.lease))

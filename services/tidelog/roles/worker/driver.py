@@ -1,0 +1,304 @@
+"""Decides what a worker does: claim jobs, renew leases, report outcomes, start and stop handlers.
+
+It does no I/O and reads no clock. `step` takes the time and the events since the last call, and returns
+actions for the handlers. Then `take_commands` returns what to send, and `next_wake` returns when to call
+`step` again. Both use the time of that step, so nothing that becomes due between the calls is missed.
+
+Outcomes are reported together with the claims for the slots that they freed, so a busy worker writes about
+two records per batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import ceil, inf
+from typing import assert_never
+
+from tidelog.roles.worker.attempts import SHUTDOWN_CANCEL_SECONDS, Attempts
+from tidelog.roles.worker.claims import Claims
+from tidelog.roles.worker.dispatch import DispatchPolicy
+from tidelog.roles.worker.driver_port import (
+    Action,
+    Answered,
+    Began,
+    CursorChanged,
+    Drain,
+    Ended,
+    Event,
+    LeaseKey,
+    Outgoing,
+    Progressed,
+    Retire,
+    SendFailed,
+    Stored,
+)
+from tidelog.roles.worker.leases import Heartbeats
+from tidelog.roles.worker.outcomes import job_fields, logger
+from tidelog.roles.worker.reports import Reports
+from tidelog.roles.worker.retirement import WorkerRetired
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.utilization import Utilization
+from tidelog.util.formatting import plural
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import CommandId, JobId, WorkerId
+from tidelog_events.replies import (
+    AnyReply,
+    CancelRequestedPush,
+    ClaimReply,
+    HeartbeatReply,
+    Hello,
+    InvalidReply,
+    ReportReply,
+)
+from tidelog_events.retry import RetryPolicy
+
+_MIN_BATCH = 100
+"""Smaller batches would cost the engine more than they save."""
+CLOSE_SECONDS = 5.0
+"""How long a stopping worker waits for the confirmation of its last reports. If there is no engine, the next
+one finds them in the log."""
+WITHDRAW_SECONDS = 5.0
+"""How long it waits for replies to its open claims. Jobs that are granted later wait until their leases
+expire."""
+
+
+class WorkerHangs(TidelogError):
+    """Handlers do not stop, so the worker's process has to be restarted. The leases of their jobs expire."""
+
+
+class Driver:
+    """The state machine of one worker.
+
+    Args:
+        worker_id: also the client id for replies.
+        session: unique for each start, at most 60 characters. Command ids begin with it.
+        settings: of the worker.
+        policy: shares free slots over the queues.
+        partitions: of the commands topic.
+        max_jobs: it retires when it has started so many attempts.
+        retries: the retry policies of the handlers, by wire name.
+
+    Attributes:
+        failure: why the worker has to be restarted; None if it does not.
+    """
+
+    def __init__(
+        self,
+        worker_id: WorkerId,
+        session: str,
+        settings: WorkerSettings,
+        policy: DispatchPolicy,
+        partitions: int,
+        max_jobs: int | None = None,
+        retries: dict[str, RetryPolicy] | None = None,
+    ) -> None:
+        self._worker_id = worker_id
+        self._session = session
+        self._settings = settings
+        self._last_id = 0
+        self._now = -inf
+        self._max_batch = max(_MIN_BATCH, ceil(settings.concurrency / 2))
+        self._claims = Claims(worker_id, settings, policy, partitions, self._next_id, retries or {})
+        self._reports = Reports(worker_id, partitions, self._next_id)
+        heartbeats = Heartbeats(worker_id, settings, self._next_id)
+        self._attempts = Attempts(self._reports, heartbeats, settings, partitions)
+        self._utilization = Utilization(settings.concurrency)
+        self._drain_from = inf
+        self._grace_ends = inf
+        self._max_jobs = max_jobs
+        self._retirement: WorkerRetired | None = None
+        self.failure: WorkerHangs | WorkerRetired | None = None
+
+    @property
+    def running(self) -> int:
+        """Slots with a running handler."""
+        return self._attempts.running
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the worker only waits for jobs: it holds no lease and has nothing to report."""
+        return self._attempts.is_empty and self._reports.is_empty
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the worker is stopping."""
+        return self._drain_from < inf
+
+    def is_done(self) -> bool:
+        """Whether the worker is stopping and has nothing left to do, or no time left to do it."""
+        if not self.is_draining:
+            return False
+        if self._now >= self._closes_at:
+            return True
+        awaits_grants = self._claims.are_open and self._now < self._drain_from + WITHDRAW_SECONDS
+        has_reported = self._attempts.are_reported and self._reports.are_in_log(self._now - CLOSE_SECONDS)
+        return has_reported and not awaits_grants
+
+    def unfinished(self) -> list[JobId]:
+        """The jobs whose handlers still run."""
+        return self._attempts.unfinished()
+
+    def step(self, events: Iterable[Event], now: float) -> list[Action]:
+        """Handle events, and do what is due. Returns actions for the handlers."""
+        self._now = now
+        has_backlog = self._takes_jobs and self._claims.has_backlog
+        self._utilization.count(now, self.running, self._attempts.started, has_backlog=has_backlog)
+        for event in events:
+            self._take(event, now)
+        self._claims.expire(now)
+        for outcome in self._reports.expire(now):
+            self._attempts.give_up(outcome)
+        if now >= self._grace_ends:
+            self._attempts.stop_all(now)
+        reason = self._attempts.check(now)
+        if reason is not None and not self.is_draining:
+            self._drain_for_restart(reason, now)
+        if self._retirement is not None and not (self.is_draining or self.running) and self._reports.is_empty:
+            self.failure = self._retirement
+            self._drain(self._settings.grace_seconds, now)
+        return self._attempts.take_actions()
+
+    def take_commands(self) -> list[Outgoing]:
+        """The commands to send now, as one batch. Call this when the previous batch was appended.
+
+        With a high concurrency the slots are reported and claimed in two halves: while the engine handles one
+        half, the handlers of the other one run.
+        """
+        now = self._now
+        if not self._takes_jobs:
+            claims = self._claims.withdraw(now)
+        else:
+            free = self._settings.concurrency - self._attempts.running
+            if self._max_jobs is not None:
+                free = min(free, self._max_jobs - self._attempts.started)
+            claims = self._claims.take(free - self._claims.reserved, self._max_batch, now)
+        return [*self._attempts.take_heartbeats(now), *self._reports.take(self._max_batch, now), *claims]
+
+    def next_wake(self) -> float:
+        """When to call `step` again even if nothing happens; `inf` for never."""
+        now = self._now
+        wake = min(self._attempts.next_wake(now), self._claims.next_wake(now), self._reports.next_wake())
+        if self.is_draining:
+            deadlines = (self._drain_from + WITHDRAW_SECONDS, self._grace_ends, self._closes_at)
+            wake = min([wake, *(deadline for deadline in deadlines if deadline > now)])
+        return wake
+
+    @property
+    def _takes_jobs(self) -> bool:
+        return not self.is_draining and self._retirement is None
+
+    @property
+    def _closes_at(self) -> float:
+        return self._grace_ends + SHUTDOWN_CANCEL_SECONDS + CLOSE_SECONDS
+
+    def _next_id(self) -> CommandId:
+        self._last_id += 1
+        return CommandId(f"{self._session}-{self._last_id}")
+
+    def _take(self, event: Event, now: float) -> None:
+        match event:
+            case Answered(answer):
+                self._take_answer(answer, now)
+            case Began(key, timeout, log):
+                self._attempts.begin(key, timeout, log, now)
+            case Progressed(key, read):
+                self._attempts.progress(key, read)
+            case CursorChanged(key, read):
+                self._attempts.cursor(key, read)
+            case Ended(key, outcome):
+                self._attempts.end(key, outcome)
+            case SendFailed(command_ids):
+                for command_id in command_ids:
+                    if not self._claim_or_heartbeat_failed(command_id, now):
+                        self._reports.not_sent(command_id, now)
+            case Stored(command_ids):
+                self._reports.stored(command_ids)
+            case Drain(grace_seconds):
+                self._drain(grace_seconds, now)
+            case Retire(reason):
+                self._retire(reason)
+            case _:
+                assert_never(event)
+
+    def _take_answer(self, answer: AnyReply, now: float) -> None:
+        match answer:
+            case Hello():
+                self._claims.taken_over(answer.partition, now)
+            case CancelRequestedPush():
+                if answer.worker_id == self._worker_id:
+                    self._attempts.cancel(LeaseKey(answer.job_id, answer.lease))
+            case InvalidReply():
+                self._take_rejection(answer, now)
+            case ClaimReply():
+                self._take_grants(answer, now)
+            case HeartbeatReply():
+                self._attempts.renew(answer)
+            case ReportReply():
+                for row in self._reports.complete(answer):
+                    self._attempts.confirm(row)
+            case _:
+                logger.warning("Ignored a reply of type %r: workers send no such command.", answer.type)
+
+    def _take_grants(self, reply: ClaimReply, now: float) -> None:
+        sent_at = self._claims.complete(reply, now)
+        if sent_at is not None:
+            for grant in reply.jobs:
+                self._attempts.add(grant, sent_at, now, may_start=self._takes_jobs)
+                if self._attempts.started == self._max_jobs:
+                    self._retire(
+                        f"it has started {plural(self._attempts.started, 'job')}, which is its limit"
+                    )
+            return
+        for grant in reply.jobs:
+            logger.warning(
+                "Ignored job %s (%s): it was granted for the claim %s, which this worker does not know. "
+                "The job runs again when its lease expires.",
+                grant.job_id,
+                grant.wire_name,
+                reply.command_id,
+                extra=job_fields(grant),
+            )
+
+    def _take_rejection(self, reply: InvalidReply, now: float) -> None:
+        logger.error(
+            "An engine rejected a command of this worker as invalid: %s. If their releases differ, upgrade "
+            "the older one.",
+            reply.message,
+        )
+        command_id = reply.command_id
+        if command_id is not None and not self._claim_or_heartbeat_failed(command_id, now):
+            self._attempts.reject(self._reports.reject(command_id), reply.message)
+
+    def _claim_or_heartbeat_failed(self, command_id: CommandId, now: float) -> bool:
+        """Note that a command has failed. Returns False if it was a report."""
+        return self._claims.fail(command_id, now) or self._attempts.fail_heartbeat(command_id)
+
+    def _retire(self, reason: str) -> None:
+        if self._takes_jobs:
+            self._retirement = WorkerRetired(f"The worker retires: {reason}.")
+            logger.info("%s It finishes its running jobs, and then ends to be restarted.", self._retirement)
+
+    def _drain_for_restart(self, reason: str, now: float) -> None:
+        """Finish the other jobs, then end. Only a new process gets rid of handlers that hang."""
+        self.failure = WorkerHangs(
+            f"{reason}: {self._attempts.describe_hanging(now)}. Restart the worker. Find what these handlers "
+            "wait for, and set a timeout for it."
+        )
+        logger.critical(
+            "%s The worker claims no more jobs, gives the running ones %g s to finish, and ends.",
+            self.failure,
+            self._settings.grace_seconds,
+        )
+        self._drain(self._settings.grace_seconds, now)
+
+    def _drain(self, grace_seconds: float, now: float) -> None:
+        if not self.is_draining:
+            self._drain_from = now
+            self._reports.reset_backoff(now)
+            logger.info(
+                "Stopping: claiming no more jobs, waiting up to %g s for %s to finish.",
+                grace_seconds,
+                plural(self._attempts.running, "running job"),
+            )
+        self._grace_ends = min(self._grace_ends, now + grace_seconds)
+        self._attempts.stop_waiting(now)

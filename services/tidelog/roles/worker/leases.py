@@ -1,0 +1,212 @@
+"""The leases of a worker, and the heartbeats that renew them.
+
+All times are those of the worker's monotonic clock, which is never compared with another machine's. A lease
+begins when an engine handles the claim or heartbeat. The worker counts it from when it sent the command,
+which is earlier, so it never relies on a lease that has expired.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from enum import Enum
+from math import inf
+
+from msgspec import UNSET
+
+from tidelog.handler.attempt_log import AttemptLog
+from tidelog.handler.context import ReadProgress
+from tidelog.handler.cursor import ReadCursor
+from tidelog.roles.worker.driver_port import LeaseKey, Outgoing, StopReason
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog_events.commands import Heartbeat, HeartbeatRow
+from tidelog_events.identity import ClientId, CommandId, Partition, WorkerId
+from tidelog_events.instants import Instant, Micros, from_seconds, later
+from tidelog_events.replies import Grant, HeartbeatReply, LeaseResult
+
+_logger = logging.getLogger("tidelog.worker")
+
+_MAX_ROWS = 500
+_MAX_ROWS_WITH_CURSORS = 50
+"""A heartbeat must fit into a record."""
+_PROGRESS_SECONDS = 2.0
+_PROGRESS_SHARE = 0.05
+"""Progress is sent after this share of the time that the attempt has taken, so that an attempt writes few
+events, however long it takes."""
+
+
+class Phase(Enum):
+    """How far an attempt is."""
+
+    RUNNING = "running"
+    """The handler runs, or will start soon."""
+    REPORTED = "reported"
+    """The outcome was reported. The lease is renewed until an engine confirms it."""
+    CLOSED = "closed"
+    """Nothing is left to report. The handler may still run."""
+
+
+@dataclass(slots=True)
+class HeldLease:
+    """A lease, and the attempt that runs under it. A time of `inf` means never.
+
+    Attributes:
+        requested_at: when the last claim or heartbeat for it was sent.
+        valid_until: when the lease expires, unless it is renewed.
+        occupies_slot: whether the handler counts against the worker's concurrency.
+        is_hanging: whether the handler still runs after its timeout. Another job has its slot.
+        awaits_reply: whether the last heartbeat has no reply yet.
+        timeout: seconds that the attempt may take.
+        timeout_at: when the handler is asked to stop.
+        abandon_at: when the worker no longer waits for a handler that was asked to stop.
+        stop: why it was asked to stop.
+        read_progress: returns the progress to send. None if there is nothing new.
+        read_cursor: returns the cursor. None if the attempt has saved none. Each heartbeat has it, since the
+            one before may be lost.
+        has_news: whether progress or cursor have changed since the last heartbeat.
+        log: what the handler has logged, for the report if it hangs.
+    """
+
+    grant: Grant
+    key: LeaseKey
+    partition: Partition
+    received_at: float
+    requested_at: float
+    valid_until: float
+    phase: Phase = Phase.RUNNING
+    occupies_slot: bool = False
+    has_begun: bool = False
+    began_at: float = inf
+    is_hanging: bool = False
+    awaits_reply: bool = False
+    timeout: float = inf
+    timeout_at: float = inf
+    abandon_at: float = inf
+    stop: StopReason | None = None
+    read_progress: ReadProgress | None = None
+    read_cursor: ReadCursor | None = None
+    has_news: bool = False
+    log: AttemptLog | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the handler has ended, or never ran."""
+        return not (self.occupies_slot or self.is_hanging)
+
+    def renew(self, sent_at: float, lease_seconds: float) -> Instant:
+        """An engine renewed the lease after a heartbeat that was sent at that time.
+
+        Returns the earliest time at which it may now expire, on the engine's clock: the expiry of the grant,
+        plus the time from the grant's arrival to the heartbeat.
+        """
+        self.valid_until = max(self.valid_until, sent_at + lease_seconds)
+        self.awaits_reply = False
+        return later(self.grant.lease_expiry, Micros(max(0, from_seconds(sent_at - self.received_at))))
+
+
+@dataclass(slots=True)
+class _SentHeartbeat:
+    sent_at: float
+    leases: list[HeldLease]
+
+
+class Heartbeats:
+    """Renews leases after a third of their time, and more often while there is no reply."""
+
+    def __init__(
+        self, worker_id: WorkerId, settings: WorkerSettings, next_id: Callable[[], CommandId]
+    ) -> None:
+        self._worker_id = worker_id
+        self._concurrency = settings.concurrency
+        self._lease_seconds = settings.lease_seconds
+        self._next_id = next_id
+        self._sent: dict[CommandId, _SentHeartbeat] = {}
+
+    def due_at(self, lease: HeldLease) -> float:
+        """When the next heartbeat for a lease is due."""
+        if lease.awaits_reply:
+            return lease.requested_at + self._lease_seconds / 9
+        seconds = self._lease_seconds / 3
+        if lease.has_news:
+            elapsed = lease.requested_at - lease.received_at
+            seconds = min(seconds, max(_PROGRESS_SECONDS, elapsed * _PROGRESS_SHARE))
+        return lease.requested_at + seconds
+
+    def take(self, held: Iterable[HeldLease], now: float) -> list[Outgoing]:
+        """The heartbeats that are due, one for each partition. They also renew leases that are due soon.
+
+        So the leases of a partition are soon due together, also those whose jobs report progress.
+        """
+        active = [lease for lease in held if lease.phase is not Phase.CLOSED]
+        due = dict.fromkeys(lease.partition for lease in active if self.due_at(lease) <= now)
+        outgoing: list[Outgoing] = []
+        for partition in due:
+            rows = [
+                lease
+                for lease in active
+                if lease.partition == partition
+                and (
+                    self.due_at(lease) <= now
+                    or lease.requested_at <= now - self._lease_seconds / 6
+                    or (lease.has_news and self.due_at(lease) <= now + _PROGRESS_SECONDS / 2)
+                )
+            ]
+            size = _MAX_ROWS_WITH_CURSORS if any(lease.read_cursor for lease in rows) else _MAX_ROWS
+            outgoing += [self._send(rows[first : first + size], now) for first in range(0, len(rows), size)]
+        return outgoing
+
+    def complete(self, reply: HeartbeatReply) -> list[tuple[HeldLease, LeaseResult, float]]:
+        """Take a reply. Returns each lease with its answer and when the heartbeat was sent."""
+        sent = None if reply.command_id is None else self._sent.pop(reply.command_id, None)
+        if sent is None:
+            return []
+        if len(reply.leases) != len(sent.leases):
+            _logger.error(
+                "Ignored the reply to a heartbeat: it has %d leases, and the heartbeat had %d.",
+                len(reply.leases),
+                len(sent.leases),
+            )
+            return []
+        # The rows have the order of the command. A job id is not enough, since a job may have two leases.
+        return [
+            (lease, answer, sent.sent_at) for lease, answer in zip(sent.leases, reply.leases, strict=True)
+        ]
+
+    def fail(self, command_id: CommandId) -> bool:
+        """A heartbeat was rejected or not sent. Returns False if the id is unknown."""
+        return self._sent.pop(command_id, None) is not None
+
+    def expire(self, now: float) -> None:
+        """Forget heartbeats whose reply could no longer renew a lease."""
+        for command_id, sent in list(self._sent.items()):
+            if sent.sent_at + self._lease_seconds <= now:
+                del self._sent[command_id]
+
+    def _send(self, leases: list[HeldLease], now: float) -> Outgoing:
+        command_id = self._next_id()
+        self._sent[command_id] = _SentHeartbeat(now, leases)
+        rows: list[HeartbeatRow] = []
+        for lease in leases:
+            lease.requested_at = now
+            lease.awaits_reply = True
+            lease.has_news = False
+            read, lease.read_progress = lease.read_progress, None
+            rows.append(
+                HeartbeatRow(
+                    job_id=lease.grant.job_id,
+                    attempt=lease.grant.attempt,
+                    lease=lease.grant.lease,
+                    progress=None if read is None else read(),
+                    cursor=UNSET if lease.read_cursor is None else lease.read_cursor(),
+                )
+            )
+        command = Heartbeat(
+            command_id=command_id,
+            reply_to=ClientId(self._worker_id),
+            worker_id=self._worker_id,
+            leases=rows,
+            lease_seconds=from_seconds(self._lease_seconds),
+            slots=self._concurrency,
+        )
+        return Outgoing(leases[0].grant.queue, command_id, command)

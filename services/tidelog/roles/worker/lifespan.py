@@ -1,0 +1,94 @@
+"""Runs the lifespan of an application around a worker (contract section 8)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AbstractAsyncContextManager
+from typing import Final, Self
+
+from tidelog.handler.failure import failure_text
+from tidelog.util.redaction import DEFAULT_REDACTOR, Redact
+from tidelog_events.errors import TidelogError
+
+_logger = logging.getLogger("tidelog.worker")
+
+_LEAVE_SECONDS: Final = 10.0
+"""How long leaving may take. A pool of connections may wait for a handler that hangs."""
+_CANCEL_SECONDS: Final = 1.0
+
+
+class LifespanFailed(TidelogError):
+    """The lifespan of the application raised an exception, hangs, or ended before the worker."""
+
+
+class Lifespan:
+    """Enters the lifespan of an application, and leaves it at the end of the block.
+
+    Both happen in a task of its own, because task groups and timeouts cannot be left in another task.
+
+    Attributes:
+        state: what the lifespan yielded.
+        task: ends before `leave` if the lifespan fails, for example in one of its background tasks.
+    """
+
+    def __init__(
+        self,
+        context: AbstractAsyncContextManager[object],
+        redact: Redact = DEFAULT_REDACTOR,
+        *,
+        leave_seconds: float = _LEAVE_SECONDS,
+    ) -> None:
+        self._context = context
+        self._redact = redact
+        self._leave_seconds = leave_seconds
+        self._entered = asyncio.Event()
+        self._leaving = asyncio.Event()
+        self.state: object = None
+        self.task: asyncio.Task[None]
+
+    async def __aenter__(self) -> Self:
+        """Raises `LifespanFailed`."""
+        self.task = asyncio.create_task(self._run(), name="tidelog lifespan")
+        self.task.add_done_callback(lambda _: self._entered.set())
+        try:
+            await self._entered.wait()
+        except asyncio.CancelledError:
+            await self._end(0)
+            raise
+        if self.task.done():
+            await self.leave()
+        return self
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if error is None:
+            await self.leave()
+        elif (failure := await self._end(self._leave_seconds)) is not None:
+            _logger.error("%s", failure)
+
+    async def leave(self) -> None:
+        """Leave it before the end of the block, within some seconds. Raises `LifespanFailed`."""
+        if (failure := await self._end(self._leave_seconds)) is not None:
+            raise failure
+
+    async def _run(self) -> None:
+        async with self._context as self.state:
+            self._entered.set()
+            await self._leaving.wait()
+        if not self._leaving.is_set():
+            raise RuntimeError("it ended before the worker")
+
+    async def _end(self, timeout: float) -> LifespanFailed | None:
+        self._leaving.set()
+        await asyncio.wait([self.task], timeout=timeout)
+        if not self.task.done():
+            self.task.cancel()
+            await asyncio.wait([self.task], timeout=_CANCEL_SECONDS)
+            return LifespanFailed(f"The lifespan of the application did not end within {timeout:g} s.")
+        error = asyncio.CancelledError() if self.task.cancelled() else self.task.exception()
+        if error is None:
+            return None
+        text = failure_text(error, self._redact)
+        failure = LifespanFailed(f"The lifespan of the application failed: {text.error}")
+        failure.add_note(text.detail)
+        return failure

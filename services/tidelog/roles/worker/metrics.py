@@ -1,0 +1,52 @@
+"""The metrics of a worker."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec import UNSET
+
+from tidelog.client.building.ids import now
+from tidelog.metrics import definitions
+from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES
+from tidelog.metrics.serving import Limited, counter, gauge, histogram
+from tidelog.retry import BY_POLICY, is_last
+from tidelog_events.causes import exception_class
+from tidelog_events.commands import Failure
+from tidelog_projections.tables.statistics import OTHER
+
+if TYPE_CHECKING:
+    from tidelog_events.commands import Outcome
+    from tidelog_events.replies import Grant
+
+_MAX_FAILURES: Final = 500
+"""How many combinations of queue, job type and exception are counted separately."""
+_MAX_CLASS_CHARS: Final = 100
+
+
+class WorkerMetrics:
+    """Counts the attempts of a worker that has so many slots. Thread-safe."""
+
+    def __init__(self, slots: int) -> None:
+        gauge(definitions.SLOTS).set(slots)
+        self._running = gauge(definitions.RUNNING)
+        self._running.set(0)
+        self._run = Limited(histogram(definitions.RUN), MAX_HISTOGRAMS)
+        self._failures = Limited(counter(definitions.FAILURES), _MAX_FAILURES)
+        self._consumed = Limited(counter(definitions.CONSUMED), MAX_QUEUES)
+
+    def begin(self, grant: Grant) -> None:
+        """A handler starts."""
+        self._running.inc()
+        self._consumed.labels("tidelog", "process", grant.queue).inc()
+
+    def end(self, grant: Grant, outcome: Outcome | None, seconds: float) -> None:
+        """A handler has ended. Without an outcome, its lease was lost."""
+        self._running.dec()
+        self._run.labels(grant.queue, grant.wire_name).observe(seconds)
+        if isinstance(outcome, Failure):
+            name = exception_class(outcome.error)
+            label = name if name and name.isascii() and len(name) <= _MAX_CLASS_CHARS else OTHER
+            due = BY_POLICY if outcome.next_due is UNSET else outcome.next_due
+            final = "yes" if is_last(grant, now(), due) else "no"
+            self._failures.labels(grant.queue, grant.wire_name, label, final).inc()

@@ -1,0 +1,224 @@
+"""What an attempt led to: the row of its report, and its line in the log.
+
+Rows are not validated: outputs are encoded JSON, and texts were made safe before.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Final, assert_never
+
+from tidelog.client.building.ids import now
+from tidelog.handler.attempt_log import AttemptLog
+from tidelog.handler.failure import FailureText
+from tidelog.handler.tracebacks import attach_error
+from tidelog.handler.waits import Waiting
+from tidelog.retry import BY_POLICY, NextDue, is_last
+from tidelog.util.formatting import escape
+from tidelog.util.redaction import DEFAULT_REDACTOR, Redact
+from tidelog.util.shell import suggest
+from tidelog_events.bounds import MAX_OUTPUT_BYTES, cut_text
+from tidelog_events.causes import attempt_timed_out
+from tidelog_events.commands import (
+    CancelledOutcome,
+    Failure,
+    Outcome,
+    ReturnedOutcome,
+    Success,
+    UnfinishedOutcome,
+    Unroutable,
+)
+from tidelog_events.identity import queue_of
+from tidelog_events.instants import Instant
+from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.replies import Grant
+from tidelog_events.wire import NO_TAGS, Tag, Tags
+
+logger: Final = logging.getLogger("tidelog.worker")
+
+
+def job_fields(job: Grant | Outcome) -> dict[str, object]:
+    """The `extra` of a log line about a job, for Sentry and JSON formatters."""
+    fields: dict[str, object] = {
+        "job_id": job.job_id,
+        "queue": queue_of(job.job_id),
+        "attempt": job.attempt,
+    }
+    if isinstance(job, Grant):
+        fields["wire_name"] = job.wire_name
+    return fields
+
+
+def log_failure(
+    grant: Grant,
+    error: str,
+    *,
+    due: NextDue = BY_POLICY,
+    exception: BaseException | None = None,
+    redact: Redact = DEFAULT_REDACTOR,
+) -> None:
+    """Log a failed attempt: the last one as an error with its traceback, others as a warning.
+
+    With debug logging, warnings have their traceback too. `error` is redacted already, `exception` is not.
+    """
+    level = logging.ERROR if is_last(grant, now(), due) else logging.WARNING
+    if not logger.isEnabledFor(level):
+        return
+    arguments: tuple[object, ...] = (grant.job_id, escape(grant.wire_name), grant.attempt)
+    if level == logging.ERROR:
+        message = (
+            "Job %s (%s) failed at attempt %d and will not be retried. Fix the cause, restart "
+            "the workers if you changed their code, then run %s. Error: %s"
+        )
+        arguments += (suggest("requeue", grant.job_id),)
+    else:
+        message = "Job %s (%s) failed at attempt %d and will be retried. Error: %s"
+    # Log handlers are the application's code. They must not prevent the report.
+    with suppress(Exception):
+        path, line, function, _ = logger.findCaller()
+        arguments += (escape(error),)
+        record = logger.makeRecord(
+            logger.name, level, path, line, message, arguments, None, function, job_fields(grant)
+        )
+        has_traceback = level == logging.ERROR or logger.isEnabledFor(logging.DEBUG)
+        if exception is not None and has_traceback:
+            attach_error(record, exception, redact)
+        logger.handle(record)
+
+
+def log_lost_lease(grant: Grant, why: str) -> None:
+    """Log that an attempt is abandoned."""
+    logger.warning(
+        "Lost the lease of job %s (%s), attempt %d: %s. Its handler is stopped and its outcome ignored, as "
+        "the job may run elsewhere.",
+        grant.job_id,
+        grant.wire_name,
+        grant.attempt,
+        why,
+        extra=job_fields(grant),
+    )
+
+
+def succeeded(
+    grant: Grant, output: bytes, tags: tuple[Tag, ...] = (), follow_ups: tuple[JsonBytes, ...] = ()
+) -> Success | Failure:
+    """The handler returned. If its output is too large, the job is dead-lettered."""
+    if len(output) > MAX_OUTPUT_BYTES:
+        error = (
+            f"OutputTooLarge: the handler finished, but its output has {len(output):,} bytes of JSON and "
+            f"at most {MAX_OUTPUT_BYTES:,} can be stored. Store the data elsewhere and return a reference "
+            "to it."
+        )
+        return not_stored(grant, error, tags)
+    return Success(
+        job_id=grant.job_id,
+        attempt=grant.attempt,
+        lease=grant.lease,
+        output=NULL if output == NULL else JsonBytes(output),  # the defaults are not sent
+        add_tags=Tags(tags) if tags else NO_TAGS,
+        follow_ups=follow_ups,
+    )
+
+
+def not_stored(grant: Grant, error: str, tags: tuple[Tag, ...] = ()) -> Failure:
+    """The handler finished, but its output cannot be stored. No retry, since that would repeat its work."""
+    return failed(grant, FailureText(error, error), tags, due=None)
+
+
+def failed(
+    grant: Grant, failure: FailureText, tags: tuple[Tag, ...] = (), *, due: NextDue = BY_POLICY
+) -> Failure:
+    """The attempt failed. `due` is when to retry; None for never."""
+    row = Failure(
+        job_id=grant.job_id,
+        attempt=grant.attempt,
+        lease=grant.lease,
+        error=failure.error,
+        failure_detail=failure.detail,
+        add_tags=Tags(tags),
+    )
+    if due is not BY_POLICY:
+        row.next_due = due
+    return row
+
+
+def add_log(row: Failure, log: AttemptLog) -> None:
+    """Add the last log lines of the attempt to its traceback."""
+    row.failure_detail = log.appended_to(row.failure_detail or row.error)
+
+
+def timed_out(grant: Grant, seconds: float, tags: tuple[Tag, ...] = (), *, hangs: bool = False) -> Failure:
+    """The attempt took longer than the job's timeout. `hangs`: its handler still runs."""
+    error = attempt_timed_out(seconds, hangs=hangs)
+    return failed(grant, FailureText(error, error), tags)
+
+
+def cancelled(grant: Grant) -> CancelledOutcome:
+    """The job was cancelled before its handler ran, or its handler was stopped."""
+    return CancelledOutcome(job_id=grant.job_id, attempt=grant.attempt, lease=grant.lease)
+
+
+def unroutable(grant: Grant, reason: str) -> Unroutable:
+    """No handler can run the job, and no other worker took it for a while. The engine quarantines it."""
+    return Unroutable(
+        job_id=grant.job_id,
+        attempt=grant.attempt,
+        lease=grant.lease,
+        reason=cut_text(reason),
+    )
+
+
+def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = None) -> ReturnedOutcome:
+    """The worker returns the job to its queue, until `due` or for now. The attempt does not count."""
+    return ReturnedOutcome(
+        job_id=grant.job_id,
+        attempt=grant.attempt,
+        lease=grant.lease,
+        next_due=due,
+        reason=None if reason is None else cut_text(reason),
+    )
+
+
+def waiting(grant: Grant, wait: Waiting, now: Instant) -> ReturnedOutcome:
+    """The handler has begun a snooze, a sleep or a wait for a signal."""
+    row = returned(grant, due=wait.end.from_now(now))
+    row.wait, row.pause_queue = wait.wait, wait.pause_queue
+    return row
+
+
+def add_cursor(row: Outcome, cursor: JsonBytes) -> None:
+    """Add the cursor to an outcome after which the job may run again."""
+    if isinstance(row, UnfinishedOutcome):
+        row.cursor = cursor
+
+
+_FRAME_BYTES = 1_024
+_BYTES_PER_CHAR = 6
+"""As JSON: a control character takes six, and no character takes more."""
+
+
+def max_size(row: Outcome) -> int:
+    """An upper bound of the row's size as JSON, in bytes."""
+    match row:
+        case Success():
+            size = len(row.output) + sum(map(len, row.follow_ups)) + len(row.follow_ups)
+            return _FRAME_BYTES + size + _BYTES_PER_CHAR * _tag_chars(row.add_tags)
+        case Failure():
+            chars = len(row.error) + len(row.failure_detail or "") + _tag_chars(row.add_tags)
+            return _FRAME_BYTES + _BYTES_PER_CHAR * chars + len(row.cursor or b"")
+        case Unroutable():
+            return _FRAME_BYTES + _BYTES_PER_CHAR * len(row.reason) + len(row.cursor or b"")
+        case ReturnedOutcome():
+            chars = len(row.reason or "") + (0 if row.wait is None else len(row.wait.name or ""))
+            return _FRAME_BYTES + _BYTES_PER_CHAR * chars + len(row.cursor or b"")
+        case CancelledOutcome():
+            return _FRAME_BYTES
+        case _:
+            assert_never(row)
+
+
+def _tag_chars(tags: Tags) -> int:
+    if tags is NO_TAGS:
+        return 0
+    return sum(len(tag) if isinstance(tag, str) else len(tag[0]) + len(tag[1]) + 1 for tag in tags)

@@ -1,0 +1,253 @@
+"""Does the driver's I/O, on a separate thread and event loop that run no code of the application.
+
+So a handler that blocks the application's event loop, or computes, cannot stop heartbeats. Only a call into C
+that holds the interpreter lock can, which `StallWatch` reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeAlias
+
+from tidelog.client.sending.inbox import Inbox
+from tidelog.log.adapter import wait_for_signal
+from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
+from tidelog.log.topics import Topics
+from tidelog.roles.worker.dispatch import DispatchPolicy
+from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.driver_port import (
+    Answered,
+    Began,
+    Drain,
+    Ended,
+    Event,
+    HandlerEvent,
+    Outgoing,
+    Retire,
+    SendFailed,
+    Start,
+    Stored,
+)
+from tidelog.roles.worker.retirement import WorkerLimits, resident_bytes
+from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.stalls import StallWatch
+from tidelog.util.formatting import byte_size
+from tidelog.util.liveness import report_liveness
+from tidelog.util.threads import CallQueue, LoopThread
+from tidelog_events.codec import encode_command
+from tidelog_events.identity import ClientId, JobId, WorkerId, partition_of
+from tidelog_events.retry import RetryPolicy
+
+_logger = logging.getLogger("tidelog.worker")
+
+LogFactory: TypeAlias = Callable[[], Awaitable[Log]]
+"""Opens a connection to the log. Called on the event loop that uses it."""
+
+_APPEND_SECONDS = 5.0
+_READ_SECONDS = 60.0
+_START_SECONDS = 0.0002
+"""How long to delay commands for each starting handler."""
+_MAX_STARTS_SECONDS = 0.05
+"""The cap on that delay, since a handler may block the event loop."""
+_BUSY_SECONDS = 0.02
+"""While an append is in flight, the pump sleeps at least this long unless something wakes it. No other
+commands can be sent until the append ends."""
+
+
+class Pump:
+    """The I/O of one worker.
+
+    Args:
+        open_log: opens a connection to the log. The pump closes it.
+        topics: the names of the installation's topics.
+        worker_id: also the client id for replies.
+        settings: of the worker.
+        policy: shares free slots over the queues.
+        limits: when the worker retires.
+        retries: the retry policies of the handlers, by wire name.
+
+    Attributes:
+        finished: done when the pump has ended. The result has the jobs whose handlers still run.
+    """
+
+    def __init__(
+        self,
+        open_log: LogFactory,
+        topics: Topics,
+        worker_id: WorkerId,
+        settings: WorkerSettings,
+        policy: DispatchPolicy,
+        limits: WorkerLimits,
+        retries: dict[str, RetryPolicy],
+    ) -> None:
+        self._open_log = open_log
+        self._topics = topics
+        self._worker_id = worker_id
+        self._settings = settings
+        self._policy = policy
+        self._limits = limits
+        self._retries = retries
+        self._events: deque[Event] = deque()
+        self._calls: CallQueue | None = None
+        self._wake = asyncio.Event()
+        self._stalls: StallWatch
+        self._thread = LoopThread[list[JobId]]("tidelog-worker-pump")
+        self.finished = self._thread.ended
+
+    def start(self, runner: Runner) -> None:
+        """Start the thread. Call this once, on the handlers' event loop."""
+        self._stalls = StallWatch(self._settings.lease_seconds)
+        self._thread.start(lambda: self._run(runner))
+
+    def add_event(self, event: HandlerEvent | Drain) -> None:
+        """Pass an event to the driver. Thread-safe, and signal handlers may pass a `Drain`."""
+        self._events.append(event)
+        if not isinstance(event, Drain):
+            self._stalls.check_from_handler()  # it may log, which takes locks
+        if type(event) is Began and event.timeout is None:
+            return  # no need to wake the driver: this job has no timeout to schedule
+        if self._calls is not None:  # otherwise the pump is starting, and reads its events afterwards
+            self._calls.call_soon(self._wake.set)
+
+    async def _run(self, runner: Runner) -> list[JobId]:
+        async with await self._open_log() as log:
+            partitions = await log.partitions(self._topics.commands)
+            inbox = Inbox(log, self._topics, ClientId(self._worker_id))
+            await inbox.start()
+            producer = await log.producer()
+            driver = Driver(
+                self._worker_id,
+                secrets.token_hex(8),
+                self._settings,
+                self._policy,
+                partitions,
+                self._limits.jobs,
+                self._retries,
+            )
+            self._calls = CallQueue(asyncio.get_running_loop())
+            reading = asyncio.create_task(self._read(inbox), name="tidelog worker inbox")
+            reading.add_done_callback(lambda _: self._wake.set())
+            background = [
+                reading,
+                asyncio.create_task(self._stalls.run(), name="tidelog worker stalls"),
+                asyncio.create_task(report_liveness(self._worker_id), name="tidelog worker liveness"),
+            ]
+            sender = _Sender(producer, self._topics.commands, partitions, self._stalls)
+            try:
+                await self._drive(driver, runner, sender, reading)
+            finally:
+                for task in background:
+                    task.cancel()
+                await asyncio.wait(background)
+                await inbox.close()
+                await producer.close()
+            if driver.failure is not None:
+                raise driver.failure
+            return driver.unfinished()
+
+    async def _read(self, inbox: Inbox) -> None:
+        while True:
+            for answer in await inbox.read(timeout=_READ_SECONDS):
+                self._events.append(Answered(answer))
+            self._wake.set()
+
+    async def _drive(
+        self, driver: Driver, runner: Runner, sender: _Sender, reading: asyncio.Task[None]
+    ) -> None:
+        sending: asyncio.Task[SendFailed | Stored | None] | None = None
+        has_waited = False
+        while True:
+            self._wake.clear()
+            if sending is not None and sending.done():
+                if (result := sending.result()) is not None:
+                    self._events.append(result)
+                sending = None
+            self._stalls.check()  # before the driver, which may find leases expired because of a stall
+            events = [self._events.popleft() for _ in range(len(self._events))]
+            if self._limits.memory is not None and any(type(event) is Ended for event in events):
+                events += _check_memory(self._limits.memory)
+            actions = driver.step(events, time.monotonic())
+            for action in actions:
+                runner.perform(action)
+            starts = sum(type(action) is Start for action in actions)
+            if starts and not has_waited:
+                await _wait_for_starts(runner, starts)
+                has_waited = True
+                continue
+            has_waited = False
+            if sending is None and (batch := driver.take_commands()):
+                # A stopping worker appends durably. If the log crashed and lost these commands, the worker
+                # might exit before it could resend them.
+                send = sender.send(batch, is_durable=driver.is_draining)
+                sending = asyncio.create_task(send, name="tidelog worker send")
+                sending.add_done_callback(lambda _: self._wake.set())
+            if sending is None and driver.is_done():
+                return
+            if reading.done():
+                reading.result()
+            shortest = 0.0 if sending is None else _BUSY_SECONDS
+            await wait_for_signal(self._wake, max(driver.next_wake() - time.monotonic(), shortest))
+
+
+def _check_memory(limit: int) -> list[Retire]:
+    if (used := resident_bytes()) <= limit:
+        return []
+    return [Retire(f"it uses {byte_size(used)} of memory, which is over its limit of {byte_size(limit)}")]
+
+
+async def _wait_for_starts(runner: Runner, count: int) -> None:
+    """Wait a moment, until the async handlers that were just started have ended or reached an `await`.
+
+    So short jobs that were granted together are reported together. Otherwise batches would split into ever
+    smaller ones, and each needs a transaction. Handlers also start sooner while this thread is idle.
+    """
+    started, calls = asyncio.Event(), CallQueue(asyncio.get_running_loop())
+    runner.after_starts(lambda: calls.call_soon(started.set))
+    await wait_for_signal(started, min(count * _START_SECONDS, _MAX_STARTS_SECONDS))
+
+
+class _Sender:
+    """Appends batches of commands to the log, one at a time."""
+
+    def __init__(self, producer: Producer, topic: str, partitions: int, stalls: StallWatch) -> None:
+        self._producer = producer
+        self._topic = topic
+        self._partitions = partitions
+        self._stalls = stalls
+        self._is_failing = False
+
+    async def send(self, batch: Sequence[Outgoing], *, is_durable: bool) -> SendFailed | Stored | None:
+        """Append a batch. Returns None if the outcome is unknown, or if a crash could still lose it."""
+        command_ids = tuple(outgoing.command_id for outgoing in batch)
+        records = [
+            NewRecord(
+                self._topic,
+                partition_of(outgoing.queue, self._partitions),
+                outgoing.queue.encode(),
+                encode_command(outgoing.command),
+            )
+            for outgoing in batch
+        ]
+        try:
+            await self._producer.append(records, timeout=_APPEND_SECONDS, is_durable=is_durable)
+        except LogUnavailable as error:
+            self._log_failure(error)
+            return SendFailed(command_ids)
+        except OutcomeUnknown as error:
+            self._log_failure(error)
+            return None
+        if self._is_failing:
+            self._is_failing = False
+            _logger.info("The worker can send commands to the log again.")
+        return Stored(command_ids) if is_durable else None
+
+    def _log_failure(self, error: Exception) -> None:
+        if not self._is_failing and not self._stalls.has_just_ended():
+            self._is_failing = True
+            _logger.warning("The worker cannot send commands to the log; retrying: %s", error)

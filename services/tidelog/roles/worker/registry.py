@@ -1,0 +1,103 @@
+"""`JobRegistry`: the jobs that an application declares."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from typing import Any, Protocol, TypeAlias
+
+from tidelog.handler.context import JobContext
+from tidelog.handler.definitions import JOIN, AnyJobDefinition
+from tidelog.handler.hooks import ThreadHook
+from tidelog.handler.signature import DefinitionError
+from tidelog.util.redaction import DEFAULT_REDACTOR, Redact
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import QueueName
+from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
+
+
+class CallNext(Protocol):
+    """The second argument of middleware. Call it without arguments, and await it, to run the handler.
+
+    It runs the next middleware first, if there is one. Returns what the handler returned.
+    """
+
+    def __call__(self) -> Awaitable[object]: ...
+
+
+Middleware: TypeAlias = Callable[[JobContext[Any], CallNext], Awaitable[object]]
+"""Runs around each attempt, on the event loop of async handlers. What it returns is ignored."""
+
+
+class UnroutableJob(TidelogError):
+    """The application cannot run a job. The message becomes the job's terminal cause (contract section 3)."""
+
+
+class JobRegistry:
+    """The jobs that an application declares, by wire name.
+
+    Attributes:
+        middleware: runs around each attempt. The first one is the outermost.
+        thread_hooks: surround each plain handler, in its thread.
+        redact: removes secrets from errors and progress messages.
+        other_queues: served by default too, although no job is declared on them.
+    """
+
+    def __init__(
+        self,
+        definitions: Iterable[AnyJobDefinition] = (),
+        *,
+        middleware: Iterable[Middleware] = (),
+        thread_hooks: Iterable[ThreadHook] = (),
+        redact: Redact = DEFAULT_REDACTOR,
+    ) -> None:
+        self.middleware = tuple(middleware)
+        self.thread_hooks = tuple(thread_hooks)
+        self.redact = redact
+        self.other_queues: list[QueueName] = []
+        self._definitions: dict[str, AnyJobDefinition] = {}
+        for definition in definitions:
+            self.add(definition)
+
+    def __iter__(self) -> Iterator[AnyJobDefinition]:
+        return iter(self._definitions.values())
+
+    def __len__(self) -> int:
+        return len(self._definitions)
+
+    @property
+    def queues(self) -> tuple[QueueName, ...]:
+        """The queues of the declared jobs, in the order of declaration, and the other queues."""
+        return tuple(dict.fromkeys([*(definition.queue for definition in self), *self.other_queues]))
+
+    @property
+    def retries(self) -> dict[str, RetryPolicy]:
+        """The retry policies that are not the default, by wire name. A job may be on any queue."""
+        return {each.wire_name: each.retry for each in self if each.retry != DEFAULT_RETRY}
+
+    def add(self, definition: AnyJobDefinition) -> None:
+        """Register a job.
+
+        Raises:
+            DefinitionError: another job has the same wire name.
+        """
+        existing = self._definitions.setdefault(definition.wire_name, definition)
+        if existing is not definition:
+            raise DefinitionError(
+                f"The wire name {definition.wire_name!r} has two handlers, {_path(existing)} and "
+                f"{_path(definition)}. Give one of them another name."
+            )
+
+    def find(self, wire_name: str) -> AnyJobDefinition:
+        """The job with this wire name. Raises `UnroutableJob` if there is none."""
+        definition = self._definitions.get(wire_name)
+        if definition is None and wire_name == JOIN.wire_name:
+            return JOIN
+        if definition is None:
+            raise UnroutableJob(f"no handler registered for wire name '{wire_name}'")
+        return definition
+
+
+def _path(definition: AnyJobDefinition) -> str:
+    function = definition.function
+    module = getattr(function, "__module__", "?")
+    return f"{module}.{getattr(function, '__qualname__', repr(function))}"

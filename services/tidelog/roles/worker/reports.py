@@ -1,0 +1,200 @@
+"""Reports outcomes to the engines: in batches for each partition, repeated until they are confirmed."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from math import inf
+
+from tidelog.roles.worker.driver_port import Outgoing
+from tidelog.roles.worker.outcomes import max_size
+from tidelog_events.commands import Outcome, Report
+from tidelog_events.identity import ClientId, CommandId, Partition, WorkerId, partition_of, queue_of
+from tidelog_events.replies import ReportReply, RowResult
+
+_logger = logging.getLogger("tidelog.worker")
+
+_MAX_ROWS = 500
+_MAX_BYTES = 400 * 1024
+_FIRST_REPEAT_SECONDS = 2.0
+_MAX_REPEAT_SECONDS = 10.0
+_NOT_SENT_SECONDS = 0.5
+"""How long to wait before a report that could not be sent is repeated."""
+
+
+@dataclass(slots=True)
+class _Row:
+    outcome: Outcome
+    give_up_at: float
+
+
+@dataclass(slots=True)
+class _SentReport:
+    rows: list[_Row]
+    give_up_at: float
+    sent_at: float
+    outgoing: Outgoing
+    repeat_at: float
+    repeat_seconds: float
+    sent_count: int = 1
+    is_stored: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedRow:
+    """An outcome and the engine's result for it.
+
+    If the report `was_repeated`, the result `StaleLease` may only mean that the first copy was applied.
+    """
+
+    outcome: Outcome
+    result: RowResult
+    was_repeated: bool
+
+
+class Reports:
+    """The outcomes of one worker that no engine has confirmed yet."""
+
+    def __init__(self, worker_id: WorkerId, partitions: int, next_id: Callable[[], CommandId]) -> None:
+        self._worker_id = worker_id
+        self._partitions = partitions
+        self._next_id = next_id
+        self._waiting: dict[Partition, list[_Row]] = {}
+        self._alone: list[_Row] = []
+        self._sent: dict[CommandId, _SentReport] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether every outcome is confirmed or given up."""
+        return not (self._waiting or self._alone or self._sent)
+
+    def are_in_log(self, since: float) -> bool:
+        """Whether the log has all unconfirmed outcomes, and they were sent before `since`."""
+        return not (self._waiting or self._alone) and all(
+            sent.is_stored and sent.sent_at <= since for sent in self._sent.values()
+        )
+
+    def add(self, outcome: Outcome, *, give_up_at: float, alone: bool = False) -> None:
+        """Report an outcome with the next batch.
+
+        Args:
+            outcome: the row.
+            give_up_at: when the lease has certainly expired, so that the report would be rejected.
+            alone: send a report with only this row, since an engine may reject a whole report for one row.
+        """
+        row = _Row(outcome, give_up_at)
+        if alone:
+            self._alone.append(row)
+        else:
+            self._waiting.setdefault(self._partition(outcome), []).append(row)
+
+    def take(self, limit: int, now: float) -> list[Outgoing]:
+        """Return new reports with up to `limit` outcomes, plus earlier reports whose reply is overdue."""
+        outgoing: list[Outgoing] = []
+        for partition, rows in list(self._waiting.items()):
+            outgoing += [self._send(batch, now) for batch in _batches(rows[:limit])]
+            del self._waiting[partition]
+            if limit < len(rows):
+                self._waiting[partition] = rows[limit:]  # now last in the dict: other partitions are next
+                break
+            limit -= len(rows)
+        outgoing += [self._send([row], now) for row in self._alone]
+        self._alone = []
+        for sent in self._sent.values():
+            if sent.repeat_at <= now:
+                sent.sent_count += 1
+                sent.repeat_seconds = min(2 * sent.repeat_seconds, _MAX_REPEAT_SECONDS)
+                sent.repeat_at = now + sent.repeat_seconds
+                outgoing.append(sent.outgoing)
+        return outgoing
+
+    def complete(self, reply: ReportReply) -> list[ReportedRow]:
+        """Take a reply. Returns nothing for a repeated reply."""
+        sent = None if reply.command_id is None else self._sent.get(reply.command_id)
+        if sent is None:
+            return []
+        if len(reply.results) != len(sent.rows):
+            _logger.error(
+                "Ignored the reply to a report: it has %d results, and the report had %d rows.",
+                len(reply.results),
+                len(sent.rows),
+            )
+            return []
+        del self._sent[sent.outgoing.command_id]
+        return [
+            ReportedRow(row.outcome, result, sent.sent_count > 1)
+            for row, result in zip(sent.rows, reply.results, strict=True)
+        ]
+
+    def reject(self, command_id: CommandId) -> list[Outcome]:
+        """An engine rejected a report as invalid. Returns its rows, none if the id is unknown."""
+        sent = self._sent.pop(command_id, None)
+        return [] if sent is None else [row.outcome for row in sent.rows]
+
+    def stored(self, command_ids: Iterable[CommandId]) -> None:
+        """The log has these commands durably. An engine will read them even if this worker stops."""
+        for command_id in self._sent.keys() & command_ids:
+            self._sent[command_id].is_stored = True
+
+    def reset_backoff(self, now: float) -> None:
+        """Repeat all unconfirmed reports soon, since a stopping worker has only a few seconds left."""
+        for sent in self._sent.values():
+            sent.repeat_seconds = _FIRST_REPEAT_SECONDS
+            sent.repeat_at = min(sent.repeat_at, now + _FIRST_REPEAT_SECONDS)
+
+    def not_sent(self, command_id: CommandId, now: float) -> None:
+        """A report could not be sent. It is repeated soon."""
+        sent = self._sent.get(command_id)
+        if sent is not None:
+            sent.sent_count -= 1
+            sent.repeat_at = now + _NOT_SENT_SECONDS
+
+    def expire(self, now: float) -> list[Outcome]:
+        """Give up reports whose leases have all expired. Returns their rows."""
+        lost: list[Outcome] = []
+        for command_id, sent in list(self._sent.items()):
+            if sent.give_up_at <= now:
+                del self._sent[command_id]
+                lost += [row.outcome for row in sent.rows]
+        return lost
+
+    def next_wake(self) -> float:
+        """When `take` or `expire` should be called even if nothing happens; `inf` for never."""
+        return min((min(sent.repeat_at, sent.give_up_at) for sent in self._sent.values()), default=inf)
+
+    def _partition(self, outcome: Outcome) -> Partition:
+        return partition_of(queue_of(outcome.job_id), self._partitions)
+
+    def _send(self, rows: list[_Row], now: float) -> Outgoing:
+        command_id = self._next_id()
+        command = Report(
+            command_id=command_id,
+            reply_to=ClientId(self._worker_id),
+            worker_id=self._worker_id,
+            outcomes=[row.outcome for row in rows],
+        )
+        outgoing = Outgoing(queue_of(rows[0].outcome.job_id), command_id, command)
+        self._sent[command_id] = _SentReport(
+            rows=rows,
+            give_up_at=max(row.give_up_at for row in rows),
+            sent_at=now,
+            outgoing=outgoing,
+            repeat_at=now + _FIRST_REPEAT_SECONDS,
+            repeat_seconds=_FIRST_REPEAT_SECONDS,
+        )
+        return outgoing
+
+
+def _batches(rows: list[_Row]) -> list[list[_Row]]:
+    """Split rows into reports that are well below the largest record of the log."""
+    batches: list[list[_Row]] = []
+    size = _MAX_BYTES
+    for row in rows:
+        row_size = max_size(row.outcome)
+        if size + row_size > _MAX_BYTES or len(batches[-1]) >= _MAX_ROWS:
+            batches.append([])
+            size = 0
+        batches[-1].append(row)
+        size += row_size
+    return batches

@@ -1,0 +1,96 @@
+"""`WorkerSettings`: queues, concurrency, leases and shutdown."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+
+from tidelog.roles.worker.dispatch import BadDispatch, DispatchPolicy, Strict, Weighted
+from tidelog_events.errors import TidelogError
+from tidelog_events.instants import MAX_SECONDS
+from tidelog_events.spellings import in_seconds
+
+MAX_CONCURRENCY = 10_000
+MIN_LEASE_SECONDS = 0.5
+"""A shorter lease could expire between two heartbeats on a busy host."""
+
+
+class BadWorkerSettings(TidelogError):
+    """A worker's setting is out of bounds."""
+
+
+class Duration:
+    """A field of a dataclass that takes seconds or a timedelta, and holds seconds."""
+
+    def __init__(self, default: float, *, minimum: float = 0.0) -> None:
+        self._default = default
+        self._minimum = minimum
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> float:
+        return self._default if instance is None else float(vars(instance)[self._name])
+
+    def __set__(self, instance: object, duration: float | timedelta) -> None:
+        seconds = vars(instance)[self._name] = in_seconds(duration)
+        if not self._minimum <= seconds <= MAX_SECONDS:  # false for NaN too
+            raise BadWorkerSettings(
+                f"{self._name} is {seconds} s; it must be {self._minimum:g} to {MAX_SECONDS} s."
+            )
+
+
+@dataclass(frozen=True)
+class WorkerSettings:
+    """The settings of a worker. Each `Duration` is a number of seconds, or a timedelta.
+
+    Attributes:
+        queues: the queues to serve, most urgent first. By default those of the declared jobs, with equal
+            shares.
+        weights: the queues to serve, with the share of jobs that each one gets. Not together with `queues`.
+        concurrency: how many jobs run at once.
+        lease_seconds: how long a job stays with a worker that stops responding. Running workers renew their
+            leases after a third of this time.
+        wait_seconds: how long a claim waits at the engine for a job. At most a quarter of the lease is used.
+        grace_seconds: how long running jobs may continue after a stop.
+        cancel_by_exception: whether the async handler of a cancelled job gets an `asyncio.CancelledError`.
+            Otherwise only `ctx.cancelled` is set.
+        max_hanging: the worker ends, to be restarted, when so many handlers still run after their timeout.
+            At least `concurrency` is used, since a short outage may make all jobs time out.
+        quarantine_after: for how many seconds a job that no handler accepts is returned to its queue, before
+            it is quarantined. During a deploy, another worker may be able to run it.
+    """
+
+    queues: tuple[str, ...] = ()
+    weights: Mapping[str, int] | None = None
+    concurrency: int = 10
+    lease_seconds: Duration = Duration(60.0, minimum=MIN_LEASE_SECONDS)
+    wait_seconds: Duration = Duration(15.0)
+    grace_seconds: Duration = Duration(30.0)
+    cancel_by_exception: bool = True
+    max_hanging: int = 16
+    quarantine_after: Duration = Duration(600.0)
+
+    def __post_init__(self) -> None:
+        if self.queues and self.weights is not None:
+            raise BadWorkerSettings("Give a worker either queues or weights, not both.")
+        if not 1 <= self.concurrency <= MAX_CONCURRENCY:
+            raise BadWorkerSettings(f"concurrency is {self.concurrency}; it must be 1 to {MAX_CONCURRENCY}.")
+
+    def policy(self, declared: tuple[str, ...]) -> DispatchPolicy:
+        """How free slots are shared over the queues. `declared` are the queues of the application's jobs.
+
+        Raises:
+            BadDispatch: there is no queue to serve, or a queue or weight is invalid.
+        """
+        if self.weights is not None:
+            return Weighted(self.weights)
+        if self.queues:
+            return Strict(self.queues)
+        if not declared:
+            raise BadDispatch(
+                "The application declares no jobs, so there is no queue to serve. Import the modules that "
+                "declare its jobs in the application's module, or name the queues."
+            )
+        return Weighted(dict.fromkeys(declared, 1))

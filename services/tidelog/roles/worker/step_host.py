@@ -1,0 +1,133 @@
+"""What a worker does for the steps of an attempt. They are recorded through the client of the handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from tidelog.client.client import Client
+from tidelog.client.errors import ClientClosed, ReplyTimeout, unexpected_reply
+from tidelog.handler.cursor import ReadCursor
+from tidelog.handler.hooks import ThreadHook, call_with_hooks
+from tidelog.log.port import LogUnavailable
+from tidelog.roles.worker.driver_port import StopReason
+from tidelog.roles.worker.outcomes import job_fields, log_lost_lease, logger
+from tidelog.util.formatting import escape
+from tidelog.util.redaction import Redact
+from tidelog.util.threads import Work
+from tidelog_events.commands import RecordStep
+from tidelog_events.identity import WorkerId
+from tidelog_events.instants import Instant
+from tidelog_events.jsontext import JsonBytes
+from tidelog_events.replies import Grant, Result, StepReply
+from tidelog_events.steps import StepKind
+
+T = TypeVar("T")
+
+_REPLY_SECONDS: Final = 10.0
+_RETRY_SECONDS: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerStepHost:
+    """The `StepHost` of one attempt.
+
+    Attributes:
+        submit: runs work in a thread.
+        stop_reason: why the handler was asked to stop; None if it was not.
+        abandon: stops the handler, because the lease is lost.
+        warned: the keys of the warnings that the worker has logged.
+    """
+
+    grant: Grant
+    worker_id: WorkerId
+    client: Client
+    hooks: tuple[ThreadHook, ...]
+    submit: Callable[[Work], None]
+    stop_reason: Callable[[], StopReason | None]
+    abandon: Callable[[], None]
+    cursor_saved: Callable[[ReadCursor], None]
+    task: asyncio.Task[Any] | None
+    now: Callable[[], Instant]
+    redact: Redact
+    warned: set[Hashable]
+
+    def warn_once(self, key: Hashable, message: str) -> None:
+        if (self.grant.wire_name, key) not in self.warned:
+            self.warned.add((self.grant.wire_name, key))
+            job = self.grant
+            logger.warning(
+                "Job %s (%s): %s.", job.job_id, job.wire_name, escape(message), extra=job_fields(job)
+            )
+
+    def raise_if_cancelled(self) -> None:
+        if self.stop_reason() is not None:
+            raise self._cancellation()
+
+    async def record(self, name: str, kind: StepKind, value: JsonBytes) -> StepReply:
+        """It is repeated for as long as the lease may hold, since the step's work would be lost otherwise."""
+        command = RecordStep(
+            job_id=self.grant.job_id,
+            worker_id=self.worker_id,
+            attempt=self.grant.attempt,
+            lease=self.grant.lease,
+            name=name,
+            value=value,
+            kind=kind,
+        )
+        while True:
+            with suppress(LogUnavailable, ReplyTimeout):
+                reply = await self.client.execute(command, timeout=_REPLY_SECONDS)
+                break
+            if self.stop_reason() not in (None, StopReason.CANCELLED):
+                raise self._cancellation()
+            await asyncio.sleep(_RETRY_SECONDS)
+        if not isinstance(reply, StepReply):
+            raise unexpected_reply(reply, f"the step {name!r}")
+        if reply.result is Result.STALE_LEASE:
+            if self.stop_reason() is not StopReason.LEASE_LOST:
+                log_lost_lease(self.grant, f"the engine did not record the step {name!r}")
+                self.abandon()
+            raise self._cancellation()
+        return reply
+
+    def call_in_thread(self, function: Callable[[], T]) -> asyncio.Future[T | None]:
+        loop, context = asyncio.get_running_loop(), copy_context()
+        future: asyncio.Future[T | None] = loop.create_future()
+
+        def work() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                try:
+                    value = context.run(call_with_hooks, self.hooks, function)
+                except BaseException as error:  # noqa: BLE001  the handler gets it
+                    loop.call_soon_threadsafe(future.set_exception, _awaitable_error(error))
+                else:
+                    loop.call_soon_threadsafe(future.set_result, value)
+
+        self.submit(work)
+        return future
+
+    def wait_in_thread(self, awaitable: Awaitable[T]) -> T:
+        try:
+            result: T = self.client.wait_in_thread(awaitable, math.inf)
+        except ClientClosed:  # also stands for a cancellation on the event loop
+            self.raise_if_cancelled()
+            raise
+        return result
+
+    def _cancellation(self) -> asyncio.CancelledError:
+        return asyncio.CancelledError(f"{self.grant.job_id} should stop")
+
+
+def _awaitable_error(error: BaseException) -> BaseException:
+    """A future refuses `StopIteration`, and would then never be done."""
+    if not isinstance(error, StopIteration):
+        return error
+    replacement = RuntimeError("the function of a step raised StopIteration")
+    replacement.__cause__ = error
+    return replacement

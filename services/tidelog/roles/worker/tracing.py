@@ -1,0 +1,56 @@
+"""An OpenTelemetry span for each attempt. Its parent is the span that enqueued the job."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from tidelog.client.sending.tracing import current_tracer, describe_span
+from tidelog.handler.failure import failure_text
+from tidelog.handler.tracebacks import redact_error
+from tidelog.util.redaction import Redact
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from opentelemetry.trace import Tracer
+
+    from tidelog.handler.context import JobContext
+
+    CallNext = Callable[[], Awaitable[object]]
+
+
+def tracing_middleware(redact: Redact) -> tuple[Callable[[JobContext[Any], CallNext], Awaitable[None]], ...]:
+    """Middleware that makes a span of each attempt. None if nothing would record it."""
+    tracer = current_tracer()
+    return () if tracer is None else (partial(_trace_attempt, tracer, redact),)
+
+
+async def _trace_attempt(
+    tracer: Tracer, redact: Redact, context: JobContext[Any], call_next: CallNext
+) -> None:
+    from opentelemetry.trace import SpanKind, StatusCode
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    name, attributes = describe_span("process", {context.queue})
+    attributes["messaging.message.id"] = context.job_id
+    attributes["tidelog.job.wire_name"] = context.wire_name
+    attributes["tidelog.job.attempt"] = context.attempt
+    parent = TraceContextTextMapPropagator().extract({"traceparent": context.trace_context or ""})
+    # OpenTelemetry would record the exception with its secrets.
+    with tracer.start_as_current_span(
+        name,
+        parent,
+        kind=SpanKind.CONSUMER,
+        attributes=attributes,
+        record_exception=False,
+        set_status_on_exception=False,
+    ) as span:
+        try:
+            await call_next()
+        except Exception as error:
+            span.set_attribute("error.type", type(error).__qualname__)
+            span.set_status(StatusCode.ERROR, failure_text(error, redact).error)
+            if (shown := redact_error(error, redact)) is not None:
+                span.record_exception(shown.exception, {"exception.stacktrace": shown.traceback})
+            raise

@@ -1,0 +1,171 @@
+"""`Worker`: runs the jobs of an application."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import logging
+import os
+import secrets
+import socket
+from typing import TYPE_CHECKING, Any
+
+from tidelog.client.client import Client
+from tidelog.client.sending.inbox import reply_id
+from tidelog.log.topics import Topics
+from tidelog.roles.worker.attempts import SHUTDOWN_CANCEL_SECONDS
+from tidelog.roles.worker.driver import CLOSE_SECONDS, WorkerHangs
+from tidelog.roles.worker.driver_port import Drain
+from tidelog.roles.worker.pump import LogFactory, Pump
+from tidelog.roles.worker.registry import JobRegistry
+from tidelog.roles.worker.retirement import NO_LIMITS, WorkerLimits
+from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.util.formatting import first_few
+from tidelog_events.errors import TidelogError
+from tidelog_events.identity import JobId, WorkerId
+
+if TYPE_CHECKING:
+    from tidelog.roles.worker.metrics import WorkerMetrics
+
+_logger = logging.getLogger("tidelog.worker")
+
+_MAX_HOST_CHARS = 100
+_DISCONNECT_SECONDS = 10.0
+"""How long it may take to close the connection to the log."""
+
+
+def new_worker_id() -> WorkerId:
+    """A unique id: host name, process id and random digits."""
+    host = "".join(char for char in socket.gethostname() if char.isprintable())[:_MAX_HOST_CHARS]
+    process = f"{host or 'host'}-{os.getpid()}"
+    return WorkerId(reply_id(lambda: f"{process}-{secrets.token_hex(6)}", is_worker=True))
+
+
+class Worker:
+    """Claims jobs, runs their handlers and reports the outcomes.
+
+    Args:
+        registry: the application's jobs.
+        open_log: opens a connection to the log. The worker closes it.
+        topics: the names of the installation's topics.
+        settings: queues, concurrency, leases and shutdown.
+        client: the `ctx.client` of handlers.
+        state: the `ctx.state` of handlers.
+        metrics: counts attempts. None without `--metrics`.
+        limits: when it retires.
+
+    Raises:
+        BadDispatch: there is no queue to serve, or a queue or weight is invalid.
+    """
+
+    def __init__(
+        self,
+        *,
+        registry: JobRegistry,
+        open_log: LogFactory,
+        topics: Topics,
+        settings: WorkerSettings,
+        client: Client,
+        state: object = None,
+        metrics: WorkerMetrics | None = None,
+        limits: WorkerLimits = NO_LIMITS,
+    ) -> None:
+        self._registry = registry
+        self._settings = settings
+        self._client = client
+        self._state = state
+        self._metrics = metrics
+        self._policy = settings.policy(registry.queues)
+        self._worker_id = new_worker_id()
+        self._pump = Pump(open_log, topics, self._worker_id, settings, self._policy, limits, registry.retries)
+
+    @property
+    def worker_id(self) -> WorkerId:
+        """A new id for each `Worker`."""
+        return self._worker_id
+
+    @property
+    def ended(self) -> concurrent.futures.Future[list[JobId]]:
+        """Done when the worker has ended, even if a handler blocks the application's event loop.
+
+        The result has the jobs whose handlers still run.
+        """
+        return self._pump.finished
+
+    def request_stop(self, *, grace_seconds: float | None = None) -> None:
+        """Stop claiming jobs, and end within the grace time. By default that of the settings.
+
+        A second call can only shorten the grace time. Thread-safe: a signal handler may call this, even if a
+        job's handler blocks the event loop.
+        """
+        grace = self._settings.grace_seconds if grace_seconds is None else grace_seconds
+        self._pump.add_event(Drain(grace))
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run jobs until `stop` is set or `request_stop` is called. Call this once.
+
+        Running jobs may then finish within the grace time. The others are returned to their queues, and their
+        attempts do not count. A handler in a thread that does not stop runs until the process ends. If this
+        call is cancelled, there is no grace time.
+
+        Raises:
+            LogUnavailable: the log could not be reached.
+            UnknownTopic: the installation has no topics yet.
+            WorkerHangs: too many handlers did not stop after their timeout, or the worker did not end in
+                time. Restart its process.
+            WorkerRetired: it has reached one of its limits, and finished its jobs. Restart its process.
+        """
+        runner = Runner(
+            self._registry,
+            worker_id=self._worker_id,
+            loop=asyncio.get_running_loop(),
+            cancel_by_exception=self._settings.cancel_by_exception,
+            client=self._client,
+            state=self._state,
+            on_event=self._pump.add_event,
+            quarantine_after=self._settings.quarantine_after,
+            metrics=self._metrics,
+        )
+        _logger.info(
+            "Worker %s serves the queues %s and runs up to %d jobs at once.",
+            self._worker_id,
+            ", ".join(self._policy.queues),
+            self._settings.concurrency,
+        )
+        self._pump.start(runner)
+        finished = asyncio.wrap_future(self._pump.finished)
+        stopping = asyncio.create_task(stop.wait(), name="tidelog worker stop")
+        try:
+            either: list[asyncio.Future[Any]] = [finished, stopping]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            self.request_stop()
+            await self._wait_for_end(finished, self._settings.grace_seconds)
+        except asyncio.CancelledError:
+            self.request_stop(grace_seconds=0.0)
+            try:
+                await self._wait_for_end(finished, 0.0)
+            except TidelogError:
+                _logger.exception(
+                    "Worker %s could not return all its jobs when it was stopped. They run again when their "
+                    "leases expire.",
+                    self._worker_id,
+                )
+            raise
+        finally:
+            stopping.cancel()
+            runner.close()
+
+    async def _wait_for_end(self, finished: asyncio.Future[list[JobId]], grace_seconds: float) -> None:
+        timeout = grace_seconds + SHUTDOWN_CANCEL_SECONDS + CLOSE_SECONDS + _DISCONNECT_SECONDS
+        await asyncio.wait([finished], timeout=timeout)
+        if not finished.done():
+            raise WorkerHangs(
+                f"Worker {self._worker_id} did not end within {timeout:g} s. Restart its process."
+            )
+        running = finished.result()
+        _logger.info(
+            "Worker %s stopped.%s",
+            self._worker_id,
+            f" Handlers that did not stop end with the process: {first_few(running)}." if running else "",
+        )

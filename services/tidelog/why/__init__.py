@@ -1,8 +1,0 @@
-"""The answers of `tidelog why`, from Postgres and the log: why a job is not running, and why it was late."""
-
-from tidelog.why.answer import Reason, ReasonCode, Why
-from tidelog.why.asking import ask_why
-from tidelog.why.past import ask_timeline
-from tidelog.why.timeline import TimeKind, Timeline, TimePart
-
-__all__ = ["Reason", "ReasonCode", "TimeKind", "TimePart", "Timeline", "Why", "ask_timeline", "ask_why"]

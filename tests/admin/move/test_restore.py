@@ -1,0 +1,303 @@
+"""Restores from mirrors whose topics end at different moments, and from topics with added partitions."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+from uuid import uuid4
+
+import orjson
+import pytest
+from aiokafka import AIOKafkaProducer
+from aiokafka.admin import AIOKafkaAdminClient, NewPartitions
+from tests.at_work import BOUND, at_work
+from tests.cli.running import Installation
+from tests.log.kafka.test_replaced_topics import until
+from tests.providers.kafka import GivenBroker
+from tests.providers.kafka_broker import Broker
+
+from tidelog.admin.move.cut import RestoreRefused, records_of
+from tidelog.admin.move.restore import Restore, RestoreReport
+from tidelog.log.address import open_log
+from tidelog.log.port import Log, NewRecord, Record, TopicPartition
+from tidelog.log.topics import Topics
+from tidelog.observer.dead_letters import DeadLetter, letters_partition, open_letters
+from tidelog.roles.engine import Engine
+from tidelog.roles.observer.offsets import set_offsets
+from tidelog_events.identity import partition_of
+from tidelog_events.instants import SECOND, Instant, format_instant, parse_instant
+
+INPUTS = ("commands", "links")
+NAMES = (*INPUTS, "transitions", "state")
+Moment: TypeAlias = dict[tuple[str, int], list[Record]]
+"""The committed records of each partition."""
+
+
+def enqueue(job_id: str, **more: object) -> dict[str, object]:
+    return {"type": "enqueue", "job_id": job_id, "wire_name": "work", **more}
+
+
+@dataclass
+class Site:
+    """Two partitions: the queue `work` is in the first, `far` in the second."""
+
+    address: str
+    log: Log
+    old: Topics = field(default_factory=lambda: Topics(f"old-{uuid4().hex}"))
+    mirror: Topics = field(default_factory=lambda: Topics(f"mirror-{uuid4().hex}"))
+    new: Topics = field(default_factory=lambda: Topics(f"new-{uuid4().hex}"))
+    moments: dict[str, Moment] = field(default_factory=dict)
+
+    async def append(self, *records: NewRecord) -> None:
+        producer = await self.log.producer()
+        await producer.append(records, timeout=BOUND)
+        await producer.close()
+
+    async def send(self, topics: Topics, queue: str, command: object, partitions: int = 2) -> None:
+        partition = partition_of(queue, partitions)
+        await self.append(NewRecord(topics.commands, partition, queue.encode(), orjson.dumps(command)))
+
+    async def read(self, topic: str, partition: int) -> list[Record]:
+        return [record async for record in records_of(self.log, TopicPartition(topic, partition))]
+
+    async def events(self, topics: Topics) -> list[dict[str, Any]]:
+        records = [*await self.read(topics.transitions, 0), *await self.read(topics.transitions, 1)]
+        return [orjson.loads(record.value or b"") for record in records]
+
+    async def wait_for(self, topics: Topics, kind: str, key: str) -> None:
+        await until(lambda: self.events(topics), lambda events: (kind, key) in map(summary, events))
+
+    async def remember(self, name: str) -> None:
+        tps = [(topic, partition) for topic in NAMES for partition in (0, 1)]
+        found = await asyncio.gather(*(self.read(getattr(self.old, topic), number) for topic, number in tps))
+        self.moments[name] = dict(zip(tps, found, strict=True))
+
+    async def fill_mirror(self, records: Callable[[str, int], list[Record]]) -> None:
+        await self.log.create_topics(self.mirror.specs(2, 1)[:4])
+        async with AIOKafkaProducer(bootstrap_servers=self.address) as producer:
+            for name, partition in self.moments["ended"]:
+                for one in records(name, partition):
+                    topic, headers = getattr(self.mirror, name), list(one.headers)
+                    await producer.send(topic, one.value, one.key, partition, one.written_at, headers)
+
+    async def restore(self, source: Topics, *observers: str, partitions: int = 2) -> RestoreReport:
+        report = await Restore(self.log, source, self.log, self.new, partitions).run(observers)
+        await self.log.create_topics(self.new.specs(2, 1))
+        return report
+
+
+def summary(event: dict[str, Any]) -> tuple[str, str]:
+    return event["type"], event.get("job_id") or event["queue"]
+
+
+@pytest.fixture
+async def site(kafka: Broker | GivenBroker) -> AsyncIterator[Site]:
+    """An engine has gone through the moments `empty`, `parent`, `child` and `ended`, and has stopped."""
+    async with await open_log(f"kafka://{kafka.address}") as log:
+        site = Site(kafka.address, log)
+        old = site.old
+        await log.create_topics(old.specs(2, 1))
+        async with at_work(Engine(log, old)):
+            await site.send(old, "work", {"type": "enqueue", "queue": "work", "wire_name": "without-id"})
+            await site.send(old, "far", {"type": "pause_queue", "queue": "far"})
+            await site.wait_for(old, "queue_paused", "far")
+            await until(lambda: site.events(old), lambda events: len(events) == 2)
+            await site.remember("empty")
+            await site.send(old, "work", enqueue("work/parent"))
+            await site.wait_for(old, "enqueued", "work/parent")
+            await site.remember("parent")
+            await site.send(old, "far", enqueue("far/child", parents=["work/parent"]))
+            await site.wait_for(old, "enqueued", "far/child")
+            await site.remember("child")
+            await site.send(old, "work", enqueue("work/late"))
+            await site.send(old, "work", {"type": "cancel", "job_id": "work/parent"})
+            await site.wait_for(old, "cancelled", "far/child")
+        await site.remember("ended")
+        yield site
+
+
+@pytest.mark.parametrize(
+    "behind", ["transitions", *(pytest.param(name, marks=pytest.mark.long) for name in ("state", *INPUTS))]
+)
+async def test_each_command_is_decided_once_whichever_topic_is_behind(site: Site, behind: str) -> None:
+    def records(name: str, partition: int) -> list[Record]:
+        earlier, later = (site.moments[moment][name, partition] for moment in ("child", "ended"))
+        if name == behind:  # the state ends within a transaction
+            return later[: len(earlier) + (name == "state")]
+        return later if name in INPUTS else earlier + later + earlier[:2]  # the mirror has restarted twice
+
+    await site.fill_mirror(records)
+    report = await site.restore(site.mirror)
+    assert any(cut.undone for cut in report.cuts) == (behind == "state")
+    async with at_work(Engine(site.log, site.new)):
+        await site.wait_for(site.new, "cancelled", "far/child")
+        await site.send(site.new, "work", enqueue("work/parent"))
+        await site.send(site.new, "work", enqueue("work/last"))
+        await site.wait_for(site.new, "enqueued", "work/last")
+    restored = [event for event in await site.events(site.new) if event.get("job_id") != "work/last"]
+    original = await site.events(site.old)
+    assert [(e["sequence"], *summary(e)) for e in restored] == [
+        (e["sequence"], *summary(e)) for e in original
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("moment", ["empty", "parent", "ended"])
+async def test_a_child_does_not_wait_for_a_message_that_is_lost(site: Site, moment: str) -> None:
+    """The parent's partition has lost the parent, does not know the child, or has told it already."""
+    await site.fill_mirror(
+        lambda name, number: (
+            [] if name == "links" else site.moments["child" if number else moment][name, number]
+        )
+    )
+    await site.restore(site.mirror)
+    async with at_work(Engine(site.log, site.new)):
+        if moment == "parent":
+            await until(lambda: site.read(site.new.links, 1), bool)  # the reply about the parent
+            assert ("cancelled", "far/child") not in map(summary, await site.events(site.new))
+            await site.send(site.new, "work", {"type": "cancel", "job_id": "work/parent"})
+        await site.wait_for(site.new, "cancelled", "far/child")
+
+
+@pytest.mark.long
+async def test_jobs_are_restored_without_their_history(site: Site) -> None:
+    """The entry of a waiting job is in the last transaction, which has decided nothing."""
+    async with at_work(Engine(site.log, site.old)):
+        await site.send(site.old, "work", enqueue("work/waits"))
+        await site.wait_for(site.old, "enqueued", "work/waits")
+    await site.remember("ended")
+    await site.fill_mirror(lambda name, number: site.moments["ended"][name, number] * (name == "state"))
+    await site.restore(site.mirror)
+    async with at_work(Engine(site.log, site.new)):
+        await site.send(site.new, "work", {"type": "cancel", "job_id": "work/waits"})
+        await site.wait_for(site.new, "cancelled", "work/waits")
+
+
+@pytest.mark.long
+async def test_what_cannot_be_restored_is_refused(site: Site) -> None:
+    with pytest.raises(RestoreRefused, match="has no topic"):
+        await site.restore(site.mirror)
+    with pytest.raises(RestoreRefused, match="created with 2 partitions"):
+        await site.restore(site.old, partitions=3)
+    with pytest.raises(RestoreRefused, match="Set TIDELOG_PREFIX to another"):
+        await Restore(site.log, site.old, site.log, site.old, 2).run()
+    ended, empty = site.moments["ended"], site.moments["empty"]
+    await site.fill_mirror(
+        lambda name, number: ended[name, number][-1:] if name == "state" else empty[name, number]
+    )
+    with pytest.raises(RestoreRefused, match="ends before the oldest state"):
+        await site.restore(site.mirror)
+    with pytest.raises(RestoreRefused, match="has records"):
+        await Restore(site.log, site.old, site.log, site.mirror, 2).run()
+    aborted = orjson.dumps((await site.events(site.old))[0] | {"wire_name": "aborted"})
+    await site.append(NewRecord(site.mirror.transitions, 0, b"work/aborted", aborted))
+    with pytest.raises(RestoreRefused, match="read_committed"):
+        await site.restore(site.mirror)
+    assert not await site.log.topic_ids(site.new.partitioned)
+
+
+@pytest.mark.parametrize("is_old", [False, pytest.param(True, marks=pytest.mark.long)])
+async def test_nothing_is_lost_after_partitions_were_added(site: Site, is_old: bool) -> None:
+    old, new, log = site.old, site.new, site.log
+    for partition in (0, 1) if is_old else ():  # the position of release 0.3.0
+        position = orjson.loads(site.moments["ended"]["state", partition][-1].value or b"")
+        position["now"] = format_instant(Instant(parse_instant(position["now"]) + 1))
+        value = orjson.dumps(
+            {key: position[key] for key in position.keys() - {"origin", "last_command", "last_link"}}
+        )
+        writer = await log.writer(old.transactional_id(partition))
+        await writer.append([NewRecord(old.state, partition, b"@position", value)], timeout=BOUND)
+    late = next(record for record in site.moments["ended"]["transitions", 0] if record.key == b"work/late")
+    await set_offsets(log, old, "watch", {0: late.offset, 1: 0})
+    letter = DeadLetter("watch", late.value, 0, late.offset, 2, "failed", "", 1, Instant(0))
+    await site.append(letter.record(letters_partition(old)))
+    await site.send(old, "work", enqueue("work/before"))
+    admin = AIOKafkaAdminClient(bootstrap_servers=site.address)
+    await admin.start()
+    await admin.create_partitions({name: NewPartitions(5) for name in old.partitioned})
+    await admin.close()
+    await until(lambda: log.partitions(old.commands), lambda count: count == 5)
+    await site.send(
+        old, "work", [enqueue("work/parent"), enqueue("work/after", expires_in=600)], partitions=5
+    )
+    sent_at = time.time()
+    if is_old:
+        with pytest.raises(RestoreRefused, match="does not belong with 5 partitions"):
+            await site.restore(old, partitions=5)
+
+    source = old
+    if is_old:  # in two steps, as the manual does to keep the prefix
+        await Restore(log, old, log, source := site.mirror, 2).run()
+    report = await site.restore(source, "unknown")
+
+    assert (report.commands, report.observers) == (2, ["unknown", "watch"])
+    async with at_work(Engine(log, new)):
+        await site.send(new, "far", {"type": "resume_queue", "queue": "far"})
+        await site.wait_for(new, "queue_resumed", "far")  # so it was paused
+        await site.wait_for(new, "enqueued", "work/after")
+    original = await site.events(old)
+    added = [event for event in await site.events(new) if event not in original]
+    assert [event.get("job_id") for event in added] == ["work/before", "work/after", None]
+    assert parse_instant(added[1]["deadline"]) / SECOND <= sent_at + 600
+    offset = next(record.offset for record in await site.read(new.transitions, 0) if record.key == late.key)
+    unknown, watch = await log.groups(new.observer_groups)
+    first = TopicPartition(new.transitions, 0)
+    assert (unknown.committed[first], watch.committed[first]) == (0, offset)
+    ((_, kept),) = (await open_letters(log, new, ["watch"]))["watch"]
+    assert (kept.value, kept.offset) == (late.value, offset)
+
+
+async def test_unread_commands_reach_their_queues_in_order_whatever_their_keys(site: Site) -> None:
+    old = site.old
+    forwarded = NewRecord(old.links, 1, b"work", orjson.dumps(enqueue("far/forwarded")))
+    await site.append(forwarded)
+    await site.send(old, "work", [enqueue("work/1"), enqueue("far/1", order_key="k")])  # joined by a client
+    await site.append(NewRecord(old.commands, 0, b"far", orjson.dumps(enqueue("far/2", order_key="k"))))
+    async with AIOKafkaProducer(bootstrap_servers=site.address, max_request_size=2_000_000) as producer:
+        large = [enqueue(f"work/large-{number}", payload="x" * 50_500) for number in range(20)]
+        await producer.send_and_wait(old.commands, orjson.dumps(large), b"work", 0)
+    await site.restore(old)
+    async with at_work(Engine(site.log, site.new)):
+        for job_id in ("far/forwarded", "far/1", "far/2", "work/large-19"):
+            await site.wait_for(site.new, "enqueued", job_id)
+    line = [event["job_id"] for event in await site.events(site.new) if event.get("order_key")]
+    assert (line, await site.read(site.new.rejects, 0)) == (["far/1", "far/2"], [])
+
+
+@pytest.mark.long
+async def test_equal_commands_of_one_millisecond_are_decided_once(site: Site) -> None:
+    twin, now = (
+        orjson.dumps({"type": "enqueue", "queue": "work", "wire_name": "twin"}),
+        int(time.time() * 1e3),
+    )
+
+    async def twins(topics: Topics) -> int:
+        return sum(event.get("wire_name") == "twin" for event in await site.events(topics))
+
+    async with AIOKafkaProducer(bootstrap_servers=site.address) as producer:
+        async with at_work(Engine(site.log, site.old)):
+            for _ in range(5):
+                await producer.send_and_wait(site.old.commands, twin, b"work", 0, now)
+            await until(lambda: twins(site.old), lambda count: count == 5)
+        await producer.send_and_wait(site.old.commands, twin, b"work", 0, now)
+    await site.remember("ended")
+    await site.fill_mirror(lambda name, number: site.moments["ended"][name, number])
+    assert (await site.restore(site.mirror)).commands == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("chosen", [None, 4])
+async def test_replies_keeps_its_size_unless_init_has_chosen_another(
+    site: Site, postgres_dsn: str, tmp_path, chosen: int | None
+) -> None:
+    new = Installation(tmp_path).having(
+        log=f"kafka://{site.address}", postgres=postgres_dsn, prefix=site.new.prefix, partitions="2"
+    )
+    if chosen:
+        await site.log.create_topics(site.new.specs(2, chosen))
+    with new.start("restore", site.old.prefix) as restoring:
+        assert restoring.end() == 0, restoring.output()
+    assert await site.log.partitions(site.new.replies) == (chosen or 1)

@@ -1,0 +1,138 @@
+"""Recordings of the real core on virtual time, where the truth is known exactly."""
+
+from __future__ import annotations
+
+import random
+from heapq import heappop, heappush
+from itertools import count
+
+import pytest
+
+from tidelog.core.installation import Installation
+from tidelog.explain.whatif.answer import compare
+from tidelog.explain.whatif.question import Question, parse_changes
+from tidelog.explain.whatif.recording import Recorder, Recording
+from tidelog_events.instants import SECOND, Instant, format_instant
+from tidelog_events.parsing import Invalid, parse_command
+from tidelog_events.specs import BatchCounts
+from tidelog_events.states import JobState
+from tidelog_events.transitions import BatchClosed, Leased, Transition
+
+START = 1_767_225_600 * SECOND
+SETTINGS = [
+    {"limit": "2"},
+    {"key_limit": "1"},
+    {"rate": "10/20s"},
+    {"key_rate": "1/5s"},
+    {"fair": True},
+]
+
+
+def history(seed, slots, settings, seconds):
+    """The events of a worker that runs random jobs. The seed alone decides their arrivals and attempts."""
+    rng = random.Random(seed)  # noqa: S311
+    core, events, agenda, order = Installation(now=Instant(START)), [], [], count()
+    runs, running = {}, 0
+
+    def plan(at, **command):
+        heappush(agenda, (at, next(order), command))
+
+    def take(outputs):
+        nonlocal running
+        for event in outputs:
+            if isinstance(event, Transition):
+                events.append(event)
+            if isinstance(event, Leased):
+                running += 1
+                left = runs[event.job_id][event.attempt - 1 :]
+                outcome = {"outcome": "Failure", "error": "no"} if left[1:] else {"outcome": "Success"}
+                row = {"job_id": event.job_id, "attempt": event.attempt, **outcome}
+                plan(event.at + left[0], type="report", worker_id="w", outcomes=[row])
+
+    def send(fields):
+        command = parse_command(fields)
+        assert not isinstance(command, Invalid), command
+        take(core.command(command, ()))
+
+    for change in parse_changes("q", **settings):
+        take(core.command(change, ()))
+    for number in range(60):
+        at, job_id = START + rng.randrange(60 * SECOND), f"q/{number}"
+        runs[job_id] = [rng.randrange(1, 6 * SECOND) for _ in range(rng.choice([1, 1, 1, 2, 3]))]
+        more = rng.choice(
+            [{}, {"priority": 3}, {"order_key": "o"}, {"due_time": format_instant(at + 9 * SECOND)}]
+        )
+        plan(at, type="enqueue", job_id=job_id, wire_name="j", concurrency_key=rng.choice("aaab"), **more)
+    plan(START + 20 * SECOND, type="pause_queue", queue="q", duration_seconds=7)
+    for number, fields in enumerate([{"expires_in": 2}, {}, {"parents": ["q/late1"]}]):
+        plan(START + 21 * SECOND, type="enqueue", job_id=f"q/late{number}", wire_name="j", **fields)
+    plan(START + 22 * SECOND, type="cancel", job_id="q/late1")
+
+    until = START + seconds * SECOND
+    while True:
+        due = core.next_due("q") if running < slots else None
+        now = min(filter(None, [until, due, core.next_timer(), agenda and agenda[0][0]]))
+        take(core.pass_time(Instant(now)))
+        if now == until:
+            return events
+        while agenda and agenda[0][0] <= now:
+            command = heappop(agenda)[2]
+            running -= command["type"] == "report"
+            send(command)
+        if running < slots:
+            send({"type": "claim", "worker_id": "w", "queue": "q", "max_jobs": slots - running})
+
+
+def answer(events, slots, seconds, new_slots=None, since=START, **changes):
+    recording = Recording("q", Instant(since), Instant(START + seconds * SECOND), slots=slots)
+    recorder = Recorder(recording)
+    for event in events:
+        if event.at >= since:
+            recorder.add(event)
+    recorder.finish()
+    question = Question("q", recording.since, recording.until, new_slots, parse_changes("q", **changes))
+    return compare(recording, question, lambda *_: None)
+
+
+@pytest.mark.parametrize(("seed", "settings"), list(enumerate(SETTINGS)))
+def test_it_predicts_what_the_core_does_with_other_settings(seed, settings):
+    predicted = answer(history(seed, 3, {}, 900), 3, 900, 4, **settings)
+    real = answer(history(seed, 4, settings, 900), 4, 900)
+    assert predicted.simulated == real.recorded == real.unchanged != predicted.recorded
+    assert [key.simulated for key in predicted.keys] == [key.recorded for key in real.keys]
+    assert (real.recorded.missed_deadlines, real.recorded.waiting) == (1, 0)
+
+
+def test_a_backlog_counts_until_the_end_of_the_period():
+    found = answer(history(7, 2, {}, 50), 2, 50)
+    assert found.recorded.waiting > 10
+    assert found.unchanged == found.recorded
+    assert "mean run time" in found.notes[0]
+
+
+def test_jobs_from_before_the_period_take_slots():
+    found = answer(history(7, 2, {}, 900), 2, 900, since=START + 40 * SECOND)
+    assert found.unchanged.waits.p95 == pytest.approx(found.recorded.waits.p95, rel=0.1)
+    assert "enqueued before the period" in found.notes[0]
+
+
+def test_a_batch_that_a_worker_closes_has_not_been_running():
+    """The event names the worker, like those of a job that ran when the period began."""
+    closed = BatchClosed(
+        at=START + SECOND,
+        partition=0,
+        sequence=0,
+        job_id="q/batch",
+        queue="q",
+        wire_name="j",
+        state=JobState.AWAITING_PARENT,
+        attempt=0,
+        worker_id="w",
+        batch=BatchCounts(),
+    )
+    events = history(7, 2, {}, 50)
+    assert answer([closed, *events], 2, 50) == answer(events, 2, 50)
+
+
+def test_it_says_when_the_model_does_not_fit():
+    assert "does not fit" in answer(history(7, 2, {}, 900), 20, 900).notes[0]

@@ -1,0 +1,22 @@
+"""An installation on a log in memory."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+from tests.admin.doctor.local import LocalInstallation
+from tests.explain.why.session import Session, session_of
+
+
+@pytest.fixture
+def local(postgres_dsn: str) -> LocalInstallation:
+    """Before `tidelog init`."""
+    return LocalInstallation.in_memory(postgres_dsn)
+
+
+@pytest.fixture
+async def session(local: LocalInstallation) -> AsyncIterator[Session]:
+    """With an engine and a projector."""
+    async with session_of(local) as session:
+        yield session

@@ -1,0 +1,80 @@
+"""What `why` and `doctor` say about order keys, deadlines, rates for each key and timed pauses."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from tests.admin.doctor.local import problems
+
+from tidelog_events.causes import data_key_erased
+from tidelog_events.states import JobState
+from tidelog_projections.read import queues
+
+
+async def messages(session):
+    return [finding.message for finding in problems(await session.local.examine("queues"))]
+
+
+async def test_a_job_waits_for_its_turn_until_the_stopped_key_is_skipped(session):
+    first, second, third = [
+        await session.client.enqueue("w", queue="bank", order_key="a 7") for _ in range(3)
+    ]
+    (turn,) = (await session.client.why(third)).reasons
+    assert (turn.code, turn.details["ahead"]) == ("awaiting_turn", 2)
+    assert f"2 earlier jobs with the order key 'a 7'. The first is {first} (Scheduled)." in turn.sentence
+
+    await session.report(await session.run(first), "Failure", error="no", next_due=None)
+    await session.until(first, JobState.DEAD_LETTERED)
+    (stopped,) = (await session.why(third)).reasons
+    assert stopped.details["first"] == {"job_id": first, "state": "DeadLettered"}
+    assert (stopped.code, await session.codes(first)) == ("order_stopped", ["ended", "order_stopped"])
+    assert stopped.sentence.endswith(f"`tidelog skip {first}`.")
+    finding = f"queue bank: order keys are stopped by a failed job: 'a 7' by {first} (2 waiting)"
+    assert await messages(session) == [finding]
+    await session.client.wait(
+        await session.client.enqueue("w", queue="bank", order_key="a 7", expires_in=0.01)
+    )
+    _, dropped = problems(await session.local.examine("queues"))
+    assert dropped.advice.endswith("Resolve the stopped order keys of this queue first.")
+
+    await session.client.skip(first)
+    assert (await session.client.why(third)).reasons[0].details["first"]["job_id"] == second
+    assert await session.codes(first) == ["ended"]
+    assert finding not in await messages(session)
+
+
+async def test_nobody_is_told_to_requeue_a_job_whose_data_was_erased(session):
+    erased = await session.client.enqueue("w", queue="bank", order_key="a", workflow_id="flow")
+    behind = await session.client.enqueue("w", queue="bank", order_key="a")
+    await session.report(await session.run(erased), "Unroutable", reason=data_key_erased("user-1"))
+    await session.until(erased, JobState.QUARANTINED)
+    ended, stopping = (await session.why(erased)).reasons
+    stopped, failed = problems(await session.local.examine("queues", "failures"))
+    assert ended.sentence.endswith(f"`tidelog purge {erased}`.")
+    skips = [stopping.sentence, (await session.why(behind)).sentence, stopped.advice]
+    assert all(text.endswith(f"`tidelog skip {erased}`.") for text in skips)
+    assert "requeue" not in "".join([ended.sentence, *skips, stopped.remedy, failed.advice])
+
+
+async def test_dropped_jobs_and_settings_for_keys_are_explained(session):
+    client = session.client
+    await client.pause_queue("sms", duration=3_600)
+    late = await client.enqueue("w", queue="sms", deadline=datetime(2020, 1, 1, tzinfo=UTC))
+    dropped = await client.enqueue("w", queue="sms", expires_in=0.01)
+    await client.cancel(await client.enqueue("w", queue="sms"))
+    waiting = [await client.enqueue("w", queue="sms", concurrency_key=key) for key in "abb"]
+    await client.wait(dropped)
+    assert "because its deadline passed" in (await client.why(late)).sentence
+    assert await messages(session) == [
+        "queue sms: 2 jobs missed the deadline in the last hour",
+        "queue sms: jobs have a concurrency key, but it has no effect",
+    ]
+    now = (await client.get(waiting[-1])).due_time
+    assert [*(await session.projection.read(queues.busiest_keys, "sms", now)).items()] == [("b", 2), ("a", 1)]
+
+    await client.set_rate_limit("sms", 1, per=60, per_key=True)
+    paused, limited, _ = (await client.why(waiting[0])).reasons
+    assert f", until {paused.details['paused_until']}. " in paused.sentence
+    assert limited.details == {"queue": "sms", "key": "a", "limit": 1, "window_seconds": 60}
+    assert len(await messages(session)) == 1
+    assert await session.projection.read(queues.startable, "sms", now, None, 1) == 2

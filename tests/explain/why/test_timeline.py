@@ -1,0 +1,94 @@
+"""Why a job was late. Random scripts run through the core, whose state in each second is the truth."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.explain.why.story import QUEUE, START, Story
+
+from tidelog import App, Retry
+from tidelog.explain.why import TimeKind, past
+from tidelog.explain.why.accounting import Span, account
+from tidelog.testing import Harness
+from tidelog_projections.read.queue_past import QueuePast
+from tidelog_projections.tables.fold import QueueRow
+
+
+def test_the_parts_are_what_the_core_saw():
+    kinds = set()
+    for seed in range(25):
+        story = Story(seed)
+        for job in story.state.jobs.values():
+            span = Span(job)
+            for event in story.events:
+                span.add(event)
+            story.check(account(span, QueuePast(START, QueueRow(queue=QUEUE, partition=0)), story.now))
+            kinds |= {kind for _, kind, _ in story.truth[job.job_id]}
+    assert kinds == set(TimeKind) - {"unknown"}
+
+
+async def test_rates_under_a_backlog_and_gaps(session, monkeypatch):
+    client = session.client
+    await client.set_rate_limit("mail", 1, per=3_600)
+    await session.run(await client.enqueue("work", queue="mail"))
+    await client.enqueue("work", queue="mail")
+    job_id = await client.enqueue("work", queue="mail")
+    monkeypatch.setattr(past, "LEAD_IN", 0)
+    assert [part.kind for part in (await client.timeline(job_id)).before] == ["rate"]
+
+    await client.cancel(job_id)
+    whole = await client.timeline(job_id)
+    monkeypatch.setattr(past, "MAX_RECORDS", 1)
+    cut = await client.timeline(job_id)
+    assert (cut.gap, cut.before[-1].kind, cut.end) == ("bound", "unknown", whole.end)
+    assert "Reading has stopped at its bound" in cut.sentence
+
+    async def start_offset(source):
+        return await session.log.end_offset(source) - 1
+
+    monkeypatch.setattr(session.log, "start_offset", start_offset)
+    lost = await client.timeline(job_id)
+    assert [(part.kind, part.microseconds) for part in lost.before] == [("unknown", whole.end - whole.start)]
+    assert lost.sentence.endswith("The log no longer has the first events of this job.")
+
+
+async def test_the_key_of_a_purged_job_is_missed(session, monkeypatch):
+    client = session.client
+    await client.set_key_limit("mail", 1)
+    holder = await session.run(await client.enqueue("work", queue="mail", concurrency_key="a"))
+    job_id = await client.enqueue("work", queue="mail", concurrency_key="a")
+    await session.report(holder, "Success")
+    await session.run(job_id)
+    monkeypatch.setattr(past, "LEAD_IN", 0)
+    known = await client.timeline(job_id)
+    assert known.before[0].phrase == f"behind the limit of its key 'a' (held by {holder.job_id})"
+    await client.purge(holder.job_id)
+    assert (known.gap, (await client.timeline(job_id)).gap) == (None, "purged_jobs")
+
+
+async def test_the_harness_tells_it_in_a_sentence():
+    app = App()
+
+    @app.job("post", queue="q", retry=Retry(max_attempts=2, delays=[30]))
+    async def post(seconds: int) -> None:
+        await asyncio.sleep(seconds)
+        if seconds == 5:
+            raise ValueError
+
+    async with Harness(app) as harness:
+        await harness.pause("q", actor="ann")
+        await harness.enqueue(post.job(seconds=240), key="first", order_key="acme")
+        job_id = await harness.enqueue(post.job(seconds=5), order_key="acme", delay=60)
+        await harness.advance(540)
+        await harness.resume("q")
+        await harness.run_until_idle()
+        assert (await harness.timeline("q/first")).sentence == (
+            "It started 9 min late: 9 min the queue was paused by ann. "
+            "From then on it took 4 min: 4 min running 1 attempt."
+        )
+        assert (await harness.timeline(job_id)).sentence == (
+            "It was delayed by 1 min. It started 12 min late: 12 min behind earlier jobs with the order key "
+            "'acme' (the last was q/first). From then on it took 40.0 s: 10.0 s running 2 attempts, 30.0 s "
+            "in 1 backoff."
+        )
+        assert await harness.timeline("q/none") is None

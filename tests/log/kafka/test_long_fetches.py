@@ -1,0 +1,86 @@
+"""An idle reader's fetch waits long, and nothing else waits for that fetch."""
+
+import asyncio
+
+import pytest
+from aiokafka.conn import AIOKafkaConnection
+from aiokafka.protocol.fetch import FetchRequest
+from tests.client.core_engine import until
+from tests.log.conformance.cluster import record, values
+
+from tidelog.log.kafka import client
+from tidelog.log.port import TopicPartition
+
+_LONG_MS = 200_000
+"""A test that waits for such a fetch fails."""
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """The wait of each fetch that was sent."""
+    found, send = [], AIOKafkaConnection.send
+
+    def sending(connection, request, **options):
+        if isinstance(request, FetchRequest):
+            found.append(request._max_wait_ms)  # noqa: SLF001
+        return send(connection, request, **options)
+
+    monkeypatch.setattr(AIOKafkaConnection, "send", sending)
+    monkeypatch.setattr(client, "_LONG_FETCH_MS", _LONG_MS)
+    monkeypatch.setattr("tidelog.log.kafka.connection._REQUEST_TIMEOUT_MS", 2 * _LONG_MS)
+    return found
+
+
+async def next_values(reader):
+    async with asyncio.timeout(10):
+        while not (records := await reader.read(max_records=10, timeout=10)):
+            pass
+    return values(records)
+
+
+async def test_a_record_a_seek_and_a_resumed_partition_do_not_wait_for_it(cluster, log, waits, caplog):
+    topic = await cluster.new_topic(2)
+    first, second = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    producer, reader = await log.producer(), await log.reader({first: 0, second: 0})
+    await until(lambda: waits[-1:] == [_LONG_MS])
+    assert len(waits) == 2
+
+    await producer.append([record(topic, "a")], timeout=10)
+    assert await next_values(reader) == ["a"]
+    await until(lambda: waits[2:] and waits[-1] == _LONG_MS)
+    reader.seek(first, 0)
+    assert await next_values(reader) == ["a"]
+
+    reader.pause(second)
+    await producer.append([record(topic, "b")], timeout=10)
+    assert await next_values(reader) == ["b"]
+    await until(lambda: waits[-1] == 500)
+    reader.resume(second)
+    await producer.append([record(topic, "c", partition=1)], timeout=10)
+    assert await next_values(reader) == ["c"]
+    assert [each for each in caplog.records if each.name.startswith("aiokafka")] == []
+
+
+async def test_a_partition_whose_records_were_taken_late_does_not_wait_for_it(cluster, log, waits):
+    topic = await cluster.new_topic(2)
+    producer = await log.producer()
+    await producer.append([record(topic, "a")], timeout=10)
+    reader = await log.reader({TopicPartition(topic, 0): 0, TopicPartition(topic, 1): 0})
+    await until(lambda: len(waits) == 2)  # for the other partition alone
+    assert await next_values(reader) == ["a"]
+    await producer.append([record(topic, "b")], timeout=10)
+    assert await next_values(reader) == ["b"]
+
+
+async def test_a_partition_that_moves_to_its_broker_does_not_wait_for_it(cluster, log, waits, second_broker):
+    topic = await cluster.new_topic(2)
+    second_broker.is_listed, second_broker.leads = True, {1}
+    moved = await cluster.connect()
+    reader = await moved.reader({TopicPartition(topic, 0): 0, TopicPartition(topic, 1): 0})
+    await until(lambda: waits.count(_LONG_MS) == 2)
+    second_broker.is_listed = False
+    producer = await log.producer()
+    await second_broker.disconnect()
+    await producer.append([record(topic, "a", partition=1)], timeout=10)
+    assert await next_values(reader) == ["a"]
+    await asyncio.gather(moved.close(), log.close())

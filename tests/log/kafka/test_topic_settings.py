@@ -1,0 +1,108 @@
+"""Topics get safe settings, whatever the cluster's defaults, and `doctor` compares them."""
+
+from __future__ import annotations
+
+import pytest
+from aiokafka.admin import AIOKafkaAdminClient, NewTopic
+from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
+from aiokafka.protocol.admin import DescribeConfigsRequest
+
+from tidelog.admin.doctor.findings import Health
+from tidelog.admin.doctor.topics import judge_topics
+from tidelog.log.kafka import admin
+from tidelog.log.kafka.client import BrokerClient
+from tidelog.log.port import Cleanup, Log, LogError, TopicSpec
+from tidelog.log.topics import Topics
+
+_SET_ON_THE_TOPIC = 1
+_COMMON = {
+    "min.insync.replicas": "1",
+    "max.message.bytes": "1048588",
+    "unclean.leader.election.enable": "false",
+}
+
+
+async def own_settings(kafka_admin: AIOKafkaAdminClient, topic: str) -> dict[str, str]:
+    """The settings that a topic does not inherit from the cluster."""
+    (response,) = await kafka_admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, topic)])
+    return {entry[0]: entry[1] for entry in response.resources[0][4] if entry[3] == _SET_ON_THE_TOPIC}
+
+
+async def test_topics_inherit_no_setting_that_could_lose_records(
+    log: Log, topics: Topics, kafka_admin: AIOKafkaAdminClient
+) -> None:
+    await log.create_topics(topics.specs(1, 1))
+    deleting = _COMMON | {"cleanup.policy": "delete", "retention.bytes": "-1"}
+    assert await own_settings(kafka_admin, topics.transitions) == deleting | {"retention.ms": "-1"}
+    assert await own_settings(kafka_admin, topics.replies) == deleting | {
+        "retention.ms": "3600000",
+        "segment.ms": "900000",
+    }
+    assert await own_settings(kafka_admin, topics.state) == _COMMON | {
+        "cleanup.policy": "compact",
+        "delete.retention.ms": "86400000",
+        "segment.bytes": "67108864",
+    }
+
+
+async def test_only_the_settings_that_a_cluster_refuses_are_left_out(
+    log: Log,
+    topics: Topics,
+    kafka_admin: AIOKafkaAdminClient,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The broker refuses these values as a managed service refuses the settings."""
+    usual, refused = admin.topic_configs, {"segment.bytes": "1", "min.insync.replicas": "0"}
+    monkeypatch.setattr(admin, "topic_configs", lambda *given: usual(*given) | refused)
+    spec = TopicSpec(topics.state, 1, Cleanup.COMPACT)
+    assert await log.create_topics([spec]) == [topics.state]
+    assert (await own_settings(kafka_admin, topics.state)).keys() == usual(spec, 1).keys() - refused.keys()
+    assert "refuses the topic settings min.insync.replicas, segment.bytes," in caplog.text
+
+    refused["retention.ms"] = "-2"  # the cluster's own retention would delete the history
+    with pytest.raises(LogError, match=r"could not create the topic.*retention\.ms"):
+        await log.create_topics([TopicSpec(topics.transitions, 1)])
+
+
+async def test_doctor_gives_the_remedy_for_unsafe_settings_of_existing_topics(
+    log: Log, topics: Topics, kafka_admin: AIOKafkaAdminClient
+) -> None:
+    specs = [TopicSpec(topics.transitions, 1), TopicSpec(topics.state, 1, Cleanup.COMPACT)]
+    unsafe = {
+        "retention.bytes": "1000",
+        "delete.retention.ms": "60000",
+        "unclean.leader.election.enable": "true",
+    }
+    await kafka_admin.create_topics(
+        [NewTopic(s.name, 1, 1, topic_configs=unsafe | {"cleanup.policy": s.cleanup.value}) for s in specs]
+    )
+    await log.create_topics(specs)  # waits for their leaders
+    size, tombstones, election = judge_topics(
+        specs, await log.describe_topics([s.name for s in specs]), (1, 1)
+    )
+    assert size.message == f"{topics.transitions}: retention.bytes is 1000, not -1"
+    assert tombstones.message == f"{topics.state}: delete.retention.ms is 60000, not 86400000"
+    assert election.message.count("unclean.leader.election.enable is true, not false") == 2
+    assert "--add-config retention.bytes=-1`" in size.advice
+    assert "--add-config delete.retention.ms=86400000`" in tombstones.advice
+    assert "--add-config unclean.leader.election.enable=false`" in election.advice
+
+
+async def test_a_broker_may_lack_topic_settings(
+    log: Log, topics: Topics, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = BrokerClient.send
+
+    async def send_and_drop_settings(client, node_id, request, **options):
+        response = await send(client, node_id, request, **options)
+        if isinstance(request, DescribeConfigsRequest):
+            for *_, entries in response.resources:
+                entries[:] = [entry for entry in entries if entry[0] == "cleanup.policy"]
+        return response
+
+    monkeypatch.setattr(BrokerClient, "send", send_and_drop_settings)
+    specs = [TopicSpec(topics.commands, 1, retention_seconds=60), TopicSpec(topics.state, 1, Cleanup.COMPACT)]
+    await log.create_topics(specs)
+    (finding,) = judge_topics(specs, await log.describe_topics([spec.name for spec in specs]), (1, 2))
+    assert finding.health is Health.OK

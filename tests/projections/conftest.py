@@ -1,0 +1,49 @@
+"""A projection of each test's own, and its tables."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+from tests.projections.tables import Tables
+from tests.providers.postgres import create_database, drop_database, server_folder
+
+from tidelog_projections.projection import Projection
+
+
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def template(postgres_server: str) -> AsyncIterator[str]:
+    """A database with the schema, to copy."""
+    dsn = await create_database(postgres_server)
+    await (await Projection.connect(dsn, migrate=True)).close()
+    yield dsn
+    await drop_database(postgres_server, dsn)
+
+
+@pytest.fixture
+async def dsn(postgres_server: str, template: str) -> AsyncIterator[str]:
+    """The DSN of a database with the schema, dropped after the test. That of `postgres_dsn` is empty."""
+    dsn = await create_database(postgres_server, template)
+    yield dsn
+    await drop_database(postgres_server, dsn)
+
+
+@pytest.fixture
+async def projection(dsn: str) -> AsyncIterator[Projection]:
+    async with await Projection.connect(dsn) as projection:
+        yield projection
+
+
+@pytest.fixture
+async def tables(dsn: str) -> AsyncIterator[Tables]:
+    async with Tables.of(dsn) as tables:
+        yield tables
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """An empty folder for an embedded server."""
+    with server_folder() as folder:
+        yield folder

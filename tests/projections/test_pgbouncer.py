@@ -1,0 +1,44 @@
+"""Behind a pooler in transaction mode, each transaction may run on another connection of the server."""
+
+from __future__ import annotations
+
+import asyncio
+from urllib.parse import urlsplit
+
+import pytest
+from tests.projections.log import TOPICS, log_of, project
+from tests.projections.story import at_start, random_story
+from tests.projections.tables import Tables
+from tests.providers.postgres import in_database
+
+from tidelog.roles.projector import rebuild
+from tidelog_projections.errors import RebuildRunning
+from tidelog_projections.projection import Projection
+from tidelog_projections.read.inspection import inspect
+from tidelog_projections.read.jobs import JobFilter, page
+from tidelog_projections.rebuild import Rebuild
+
+
+async def test_everything_works_behind_a_pooler(postgres_dsn: str, pgbouncer: str) -> None:
+    dsn = in_database(pgbouncer, urlsplit(postgres_dsn).path[1:])
+    story = random_story(seed=3, steps=200)
+    log = await log_of(story)
+    log.store.append(story.changelog(TOPICS))
+    projection, other = await asyncio.gather(*(Projection.connect(dsn, migrate=True) for _ in range(2)))
+    async with projection, other, Tables.of(postgres_dsn) as tables:
+        await project(log, projection, story)
+        jobs = (await other.read(page, JobFilter())).jobs
+        found = await asyncio.gather(*(other.diagnose(job.job_id) for job in jobs))
+        assert [each.job and each.job.version for each in found] == [job.version for job in jobs]
+
+        before = await tables.everything()
+        async with Rebuild.begin(projection.postgres):
+            for _ in range(4):  # each on another connection of the server
+                with pytest.raises(RebuildRunning):
+                    async with Rebuild.begin(other.postgres):
+                        pass
+        await rebuild(log, TOPICS, other, clock=at_start)
+        assert await tables.everything() == before
+        assert await tables.rows("SELECT FROM pg_locks WHERE locktype = 'advisory'") == []
+    last = story.events[-1]
+    assert (await inspect(dsn, retry_seconds=0)).positions[last.partition].sequence == last.sequence

@@ -1,0 +1,85 @@
+"""Creating and upgrading the schema, and reading it with few rights."""
+
+from __future__ import annotations
+
+import asyncio
+from importlib import resources
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+import pytest
+from tests.projections.story import JOB, Story, batch_of
+from tests.projections.tables import Tables
+
+from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
+from tidelog_projections.postgres.migration import SCHEMA_VERSION
+from tidelog_projections.projection import Projection
+
+
+async def test_processes_that_start_at_the_same_time_create_one_schema(postgres_dsn: str) -> None:
+    projections = await asyncio.gather(*(Projection.connect(postgres_dsn, migrate=True) for _ in range(4)))
+    async with Tables.of(postgres_dsn) as tables:
+        versions = await tables.tuples("SELECT version FROM schema_version ORDER BY version")
+    await asyncio.gather(*(projection.close() for projection in projections))
+    files = [file for file in (resources.files("tidelog_projections") / "schema").iterdir() if file.is_file()]
+    assert versions == sorted((int(file.name.partition("_")[0]),) for file in files)
+
+
+async def test_an_upgrade_may_take_longer_than_other_statements(
+    postgres_dsn: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An index over a long history takes minutes."""
+    slow = dict.fromkeys(range(1, SCHEMA_VERSION), "SELECT") | {SCHEMA_VERSION: "SELECT pg_sleep(0.3)"}
+    monkeypatch.setattr("tidelog_projections.postgres.migration._MIGRATIONS", slow)
+    async with (
+        await Projection.connect(postgres_dsn, migrate=True, retry_seconds=0, statement_seconds=0.2),
+        Tables.of(postgres_dsn) as tables,
+    ):
+        assert await tables.tuples("SELECT max(version) FROM schema_version") == [(SCHEMA_VERSION,)]
+
+
+async def test_a_reader_creates_no_schema_and_says_what_to_run(postgres_dsn: str) -> None:
+    async with await Projection.connect(postgres_dsn) as reader, Tables.of(postgres_dsn) as tables:
+        with pytest.raises(ProjectionRefused, match=r"tidelog init.*tidelog rebuild") as refused:
+            await reader.job(JOB)
+        assert urlsplit(postgres_dsn).path in str(refused.value)
+        assert await tables.rows("SELECT FROM pg_namespace WHERE nspname = 'tidelog'") == []
+
+
+async def test_an_older_release_reads_a_later_schema_but_does_not_write(
+    projection: Projection, tables: Tables, dsn: str
+) -> None:
+    story = Story()
+    story.enqueue()
+    await projection.apply(batch_of(story.events))
+    await tables.rows("INSERT INTO schema_version (version) VALUES (999)")
+    async with await Projection.connect(dsn) as reader:
+        assert await reader.job(JOB) is not None
+    with pytest.raises(
+        SchemaTooNew,
+        match=rf"'tidelog' has version 999, .* up to {SCHEMA_VERSION}\. Upgrade.*data_keys.*`tidelog init`",
+    ):
+        await Projection.connect(dsn, migrate=True)
+
+
+async def test_a_role_that_may_only_read_reads(dsn: str, projection: Projection, tables: Tables) -> None:
+    story = Story()
+    story.enqueue()
+    await projection.apply(batch_of(story.events))
+    role = f"reader_{uuid4().hex}"
+    parts = urlsplit(dsn)
+    as_reader = parts._replace(netloc=f"{role}:secret@{parts.netloc.rpartition('@')[2]}").geturl()
+    await tables.rows(f"CREATE ROLE {role} LOGIN PASSWORD 'secret'")
+    try:
+        async with await Projection.connect(as_reader) as reader:
+            with pytest.raises(ProjectionRefused, match="Grant the role its rights") as refused:
+                await reader.job(JOB)
+            assert "secret" not in str(refused.value)
+            await tables.rows(f"GRANT USAGE ON SCHEMA tidelog TO {role}")
+            await tables.rows(f"GRANT SELECT ON ALL TABLES IN SCHEMA tidelog TO {role}")
+            assert await reader.job(JOB) is not None
+            with pytest.raises(ProjectionRefused, match="permission denied"):
+                await reader.apply(batch_of(story.events))
+    finally:
+        await tables.rows(f"DROP OWNED BY {role}")
+        await tables.rows(f"DROP ROLE {role}")

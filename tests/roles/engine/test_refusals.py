@@ -1,0 +1,64 @@
+"""Commands whose sender hears nothing still leave a trace."""
+
+from __future__ import annotations
+
+import orjson
+import pytest
+from tests.roles.engine.house import House
+
+from tidelog.log.port import NewRecord
+from tidelog_events.identity import partition_of
+
+ENQUEUE = {"type": "enqueue", "wire_name": "greet", "reply_to": None}
+LAST = {"type": "enqueue", "wire_name": "greet", "job_id": "mail/last", "command_id": "last"}
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        ({**ENQUEUE, "job_id": "mail/a", "parents": ["mail/none"]}, b"UnknownParent: the parent mail/none"),
+        ({**ENQUEUE, "job_id": "mail/a", "payload": "x" * 70_000}, b"PayloadTooLarge"),
+        ({**ENQUEUE, "job_id": "mail/a", "member_of": "mail/none"}, b"BatchNotOpen"),
+        ({"type": "cancel", "job_id": "mail/none", "actor": "ann", "reply_to": None}, b"NotCancellable"),
+    ],
+)
+async def test_a_refused_command_is_rejected(house: House, command: dict, reason: bytes) -> None:
+    record = house.record_of(command)
+    async with house.running():
+        await house.append(record)
+        (rejected,) = await house.until_rejects(1)
+    headers = dict(rejected.headers)
+    assert (rejected.key, rejected.value, headers["offset"]) == (record.key, record.value, b"0")
+    assert headers["reason"].startswith(reason)
+
+
+async def test_so_is_one_whose_parent_is_unknown_to_another_partition(wide_house: House) -> None:
+    other = next(queue for queue in "abcdefgh" if partition_of(queue, 4) != partition_of("mail", 4))
+    async with wide_house.running():
+        await wide_house.send({**ENQUEUE, "job_id": "mail/a", "parents": [f"{other}/none"]})
+        (rejected,) = await wide_house.until_rejects(1)
+    assert (rejected.key, orjson.loads(rejected.value)["job_id"]) == (b"mail", "mail/a")
+    assert dict(rejected.headers) == {
+        "reason": f"UnknownParent: the parent {other}/none does not exist".encode()
+    }
+
+
+async def test_repeats_and_answered_commands_are_not(house: House) -> None:
+    job, unique = {**ENQUEUE, "job_id": "mail/a"}, {**ENQUEUE, "queue": "mail", "unique_key": "one"}
+    answered = {**ENQUEUE, "job_id": "mail/b", "parents": ["mail/none"], "reply_to": "ann"}
+    cancel = {"type": "cancel", "job_id": "mail/a", "actor": "ann", "reply_to": None}
+    async with house.running():
+        await house.send(job, job, unique, unique, answered, cancel, cancel)
+        await house.ask(LAST)
+    assert await house.rejects() == []
+
+
+async def test_a_key_that_names_another_queue_is_pointed_out_once(house: House, caplog) -> None:
+    value = orjson.dumps(ENQUEUE)
+    keys = (None, b"default", b"mail\n\xff", b"mail")
+    async with house.running():
+        await house.append(*(NewRecord(house.topics.commands, 0, key, value) for key in keys))
+        await house.ask(LAST)
+    (warning,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert "offset 2 has the key 'mail\\n\ufffd', but its job is for the queue 'default'" in warning
+    assert len(await house.transitions()) == 5

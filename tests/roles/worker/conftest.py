@@ -1,0 +1,14 @@
+"""An installation in memory with a running engine."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+from tests.roles.worker.installation import Installation, running_installation
+
+
+@pytest.fixture
+async def installation() -> AsyncIterator[Installation]:
+    async with running_installation() as installation:
+        yield installation

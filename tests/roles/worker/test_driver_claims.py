@@ -1,0 +1,319 @@
+"""The driver's claims: each free slot is claimed once."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections import Counter
+from collections.abc import Iterator
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+from tests.roles.worker.simulation import Simulation, granting, id_of
+
+from tidelog.roles.worker.dispatch import Strict, Weighted
+from tidelog.roles.worker.driver_port import Answered, SendFailed
+from tidelog_events.commands import Claim
+from tidelog_events.instants import SECOND
+from tidelog_events.replies import Grant
+from tidelog_events.retry import RetryPolicy
+
+
+def slots(sim: Simulation) -> list[tuple[str, int, float]]:
+    """Queue, number of jobs and seconds to wait of each claim that was sent."""
+    return [(claim.queue, claim.max_jobs, claim.wait_seconds / SECOND) for claim in sim.claims]
+
+
+def test_an_idle_worker_always_has_one_waiting_claim_for_all_slots() -> None:
+    sim = Simulation()
+    first = sim.claim()
+    assert slots(sim) == [("q", 4, 5.0)]
+    sim.advance(5)
+    assert not sim.claims
+    sim.grant(first)
+    assert slots(sim) == [("q", 4, 5.0)]
+    assert slots(Simulation(lease_seconds=4.0)) == [("q", 4, 1.0)], (
+        "waiting takes a quarter of a lease at most"
+    )
+
+
+@pytest.mark.parametrize("wait_seconds", [5.0, 0.0])
+def test_after_an_immediate_empty_reply_the_next_claim_comes_a_tenth_of_a_second_later(
+    wait_seconds: float,
+) -> None:
+    sim = Simulation(wait_seconds=wait_seconds)
+    for _ in range(5):
+        sim.grant(sim.claim())
+        sim.advance(0.09)
+        assert not sim.claims
+        sim.advance(0.01)
+
+
+def test_slots_are_claimed_together_with_the_reports_that_freed_them() -> None:
+    sim = Simulation(concurrency=3)
+    a, b = sim.job("a"), sim.job("b")
+    sim.grant(sim.claim(), a, b)
+    assert slots(sim) == [("q", 1, 5.0)]
+    sim.grant(sim.claim(), sim.job("c"), more_due=True)
+    assert not sim.claims
+    sim.end(a)
+    assert [outgoing.command.TYPE for outgoing in sim.sent] == ["report", "claim"]
+    assert slots(sim) == [("q", 1, 0.0)], "more jobs are due"
+    sim.end(b)
+    assert slots(sim) == [("q", 1, 0.0)], "a queue with a backlog may have several claims"
+
+
+def test_a_grant_in_several_replies_reserves_its_slots_until_the_last() -> None:
+    sim = Simulation(concurrency=3)
+    claim, job = sim.claim(), sim.job("a")
+    sim.grant(claim, job, more=True)
+    assert sim.started == [job]
+    assert not sim.claims
+    sim.grant(claim, job, sim.job("b"))
+    assert [job.job_id for job in sim.started] == ["q/b"], "the repeated job is not started twice"
+    assert slots(sim) == [("q", 1, 5.0)]
+
+
+def test_a_takeover_repeats_the_claims_that_waited_at_the_old_engine() -> None:
+    sim = Simulation(Strict(["q", "r"]))
+    sim.take_over("q")
+    assert slots(sim) == [("q", 1, 5.0)], "the claim in the other partition still waits"
+    sim.grant(sim.claim("q"), sim.job("a"), more_due=True)
+    assert slots(sim) == [("q", 2, 0.0)]
+    sim.take_over("q")
+    assert not sim.claims, "a claim that does not wait had its reply, or will have it"
+
+
+def test_retry_policies_are_sent_once_and_again_when_an_engine_lacks_them() -> None:
+    policies = {"charge": RetryPolicy(1)}
+    sim = Simulation(retries=policies)
+    first = sim.claim()
+    assert first.policies == policies
+    sim.grant(first, sim.job("a"))
+    assert (sim.claim().policies, sim.claim().policies_id) == (None, first.policies_id)
+    sim.step(Answered(replace(granting(sim.claim()).answer, needs_policies=True)))
+    assert sim.claim().policies == policies
+    sim.take_over()
+    assert sim.claim().policies == policies
+    assert Simulation(retries={"charge": RetryPolicy(2)}).claim().policies_id != first.policies_id
+
+
+def test_with_a_high_concurrency_a_backlog_is_claimed_and_reported_in_two_halves() -> None:
+    sim = Simulation(concurrency=300)
+    jobs = [sim.job(str(number)) for number in range(300)]
+    sim.grant(sim.claim(), *jobs, more_due=True)
+    sim.end(*jobs)
+    reported = sim.reported
+    assert (len(reported), slots(sim)) == (150, [("q", 150, 0.0)])
+    sim.step()
+    assert (len(sim.reported), slots(sim)) == (150, [("q", 150, 0.0)])
+    assert {*reported, *sim.reported} == {(job.job_id, "Success") for job in jobs}
+    sim.step()
+    assert not sim.sent
+
+
+def test_a_claim_without_a_reply_is_repeated_10_s_after_its_wait() -> None:
+    sim = Simulation(concurrency=1)
+    lost = sim.claim()
+    sim.advance(14.9)
+    assert not sim.claims
+    sim.advance(0.1)
+    sim.grant(sim.claim(), sim.job("a"))
+    sim.grant(lost, sim.job("b"))  # after all
+    assert not sim.started
+    assert sim.reported == [("q/b", "Returned")]
+
+
+@pytest.mark.parametrize("problem", ["not sent", "invalid"])
+def test_a_failed_claim_is_repeated_after_half_a_second(problem: str) -> None:
+    sim = Simulation()
+    if problem == "invalid":
+        sim.reject(sim.claim())
+    else:
+        sim.step(SendFailed((id_of(sim.claim()),)))
+    sim.advance(0.4)
+    assert not sim.claims
+    sim.advance(0.1)
+    assert slots(sim) == [("q", 4, 5.0)]
+
+
+def test_each_idle_queue_reserves_one_slot_and_a_busy_one_gets_the_others() -> None:
+    sim = Simulation(Strict(["a", "b"]), concurrency=10)
+    assert slots(sim) == [("a", 1, 5.0), ("b", 1, 5.0)]
+    sim.grant(sim.claim("b"), sim.job("1", "b"), more_due=True)
+    assert slots(sim) == [("b", 8, 0.0)]
+
+
+def test_a_backlog_gets_the_slots_that_idle_queues_reserve() -> None:
+    sim = Simulation(Strict(["a", "b", "c"]), concurrency=3)
+    a, b, c = sim.claims
+    sim.grant(b, sim.job("1", "b"), more_due=True)
+    assert slots(sim) == [("a", 1, 0.0), ("c", 1, 0.0)], "these replace the claims that wait"
+    ends = sim.claims
+    sim.step(*(granting(claim) for claim in (a, c, *ends)))
+    assert slots(sim) == [("b", 2, 0.0)]
+
+
+def test_strict_order_gives_a_free_slot_to_the_first_queue_with_a_backlog() -> None:
+    sim = Simulation(Strict(["a", "b"]))
+    a, b, job = sim.claim("a"), sim.claim("b"), sim.job("1", "b")
+    sim.grant(b, job, more_due=True)
+    sim.grant(a, sim.job("1", "a"), more_due=True)
+    sim.end(job)
+    assert slots(sim) == [("a", 1, 0.0)]
+
+
+@pytest.mark.parametrize(
+    ("idle", "concurrency", "reply_seconds"), [(8, 1, 0.15), (8, 4, 0.15), (50, 1, 0.005)]
+)
+def test_idle_queues_do_not_keep_a_backlog_waiting(idle: int, concurrency: int, reply_seconds: float) -> None:
+    sim = Simulation(Strict([*map(str, range(idle)), "backlog"]), concurrency=concurrency)
+    sent = sim.claims
+    granted = 0
+    for number in range(100):
+        claims, sent = sent, []
+        for claim in claims:
+            jobs = [sim.job(f"{number}-{slot}", "backlog") for slot in range(claim.max_jobs)]
+            jobs = jobs if claim.queue == "backlog" else []
+            sim.grant(claim, *jobs, more_due=bool(jobs))
+            sent += sim.claims
+            for job in jobs:
+                sim.end(job)
+                sent += sim.claims
+            granted += len(jobs)
+        sim.advance(reply_seconds)
+        sent += sim.claims
+    assert granted > 10, "each idle queue takes one slot before the backlog gets the next"
+
+
+def drain(sim: Simulation, due: dict[str, int], *, run=0.0, trip=0.005) -> Iterator[Counter[str]]:
+    """Grant claims from the `due` jobs of each queue, and end the jobs. Yields the grants of each round."""
+    claims = sim.claims
+    for turn in itertools.count():
+        sim.now += trip
+        replies, jobs = [], []
+        for claim in claims:
+            count = min(claim.max_jobs, due[claim.queue])
+            due[claim.queue] -= count
+            new = [sim.job(f"{turn}-{len(jobs) + number}", claim.queue) for number in range(count)]
+            replies.append(granting(claim, *new, more_due=due[claim.queue] > 0))
+            jobs += new
+        sim.step(*replies)
+        claims = sim.claims
+        sim.now += run
+        sim.end(*jobs)
+        claims += sim.claims
+        for report in sim.reports:
+            sim.confirm(report)
+            claims += sim.claims
+        yield Counter(job.queue for job in jobs)
+
+
+@pytest.mark.parametrize(
+    "weights", [{"a": 2, "b": 1}, {"a": 6, "b": 3, "c": 1}, dict.fromkeys("abcdefgh", 1)]
+)
+def test_queues_with_a_backlog_take_turns_by_whole_claims_in_proportion(weights: dict[str, int]) -> None:
+    sim = Simulation(Weighted(weights), concurrency=10)
+    rounds = itertools.islice(drain(sim, dict.fromkeys(weights, 10_000), run=0.1), 1, 100)
+    jobs = Counter()
+    for number, granted in enumerate(rounds, 1):
+        assert len(granted) <= 2, "the first polls split the slots once"
+        jobs.update(granted)
+        for queue, weight in weights.items():
+            assert abs(jobs[queue] - 10 * number * weight / sum(weights.values())) <= 10
+
+
+@pytest.mark.parametrize(("weight", "longest_turn"), [(1, 11), (1_000, 1)])
+def test_with_short_jobs_a_turn_has_several_claims_unless_the_queue_is_light(weight, longest_turn) -> None:
+    sim = Simulation(Weighted({"a": weight, "b": 1}), concurrency=10)
+    rounds = itertools.islice(drain(sim, {"a": 10_000, "b": 10_000}, trip=0.0099), 1, 600)
+    turns = [(queue, len(list(same))) for queue, same in itertools.groupby(map("".join, rounds))]
+    assert max(length for queue, length in turns if queue == "b") == longest_turn
+    assert min(length for queue, length in turns[:-1] if queue == "a") >= 11
+
+
+def test_the_first_job_of_an_idle_queue_does_not_wait_for_the_turns_of_the_others() -> None:
+    due = {**dict.fromkeys("abcdefg", 10_000), "idle": 0}
+    sim = Simulation(Weighted(dict.fromkeys(due, 1)), concurrency=10)
+    rounds = drain(sim, due, run=1.0)
+    assert next(rounds) == Counter("abcdefg")
+    due["idle"] = 1
+    assert next(rounds)["idle"] == 1
+    assert all(sum(next(rounds).values()) >= 9 for _ in range(20)), "it reserves no more than a slot"
+    due["idle"] = 1
+    assert next(rounds)["idle"] == 1
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "run", "trip", "due", "is_advised"),
+    [
+        (10, 0.005, 0.095, 10_000, True),
+        (10, 0.105, 0.095, 10_000, False),
+        (100, 0.005, 0.095, 100_000, False),
+        (10, 0.005, 0.095, 400, False),
+        (10, 0.3, 5.0, 10_000, False),
+    ],
+    ids=["short handlers", "longer handlers", "many slots", "a short burst", "outages"],
+)
+def test_a_worker_whose_slots_mostly_wait_says_so_once(
+    concurrency, run, trip, due, is_advised, caplog
+) -> None:
+    caplog.set_level(logging.INFO)
+    list(itertools.islice(drain(Simulation(concurrency=concurrency), {"q": due}, run=run, trip=trip), 130))
+    advice = [message for message in caplog.messages if "--concurrency above" in message]
+    assert len(advice) == is_advised
+    assert all("95 % of the time. A --concurrency above 10 would" in message for message in advice)
+
+
+def test_with_one_slot_the_queues_are_polled_in_turns() -> None:
+    sim = Simulation(Strict(["a", "b"]), concurrency=1)
+    assert slots(sim) == [("a", 1, 0.25)]
+    first = sim.claim("a")
+    sim.advance(0.25)
+    sim.grant(first)
+    assert slots(sim) == [("b", 1, 0.25)]
+    job = sim.job("1", "b")
+    sim.grant(sim.claim("b"), job, more_due=True)
+    sim.advance(1)
+    sim.end(job)
+    assert slots(sim) == [("a", 1, 0.0)], "the more urgent queue is still asked first"
+    sim.grant(sim.claim("a"))
+    assert slots(sim) == [("b", 1, 0.0)]
+
+
+def test_no_more_jobs_are_claimed_than_can_run() -> None:
+    random = Random(7)  # noqa: S311
+    sim = Simulation(Weighted({"a": 3, "b": 2, "c": 1}), concurrency=7)
+    claims: list[Claim] = sim.claims
+    running: list[Grant] = []
+
+    def send(new: list[Claim]) -> None:
+        """The engine replies to a claim that waits when the worker claims from that queue again."""
+        for claim in new:
+            replaced = [old for old in claims if old.queue == claim.queue and old.wait_seconds]
+            claims.append(claim)
+            for old in replaced:
+                claims.remove(old)
+                sim.grant(old)
+                send(sim.claims)
+
+    for turn in range(300):
+        if claims:
+            claim = claims.pop(random.randrange(len(claims)))
+            jobs = [
+                sim.job(f"{turn}-{number}", claim.queue)
+                for number in range(random.randint(0, claim.max_jobs))
+            ]
+            sim.grant(claim, *jobs, more_due=bool(jobs) and random.random() < 0.3)
+            assert sim.started == jobs
+            running += jobs
+            send(sim.claims)
+        if running and turn % 2:
+            sim.end(running.pop(0))
+            send(sim.claims)
+            sim.confirm(sim.reports[0])
+            send(sim.claims)
+        assert len(running) + sum(claim.max_jobs for claim in claims) <= 7
+        sim.advance(0.11)
+        send(sim.claims)

@@ -1,0 +1,150 @@
+"""How the driver stops a worker."""
+
+from __future__ import annotations
+
+import pytest
+from tests.roles.worker.simulation import Simulation, granting, id_of, key_of
+
+from tidelog.roles.worker.driver_port import Drain, Retire, SendFailed, Stored
+from tidelog.roles.worker.outcomes import returned
+from tidelog.roles.worker.retirement import WorkerRetired
+
+
+def test_an_idle_worker_withdraws_its_claim_and_ends() -> None:
+    sim = Simulation()
+    waiting = sim.claim()
+    sim.step(Drain(30))
+    withdrawal = sim.claim()
+    assert (withdrawal.max_jobs, withdrawal.wait_seconds) == (1, 0)
+    sim.grant(waiting, sim.job("a"))
+    assert not sim.started
+    assert sim.reported == [("q/a", "Returned")]
+    report = sim.reports[0]
+    sim.grant(withdrawal)
+    assert not sim.driver.is_done(), "the job may not be back in its queue yet"
+    sim.confirm(report)
+    assert sim.driver.is_done()
+
+
+def test_during_the_grace_time_jobs_keep_their_leases_and_can_be_cancelled() -> None:
+    sim = Simulation(lease_seconds=5.0)
+    (job,) = sim.run("a")
+    sim.step(Drain(60))
+    for _ in range(16):
+        sim.advance(1)
+        assert not sim.stopped
+        assert not sim.claims
+        sim.renew_all()
+    sim.request_cancel(job)
+    assert sim.stopped == [(key_of(job), "CANCELLED")]
+    sim.end(job)
+    assert sim.reported == [("q/a", "Success")], "it finished although it was asked to stop"
+    assert not sim.claims
+    assert not sim.driver.is_done()
+    sim.confirm(sim.reports[0])
+    assert sim.driver.is_done()
+
+
+def test_a_handler_that_has_not_started_never_starts() -> None:
+    sim = Simulation()
+    job = sim.job("a")
+    sim.step(granting(sim.claim(), job))
+    sim.step(Drain(30))
+    assert sim.stopped == [(key_of(job), "SHUT_DOWN")]
+    sim.end(job, outcome=returned(job))
+    assert sim.reported == [("q/a", "Returned")]
+
+
+def test_after_the_grace_time_jobs_are_stopped_and_returned() -> None:
+    sim = Simulation()
+    quick, stuck = sim.run("quick", "stuck")
+    sim.step(Drain(30))
+    sim.step(Drain(300))
+    sim.step(Drain(3))  # later requests can only shorten the time
+    sim.advance(2.9)
+    assert not sim.stopped
+    sim.advance(0.1)
+    assert sim.stopped == [(key_of(quick), "SHUT_DOWN"), (key_of(stuck), "SHUT_DOWN")]
+    sim.end(quick, outcome=returned(quick))
+    assert sim.reported == [("q/quick", "Returned")]
+    sim.confirm(sim.reports[0])
+    sim.advance(0.5)
+    assert sim.reported == [("q/stuck", "Returned")]
+    sim.confirm(sim.reports[0])
+    sim.advance(1.5)  # for the open claims
+    assert sim.driver.is_done()
+    assert sim.driver.unfinished() == ["q/stuck"]
+
+
+def test_a_stopping_worker_does_not_wait_for_an_engine_that_will_find_its_reports() -> None:
+    """As when all roles are stopped together."""
+    sim = Simulation()
+    lost, kept = sim.run("lost", "kept")
+    sim.step(Drain(60))
+    sim.end(kept)
+    sim.step(Stored((id_of(sim.reports[-1]),)))
+    sim.advance(6)
+    assert not sim.driver.is_done(), "a job is running"
+    sim.end(lost)
+    report_id = id_of(sim.reports[-1])
+    sim.step(SendFailed((report_id,)))
+    sim.advance(0.4)
+    assert not sim.driver.is_done(), "the log does not have the report"
+    sim.advance(5)
+    assert not sim.driver.is_done(), "the log has not confirmed the report"
+    sim.step(Stored((report_id,)))
+    assert sim.driver.is_done()
+
+
+def test_a_stopping_worker_repeats_an_overdue_report_in_time() -> None:
+    sim = Simulation()
+    sim.end(*sim.run("a"))
+    sim.advance(14.1)  # the next repeat is due in 10 s, after the worker has exited
+    sim.step(Drain(0))
+    sim.advance(2)
+    assert len(sim.reports) == 1
+
+
+@pytest.mark.parametrize(("has_job", "grace_seconds", "seconds"), [(False, 30, 5), (True, 2, 7.5)])
+def test_a_stop_ends_in_time_without_an_engine(
+    *, has_job: bool, grace_seconds: float, seconds: float
+) -> None:
+    sim = Simulation()
+    if has_job:
+        sim.run("a")
+    sim.step(Drain(grace_seconds))
+    sim.advance(seconds - 0.1)
+    assert not sim.driver.is_done()
+    sim.advance(0.1)
+    assert sim.driver.is_done()
+
+
+def test_a_worker_claims_no_more_than_max_jobs_and_lets_them_finish_without_a_grace_time() -> None:
+    sim = Simulation(max_jobs=2, grace_seconds=1.0)
+    assert sim.claim().max_jobs == 2
+    quick, slow = sim.run("quick", "slow")
+    sim.end(quick)
+    assert not sim.claims
+    sim.confirm(sim.reports[0])
+    sim.advance(20)
+    sim.renew_all()
+    assert (sim.stopped, sim.driver.is_done()) == ([], False)
+    sim.end(slow)
+    sim.confirm(sim.reports[0])
+    assert sim.driver.is_done()
+    assert isinstance(sim.driver.failure, WorkerRetired)
+
+
+def test_a_retiring_worker_returns_late_grants_and_a_stop_has_its_usual_effect() -> None:
+    sim = Simulation()
+    (job,) = sim.run("a")
+    waiting = sim.claim()
+    sim.step(Retire("it is large"))
+    sim.grant(waiting, sim.job("late"))
+    assert (sim.started, sim.reported) == ([], [("q/late", "Returned")])
+    sim.confirm(sim.reports[0])
+    sim.step(Drain(0))
+    assert sim.stopped == [(key_of(job), "SHUT_DOWN")]
+    sim.end(job)
+    sim.confirm(sim.reports[0])
+    assert sim.driver.failure is None

@@ -1,0 +1,98 @@
+"""A worker whose log rejects commands, or does not confirm them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+import pytest
+from tests.roles.worker.installation import Installation
+
+from tidelog.client.building.newjob import NewJob
+from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
+from tidelog.roles.worker.pump import LogFactory
+from tidelog_events.transitions import Succeeded
+
+
+class FailingProducer(Producer):
+    """Each append takes the next entry of `plan`. After the last one, all appends succeed."""
+
+    def __init__(self, producer: Producer, plan: list[str]) -> None:
+        self._producer = producer
+        self._plan = plan
+
+    async def append(self, records: Sequence[NewRecord], *, timeout: float, is_durable: bool = True) -> None:
+        result = self._plan.pop(0) if self._plan else "ok"
+        if result == "unavailable":
+            raise LogUnavailable("the log is away")
+        if result == "lost":
+            raise OutcomeUnknown("no confirmation")
+        await self._producer.append(records, timeout=timeout, is_durable=is_durable)
+        if result == "unknown":
+            raise OutcomeUnknown("no confirmation")
+
+    async def close(self) -> None:
+        await self._producer.close()
+
+
+def failing(open_log: LogFactory, plan: list[str]) -> LogFactory:
+    """The same log with a `FailingProducer`."""
+
+    async def open_failing() -> Log:
+        log = await open_log()
+        open_producer = log.producer
+
+        async def producer() -> Producer:
+            return FailingProducer(await open_producer(), plan)
+
+        log.producer = producer  # type: ignore[method-assign]
+        return log
+
+    return open_failing
+
+
+async def test_a_stopping_worker_repeats_a_report_that_the_log_has_not_confirmed(
+    installation: Installation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidelog.roles.worker.driver.CLOSE_SECONDS", 0.0)
+    monkeypatch.setattr("tidelog.roles.worker.driver.WITHDRAW_SECONDS", 0.0)
+    monkeypatch.setattr("tidelog.roles.worker.reports._FIRST_REPEAT_SECONDS", 0.05)
+    plan: list[str] = []
+    has_run = asyncio.Event()
+
+    async def work() -> None:
+        plan.extend(["lost"] * 3)
+        has_run.set()
+
+    installation.job(work)
+    installation.open_log = failing(installation.open_log, plan)
+    job_id = await installation.client.enqueue("work")
+    async with installation.running_worker(concurrency=1):
+        await has_run.wait()
+    assert not plan
+    await installation.until(job_id, Succeeded)
+
+
+async def test_an_unavailable_log_only_delays_jobs(
+    installation: Installation, caplog: pytest.LogCaptureFixture
+) -> None:
+    ran: list[int] = []
+
+    async def note(number: int) -> None:
+        ran.append(number)
+        await asyncio.sleep(0)  # so that outcomes come in several batches
+
+    installation.job(note)
+    plan = ["ok", "unavailable", "unknown", "ok", "unavailable", "unavailable", "unknown"]
+    installation.open_log = failing(installation.open_log, plan)
+    with caplog.at_level(logging.INFO, "tidelog.worker"):
+        ids = await installation.client.enqueue_many([NewJob("note", {"number": n}) for n in range(8)])
+        async with installation.running_worker(concurrency=3):
+            for job_id in ids:
+                await installation.until(job_id, Succeeded)
+    assert sorted(ran) == list(range(8))
+    assert not plan
+    assert all(installation.steps(job_id) == ["enqueued", "leased", "succeeded"] for job_id in ids)
+    assert "cannot send commands to the log" in caplog.text
+    assert "can send commands to the log again" in caplog.text
