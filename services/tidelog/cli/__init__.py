@@ -1,4 +1,7 @@
-"""The command line (contract section 9; docs/command-line.md)."""
+"""Owns: the command line: options, printing and exit codes (contract section 9).
+May use: every package except `django` and `testing`.
+Start at: `commands.py`, which lists the commands.
+"""
 
 from __future__ import annotations
 

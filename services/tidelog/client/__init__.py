@@ -1,1 +1,4 @@
-"""The client: enqueues jobs, controls them, and reads them back."""
+"""Owns: the client, which enqueues jobs, controls them, and reads them back.
+May use: `explain`, `encryption`, `core`, `log`, and the tables.
+Start at: `client.py`, then `methods/enqueueing.py`.
+"""

@@ -1,1 +1,4 @@
-"""`tidelog demo`: an application, and a script that runs it on real files and checks the results."""
+"""Owns: the applications that `tidelog demo` runs.
+May use: what any application may use.
+Start at: `hashing.py`.
+"""

@@ -1,13 +1,6 @@
-"""The Django app: add `"tidelog.django"` to `INSTALLED_APPS` (docs/how-to/django.md).
-
-| module | content |
-|---|---|
-| `apps`, `checks`, `migrating` | what Django calls at its start, in `check` and in `migrate` |
-| `configuration` | the settings, from `TIDELOG` and `DATABASES` |
-| `discovery`, `project`, `completion` | find the project's `App`, and add its handlers and tasks |
-| `backend`, `task_api`, `task_jobs`, `task_results` | the backend for `django.tasks` |
-| `asgi`, `models` | the dashboard and its permissions |
-| `testing` | the harness |
+"""Owns: the Django app: settings, `manage.py`, the backend for tasks, and the mounted dashboard.
+May use: the public names of every package.
+Start at: `apps.py`, then `backend.py`.
 
 Names are imported when they are first used, because they need different packages.
 """

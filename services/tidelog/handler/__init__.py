@@ -1,1 +1,4 @@
-"""Handlers of jobs: their declaration, signature, context and failures."""
+"""Owns: what an application's handlers meet: signatures, the context, steps, failures and schedules.
+May use: `client` and `encryption`. Workers and the harness call it.
+Start at: `context.py`, then `signature.py`.
+"""

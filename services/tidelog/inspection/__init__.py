@@ -1,1 +1,4 @@
-"""What the log shows about an installation. It only reads, and every wait is bounded."""
+"""Owns: what the log shows: active workers, lag, the events of a job, the state of a partition.
+May use: `core` and `log`. It only reads, and every wait is bounded.
+Start at: `lag.py`.
+"""

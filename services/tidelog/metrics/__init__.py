@@ -1,4 +1,4 @@
-"""Prometheus metrics. Roles count only if they serve them, and nothing else imports this package.
-
-`definitions` has the name and meaning of each metric.
+"""Owns: the name and meaning of each Prometheus metric, and their endpoint.
+May use: `util`. Roles import it only if they serve metrics.
+Start at: `definitions.py`.
 """

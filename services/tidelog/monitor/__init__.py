@@ -1,18 +1,6 @@
-"""`tidelog monitor`: the dashboard and the HTTP API, as one ASGI application.
-
-| module | content |
-|---|---|
-| `app` | `monitor_app`, which puts everything together |
-| `access`, `signing`, `sessions` | who may do what; cookies and links; which sessions have ended |
-| `gate`, `limits`, `proxies` | what each request passes first |
-| `page`, `pages/`, `templates/`, `static/` | how pages work; the pages |
-| `arguments`, `json_markup` | the arguments of jobs in lists, and the search for them; whole payloads |
-| `drawing`, `graph` | the geometry of charts and of workflows |
-| `live`, `streams` | live updates; how many streams there may be, and when they end |
-| `operations`, `actions` | sending commands for users; the forms that do it |
-| `api/`, `visible` | the HTTP API; what it leaves out for whom |
-| `mcp`, `tools` | the same operations as tools for assistants |
-| `connections`, `problems`, `serving` | log, engines and Postgres; errors; the server |
+"""Owns: `tidelog monitor`: the dashboard, the HTTP API and the MCP tools, as one ASGI application.
+May use: `admin`, `observer`, `client`, `explain`, and the tables.
+Start at: `app.py`, then `operations.py`.
 
 **A page** is a function that returns the variables of a template, and a template that extends `layout.html`:
 

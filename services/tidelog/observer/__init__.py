@@ -1,4 +1,4 @@
-"""Observers: functions that are called for events in the log, with retries, dead letters and redrive.
-
-They use only the log's port, not the engine or the worker.
+"""Owns: what an application's observers meet: their definition and context, ready-made ones, and status.
+May use: `handler`, `encryption`, `inspection` and `log`. `roles.observer` runs them.
+Start at: `definition.py`.
 """

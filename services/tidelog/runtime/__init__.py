@@ -1,5 +1,7 @@
-"""Runs roles in a process, without the command line.
+"""Owns: starting and stopping roles in threads and processes, without the command line.
+May use: `app.py`, the roles, and everything below them.
+Start at: `roles.py`, the lifecycle that all roles share.
 
-`roles` has the lifecycle that all roles share. Each role has a module of its own, so that a process loads
-only what it runs. They import metrics only if these are enabled, because `prometheus_client` is optional.
+Each role has a module of its own, so that a process loads only what it runs. They import metrics only if
+these are enabled, because `prometheus_client` is optional.
 """

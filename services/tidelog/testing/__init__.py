@@ -1,4 +1,7 @@
-"""Test your application on virtual time, in memory (contract section 8)."""
+"""Owns: the harness, which tests an application in memory and on virtual time (contract section 8).
+May use: `app.py`, the worker, `client` and `core`, but no engine and no adapter of the log.
+Start at: `harness.py`.
+"""
 
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.testing.failures import AttemptFailed, HarnessError, Raised

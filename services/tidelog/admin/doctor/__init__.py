@@ -1,1 +1,4 @@
-"""`tidelog doctor`: checks an installation, and says what is wrong and what to do. It changes nothing."""
+"""Owns: `tidelog doctor`, which says what is wrong with an installation and changes nothing.
+May use: `observer`, `inspection`, `log`, and the tables.
+Start at: `examine.py`.
+"""

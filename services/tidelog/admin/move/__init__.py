@@ -1,4 +1,7 @@
-"""`tidelog move-log`: moves an installation from Postgres to Kafka. `tidelog restore`: restores one there."""
+"""Owns: `tidelog move-log` from Postgres to Kafka, and `tidelog restore` from a mirror on Kafka.
+May use: `core`, `log`, `inspection`, and the tables.
+Start at: `move.py` or `restore.py`.
+"""
 
 from tidelog.admin.move.copying import MoveRefused
 from tidelog.admin.move.forward import forward_commands

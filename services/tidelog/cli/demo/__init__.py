@@ -1,1 +1,4 @@
-"""`tidelog demo`: an application, and a script that runs it on real files and checks the results."""
+"""Owns: `tidelog demo`, which runs the applications of `tidelog.demo` and checks the results.
+May use: the same as `cli`.
+Start at: `run.py`.
+"""

@@ -1,1 +1,4 @@
-"""Django's record of the permissions. Tidelog has its own migrations, which `schemas.py` runs."""
+"""Owns: Django's record of the permissions. `migrating.py` runs Tidelog's own migrations.
+May use: only Django.
+Start at: `0001_initial.py`.
+"""

@@ -1,5 +1,4 @@
-"""What if? Runs the recorded jobs of a queue through the core again, with other limits or slots.
-
-`question` parses what is asked, `recording` reads the log, `simulation` runs the core on virtual time, and
-`answer` compares the waits. Servers use `process`, so that the work never delays an engine.
+"""Owns: `tidelog what-if`, which runs the recorded jobs of a queue again with other limits or slots.
+May use: `inspection`, `core` and `log`.
+Start at: `answer.py`. Servers call it through `process.py`, so that it never delays an engine.
 """

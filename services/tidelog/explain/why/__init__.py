@@ -1,4 +1,7 @@
-"""The answers of `tidelog why`, from Postgres and the log: why a job is not running, and why it was late."""
+"""Owns: `tidelog why`: why a job is not running, and why it was late.
+May use: `inspection`, `core`, `log`, and the tables.
+Start at: `asking.py`, then `reasons.py`.
+"""
 
 from tidelog.explain.why.answer import Reason, ReasonCode, Why
 from tidelog.explain.why.asking import ask_why

@@ -1,4 +1,7 @@
-"""The HTTP API, `/api/v1`. Importing the modules adds their operations to `V1`."""
+"""Owns: the HTTP API, `/api/v1`. Importing the modules adds their operations to `V1`.
+May use: `security`, `operations.py` and `connections.py`.
+Start at: `common.py`.
+"""
 
 from tidelog.monitor.api import commands, erasure, events, lists, reading
 from tidelog.monitor.api.common import V1

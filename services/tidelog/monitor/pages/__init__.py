@@ -1,4 +1,7 @@
-"""The pages, a module for each. Importing them adds their routes."""
+"""Owns: the pages and their forms, a module for each. Importing them adds their routes.
+May use: the rest of `monitor`.
+Start at: `job.py`.
+"""
 
 from tidelog.monitor.pages import (
     actions,

@@ -1,4 +1,7 @@
-"""The engine is the single writer of each partition. It reads commands, decides them, and commits."""
+"""Owns: the single writer of each partition, which reads commands, decides them, and commits.
+May use: `core`, `log` and `inspection`.
+Start at: `engine.py`, then `processor.py`.
+"""
 
 from tidelog.roles.engine.counters import EngineCounters
 from tidelog.roles.engine.engine import Engine, EngineError, EngineSettings

@@ -1,4 +1,7 @@
-"""The projector, which writes the events in the log to Postgres, and the rebuild of its tables."""
+"""Owns: the projector, which writes the log's events to Postgres; the rebuild; the outbox's relay.
+May use: `tidelog_projections`, `inspection`, `core` and `log`.
+Start at: `projector.py`.
+"""
 
 from tidelog.roles.projector.projector import AnotherLog, PositionNotInLog, Projector
 from tidelog.roles.projector.rebuild import rebuild

@@ -1,1 +1,4 @@
-"""The commands of `manage.py`."""
+"""Owns: `manage.py tidelog`.
+May use: the same as `tidelog.django`.
+Start at: `tidelog.py`.
+"""
