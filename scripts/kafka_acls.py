@@ -39,9 +39,7 @@ class Role:
 
 ROLES: Final[Mapping[str, Role]] = {
     "client": Role(
-        "your application, `worker`",
-        {"Read": "replies", "Write": "commands"},
-        transactions="client-*",
+        "your application, `worker`", {"Read": "replies", "Write": "commands"}, transactions="client-*"
     ),
     "engine": Role(
         "`engine`",

@@ -171,9 +171,7 @@ class JobRecord(JobHeader, JobSpec):
 
 
 RECORD_FIELDS = JobRecord.__struct_fields__
-act_as_dataclasses(
-    JobRecord,
-)
+act_as_dataclasses(JobRecord)
 
 
 def _end_lease(record: JobRecord) -> None:

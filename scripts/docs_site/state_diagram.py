@@ -81,9 +81,7 @@ ARROWS: Final[dict[Step, _Arrow]] = {
     (_S, _D): _Arrow("M250 306 C270 430 400 420 520 420 S720 400 790 364"),
     (_S, _L): _Arrow("M314 272 H446", ("leased",), (380, 262)),
     (_L, _S): _Arrow(
-        "M500 306 C470 352 310 352 268 310",
-        ("retry_scheduled", "lease_expired", "returned"),
-        (384, 366),
+        "M500 306 C470 352 310 352 268 310", ("retry_scheduled", "lease_expired", "returned"), (384, 366)
     ),
     (_L, _C): _Arrow("M560 254 C584 180 650 134 720 134 H750"),
     (_L, _OK): _Arrow("M614 268 C670 258 690 226 750 226", ("succeeded",), (700, 216), "end"),

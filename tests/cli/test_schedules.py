@@ -43,10 +43,7 @@ def listed(installation: Installation, queue: str) -> list[dict[str, Any]]:
 
 
 def test_schedules_are_listed_with_their_next_due_time(running: Installation) -> None:
-    put(
-        running,
-        Schedule("listed/new-year", NEW_YEAR, "greet", {"name": "Ann"}, time_zone="Asia/Kathmandu"),
-    )
+    put(running, Schedule("listed/new-year", NEW_YEAR, "greet", {"name": "Ann"}, time_zone="Asia/Kathmandu"))
     put(running, Schedule("elsewhere/other", "0 12 1 7 *", "greet"))
     [new_year] = listed(running, "listed")
     assert new_year["next_due"].endswith("-12-31T18:15:00Z")

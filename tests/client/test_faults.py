@@ -13,13 +13,7 @@ from tests.client.core_engine import PARTITIONS, TOPICS, CoreEngine, ProbedLog, 
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.building.schedule import Schedule
 from tidelog.client.client import Client
-from tidelog.client.errors import (
-    BatchIncomplete,
-    ClientClosed,
-    NotSent,
-    ReplyTimeout,
-    SendUnconfirmed,
-)
+from tidelog.client.errors import BatchIncomplete, ClientClosed, NotSent, ReplyTimeout, SendUnconfirmed
 from tidelog.client.sending.sender import MAX_APPEND_RECORDS, Sender
 from tidelog.log.port import LogError, LogUnavailable, NewRecord, OutcomeUnknown, UnknownTopic
 from tidelog_events.identity import partition_of

@@ -58,10 +58,7 @@ from tidelog_events.transitions import (
     Transition,
 )
 
-_BATCH_CAUSES = {
-    "no-member-failed",
-    *(f"member-failure:{state}" for state in JobState),
-}
+_BATCH_CAUSES = {"no-member-failed", *(f"member-failure:{state}" for state in JobState)}
 
 fields_of: Callable[[JobRecord | Folded], tuple[object, ...]] = attrgetter(*RECORD_FIELDS)
 

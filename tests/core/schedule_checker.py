@@ -22,12 +22,7 @@ from tidelog_events.transitions import (
     Transition,
 )
 
-EVERY: dict[str, int] = {
-    "*/20 * * * * *": 20,
-    "*/30 * * * * *": 30,
-    "* * * * *": 60,
-    "*/5 * * * *": 300,
-}
+EVERY: dict[str, int] = {"*/20 * * * * *": 20, "*/30 * * * * *": 30, "* * * * *": 60, "*/5 * * * *": 300}
 """Cron expressions with one tick every so many seconds."""
 
 MINUTE = 60 * SECOND

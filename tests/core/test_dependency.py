@@ -2,17 +2,7 @@
 
 from __future__ import annotations
 
-from tests.core.playing import (
-    Script,
-    cancel,
-    claim,
-    dead,
-    enqueue,
-    report,
-    requeue,
-    revive,
-    success,
-)
+from tests.core.playing import Script, cancel, claim, dead, enqueue, report, requeue, revive, success
 
 DAY = 24 * 3_600
 FORTNIGHT = 14 * DAY

@@ -5,16 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from tests.core.playing import (
-    Script,
-    cancel,
-    claim,
-    enqueue,
-    put_schedule,
-    remove_schedule,
-    time_of,
-    trigger,
-)
+from tests.core.playing import Script, cancel, claim, enqueue, put_schedule, remove_schedule, time_of, trigger
 from tests.core.stored import events_of
 
 from tidelog.core.decide import decide, fire_timers

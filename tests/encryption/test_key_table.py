@@ -112,10 +112,7 @@ async def test_a_mark_says_who_erased_which_key_and_covers_no_later_one(settings
         older = await tables.read(audit.page, audit.AuditFilter(), after=newest.after)
         assert [
             (each.actor, each.action, each.target, each.result) for each in newest.entries + older.entries
-        ] == [
-            (None, "erase", "data_key:user-2", "NotFound"),
-            ("ann", "erase", "data_key:user-1", "Erased"),
-        ]
+        ] == [(None, "erase", "data_key:user-2", "NotFound"), ("ann", "erase", "data_key:user-1", "Erased")]
 
 
 async def test_a_custom_store_erases_without_postgres(settings, database, caplog):

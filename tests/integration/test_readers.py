@@ -82,9 +82,5 @@ async def test_the_tables_show_what_happened(site: Site, sender: CommandSender) 
         "SELECT actor, action, target FROM tidelog.audit"
         " WHERE target LIKE $1 || '%' AND actor IS NOT NULL ORDER BY sequence",
         queue,
-    ) == [
-        ("ann", "cancel", dropped),
-        ("bob", "pause_queue", queue),
-        ("bob", "set_concurrency_limit", queue),
-    ]
+    ) == [("ann", "cancel", dropped), ("bob", "pause_queue", queue), ("bob", "set_concurrency_limit", queue)]
     await postgres.close()

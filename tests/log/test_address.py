@@ -17,8 +17,7 @@ async def test_wrong_addresses_are_rejected(address: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "address",
-    ["kafka:", "kafka://", "kafka:broker:9092", "kafka://broker", "kafka://a:1,b"],
+    "address", ["kafka:", "kafka://", "kafka:broker:9092", "kafka://broker", "kafka://a:1,b"]
 )
 async def test_a_kafka_address_needs_host_and_port_of_each_broker(address: str) -> None:
     with pytest.raises(UnusableAddress, match=rf"'{address}'.*kafka://host:port"):

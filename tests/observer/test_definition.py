@@ -138,10 +138,7 @@ async def events() -> list[Transition]:
         ({"states": ["Leased", "Succeeded"]}, "leased leased succeeded"),
         ({"states": ["Scheduled"], "wire_names": ["invoice"]}, "enqueued retry_scheduled"),
         ({"queue": "images"}, "enqueued"),
-        (
-            {"types": ["queue_paused", "leased"], "queues": ["billing"]},
-            "leased leased queue_paused",
-        ),
+        ({"types": ["queue_paused", "leased"], "queues": ["billing"]}, "leased leased queue_paused"),
         ({"types": ["queue_paused"], "states": ["Leased"]}, ""),
         ({"tags": ["tried", {"tenant": "acme"}]}, "retry_scheduled leased succeeded"),
         ({"types": ["schedule_triggered", "enqueued"], "tags": ["vip"]}, "enqueued"),

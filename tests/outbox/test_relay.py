@@ -41,13 +41,7 @@ async def test_a_killed_relay_loses_and_doubles_nothing(
     for when in ("before", "after", "after"):
         await enqueue_some()
         process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "tests.outbox.dying_relay",
-            log_address,
-            outbox_dsn,
-            topics.prefix,
-            when,
+            sys.executable, "-m", "tests.outbox.dying_relay", log_address, outbox_dsn, topics.prefix, when
         )
         async with asyncio.timeout(3 * SECONDS):  # it starts slowly on a busy machine
             assert await process.wait() == -signal.SIGKILL

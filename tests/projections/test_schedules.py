@@ -76,10 +76,7 @@ async def test_a_schedule_names_its_newest_job_even_after_the_purge(projection: 
     put(story, cron="0 1,2 1 1 *")
     story.pass_time(2.5 * HOUR)
     view = await applied(projection, story)
-    assert (view.last_job_id, view.last_job_state) == (
-        "default/nightly@20260101T020000Z",
-        JobState.SCHEDULED,
-    )
+    assert (view.last_job_id, view.last_job_state) == ("default/nightly@20260101T020000Z", JobState.SCHEDULED)
     story.do("trigger_schedule", schedule_id=NIGHTLY, command_id="now")
     triggered = "default/nightly@trigger-now"
     assert (await applied(projection, story)).last_job_id == triggered

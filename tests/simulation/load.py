@@ -28,12 +28,7 @@ from tidelog_events.states import REQUEUEABLE_STATES, WAITING_STATES, JobState
 
 _REPLY_SECONDS = 8.0
 _TAKEOVER_SECONDS = 3.0
-_SCRIPTS = {
-    Kind.FLAKY: "fail once",
-    Kind.FAILING: "fail",
-    Kind.SPREADING: "spread",
-    Kind.STEPPED: "steps",
-}
+_SCRIPTS = {Kind.FLAKY: "fail once", Kind.FAILING: "fail", Kind.SPREADING: "spread", Kind.STEPPED: "steps"}
 _MODES = ("OnSuccess", "OnSuccess", "OnAnyTerminal", "OnFailure")
 
 

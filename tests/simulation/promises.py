@@ -8,14 +8,7 @@ from itertools import pairwise
 import orjson
 
 from tidelog_events.states import JobState
-from tidelog_events.transitions import (
-    DeadLettered,
-    Enqueued,
-    Leased,
-    RetryScheduled,
-    Returned,
-    StepRecorded,
-)
+from tidelog_events.transitions import DeadLettered, Enqueued, Leased, RetryScheduled, Returned, StepRecorded
 
 
 class CallOrder:

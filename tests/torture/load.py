@@ -156,10 +156,7 @@ class LoadClient:
         if self._rng.random() < 0.2:
             parents = [self._job(queue, Kind.FAILING)]
             children = (Kind.ORPHANED, Kind.AFTER_FAILURE)
-            batch += [
-                *parents,
-                *(self._job(self._queue_of_child(queue), kind, parents) for kind in children),
-            ]
+            batch += [*parents, *(self._job(self._queue_of_child(queue), kind, parents) for kind in children)]
         if self._rng.random() < 0.2:
             batch.append(self._job(queue, Kind.CANCELLED))
         if self._rng.random() < 0.3:

@@ -15,12 +15,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog_events.identity import Partition
 from tidelog_events.instants import Instant
 from tidelog_events.states import LIVE_STATES, STATE_ORDINALS, JobState
-from tidelog_events.workflow_record import (
-    JOIN_WIRE_NAME,
-    MAX_WORKFLOW_STEPS,
-    WorkflowJob,
-    WorkflowRecord,
-)
+from tidelog_events.workflow_record import JOIN_WIRE_NAME, MAX_WORKFLOW_STEPS, WorkflowJob, WorkflowRecord
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
 from tidelog_projections.postgres.statements import Row, storable, unnest
 

@@ -10,12 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 import typer
 
 from tidelog.cli.common import catch_up
-from tidelog.cli.console import (
-    print_json,
-    print_line,
-    print_message,
-    print_result,
-)
+from tidelog.cli.console import print_json, print_line, print_message, print_result
 from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (

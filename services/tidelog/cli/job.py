@@ -168,8 +168,7 @@ async def history(
     from_log: Annotated[
         bool,
         typer.Option(
-            "--from-log",
-            help="Search the log, which also has heartbeats and purged jobs. Can be slow.",
+            "--from-log", help="Search the log, which also has heartbeats and purged jobs. Can be slow."
         ),
     ] = False,
     as_json: JsonOption = False,

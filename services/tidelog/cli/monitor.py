@@ -16,13 +16,7 @@ from tidelog.cli.exits import UsageError, missing_package
 from tidelog.cli.log_guard import guard_logging
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 from tidelog.cli.metrics import MetricsOption, serve_metrics
-from tidelog.cli.options import (
-    LifelineOption,
-    LogFormatOption,
-    LogLevelOption,
-    current_user,
-    parse_time,
-)
+from tidelog.cli.options import LifelineOption, LogFormatOption, LogLevelOption, current_user, parse_time
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.util.shell import suggest
 
@@ -119,8 +113,7 @@ async def _link(host: str, port: int) -> None:
 def token(
     name: Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses it, for the audit.")],
     scopes: Annotated[
-        str,
-        typer.Option(help="Permissions, for example 'view requeue cancel:mail,billing-*', or all."),
+        str, typer.Option(help="Permissions, for example 'view requeue cancel:mail,billing-*', or all.")
     ] = "view",
     expires: Annotated[
         str | None, typer.Option(metavar="TIME", help="When it ends, for example 2027-01-31, or 90d.")

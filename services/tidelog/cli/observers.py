@@ -93,15 +93,7 @@ async def _list(*, as_json: bool) -> None:
         print_json({"observers": [ObserverView.of(status, now) for status in found]})
         return
     print_table(
-        (
-            "observer",
-            "processes",
-            "behind",
-            "seconds",
-            "dead letters",
-            "stopped partitions",
-            "last error",
-        ),
+        ("observer", "processes", "behind", "seconds", "dead letters", "stopped partitions", "last error"),
         [
             (
                 status.observer_id,

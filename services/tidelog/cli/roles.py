@@ -61,8 +61,7 @@ WeightsOption = Annotated[
 ]
 ConcurrencyOption = Annotated[int, typer.Option(help="Maximum number of jobs that run at the same time.")]
 LeaseOption = Annotated[
-    float,
-    duration_option("--lease-seconds", help="Seconds until the jobs of a crashed worker run again."),
+    float, duration_option("--lease-seconds", help="Seconds until the jobs of a crashed worker run again.")
 ]
 PruneOption = Annotated[
     bool,

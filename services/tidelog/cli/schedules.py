@@ -8,14 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidelog.cli.common import catch_up, read_settings
-from tidelog.cli.console import (
-    format_time,
-    print_json,
-    print_line,
-    print_record,
-    print_result,
-    print_table,
-)
+from tidelog.cli.console import format_time, print_json, print_line, print_record, print_result, print_table
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.options import ActorOption, JsonOption, ScheduleIdArgument, TimeoutOption, parse_queue
 from tidelog.runtime.connections import open_client, open_projection

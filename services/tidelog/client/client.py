@@ -28,10 +28,7 @@ from tidelog.encryption.data_keys import DataKeys, data_keys_of
 from tidelog.explain.why import Timeline, Why, ask_timeline, ask_why
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
-from tidelog_events.identity import (
-    ClientId,
-    JobId,
-)
+from tidelog_events.identity import ClientId, JobId
 
 
 class Client(

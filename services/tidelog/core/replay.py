@@ -8,14 +8,7 @@ from dataclasses import dataclass
 from tidelog.core.decision import Output
 from tidelog.core.installation import Installation
 from tidelog_events.errors import TidelogError
-from tidelog_events.instants import (
-    FIRST_INSTANT,
-    LAST_INSTANT,
-    SECOND,
-    Instant,
-    NotAnInstant,
-    from_seconds,
-)
+from tidelog_events.instants import FIRST_INSTANT, LAST_INSTANT, SECOND, Instant, NotAnInstant, from_seconds
 from tidelog_events.jsontext import Json, NotJson, loads
 from tidelog_events.parsing import parse_command
 from tidelog_events.record import JobRecord

@@ -186,8 +186,7 @@ def failure_text(error: BaseException, redact: Redact = DEFAULT_REDACTOR) -> Fai
     except BaseException as broken:  # noqa: BLE001  every attribute may be the handler's code
         detail = f"{headline}\n(its details cannot be read: {_type_name(broken)})"
     return FailureText(
-        error=cut_text(_storable(headline), MAX_ERROR_BYTES),
-        detail=keep_head_and_tail(_storable(detail)),
+        error=cut_text(_storable(headline), MAX_ERROR_BYTES), detail=keep_head_and_tail(_storable(detail))
     )
 
 

@@ -11,12 +11,7 @@ from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from tidelog.client.errors import (
-    BatchTooLarge,
-    ClientClosed,
-    CommandRefused,
-    ReplyTimeout,
-)
+from tidelog.client.errors import BatchTooLarge, ClientClosed, CommandRefused, ReplyTimeout
 from tidelog.encryption import KeyStoreUnavailable, Undecryptable
 from tidelog.log.port import LogError, OutcomeUnknown, RecordTooLarge
 from tidelog_events.errors import TidelogError

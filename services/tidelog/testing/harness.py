@@ -300,11 +300,7 @@ class Harness(Assertions):
         return self._ledger.job(check_job_id(job_id))
 
     def jobs(
-        self,
-        *,
-        state: JobState | str | None = None,
-        wire_name: str | None = None,
-        queue: str | None = None,
+        self, *, state: JobState | str | None = None, wire_name: str | None = None, queue: str | None = None
     ) -> list[JobRecord]:
         """All jobs that match and are not purged, in the order in which they were enqueued."""
         wanted = None if state is None else parse_state(state)

@@ -303,9 +303,7 @@ def test_a_batch_that_nobody_closes_is_a_warning() -> None:
 def test_jobs_that_wait_much_longer_than_usual_are_a_warning() -> None:
     workers = {LATE.settings.partition: ActiveWorkers({}, {BILLING: ANN}, is_complete=True)}
     limited = replace(
-        LATE,
-        settings=replace(LATE.settings, concurrency_limit=2),
-        depths=LATE.depths | {JobState.LEASED: 2},
+        LATE, settings=replace(LATE.settings, concurrency_limit=2), depths=LATE.depths | {JobState.LEASED: 2}
     )
     [finding] = judge_queues([limited], workers, NOW, [usual(wait_seconds=1.0)])
     assert (finding.health, finding.queue) == (Health.WARNING, BILLING)

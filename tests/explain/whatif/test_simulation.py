@@ -19,13 +19,7 @@ from tidelog_events.states import JobState
 from tidelog_events.transitions import BatchClosed, Leased, Transition
 
 START = 1_767_225_600 * SECOND
-SETTINGS = [
-    {"limit": "2"},
-    {"key_limit": "1"},
-    {"rate": "10/20s"},
-    {"key_rate": "1/5s"},
-    {"fair": True},
-]
+SETTINGS = [{"limit": "2"}, {"key_limit": "1"}, {"rate": "10/20s"}, {"key_rate": "1/5s"}, {"fair": True}]
 
 
 def history(seed, slots, settings, seconds):

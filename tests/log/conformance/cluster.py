@@ -206,10 +206,7 @@ def cluster_for(request: pytest.FixtureRequest) -> Cluster:
 def record(topic: str, value: str | None, *, partition: int = 0, key: str | None = "key") -> NewRecord:
     """A record with text as key and value."""
     return NewRecord(
-        topic,
-        partition,
-        None if key is None else key.encode(),
-        None if value is None else value.encode(),
+        topic, partition, None if key is None else key.encode(), None if value is None else value.encode()
     )
 
 

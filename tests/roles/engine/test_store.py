@@ -182,13 +182,7 @@ def count_stores(folder: Path) -> int:
 
 @pytest.mark.parametrize(
     ("harm", "is_read_again"),
-    [
-        (Path.exists, False),
-        (shutil.rmtree, True),
-        (overwrite, True),
-        (truncate, True),
-        (remove_a_file, True),
-    ],
+    [(Path.exists, False), (shutil.rmtree, True), (overwrite, True), (truncate, True), (remove_a_file, True)],
     ids=["none", "lost", "overwritten", "truncated", "incomplete"],
 )
 async def test_a_damaged_store_costs_only_time(

@@ -126,8 +126,7 @@ async def examine(target: Target, only: Collection[str]) -> list[Finding]:
     needs_postgres = not _NEED_POSTGRES.isdisjoint(only)
     async with AsyncExitStack() as stack:
         (log, log_finding), (postgres, postgres_finding) = await asyncio.gather(
-            _open_log(stack, target),
-            _inspect_postgres(target) if needs_postgres else _skip(),
+            _open_log(stack, target), _inspect_postgres(target) if needs_postgres else _skip()
         )
         findings = [log_finding] if _LOG in only or log_finding.unreachable else []
         if postgres_finding is not None and (_POSTGRES in only or postgres_finding.health is not Health.OK):

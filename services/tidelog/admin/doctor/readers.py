@@ -65,9 +65,7 @@ async def _group_lags(context: CheckContext) -> list[Finding]:
     return [judge_group(group, await _lag(context, committed, newest), now) for group, committed in groups]
 
 
-async def _other_groups(
-    context: CheckContext,
-) -> list[tuple[GroupDescription, Mapping[TopicPartition, int]]]:
+async def _other_groups(context: CheckContext) -> list[tuple[GroupDescription, Mapping[TopicPartition, int]]]:
     """The groups with their committed offsets on Tidelog's topics."""
     ours = {role.group for role in group_roles(context)}
     of_observers = (context.topics.observer_groups, context.topics.redrive_groups)

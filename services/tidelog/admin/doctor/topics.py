@@ -28,10 +28,7 @@ _KAFKA_CONFIGS: Final = ("kafka-configs.sh", "--bootstrap-server", "BROKER", "--
 
 # `{place}` is where the setting is changed.
 _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
-    TopicSetting.PARTITIONS: (
-        Health.ERROR,
-        PARTITIONS_ADVICE,
-    ),
+    TopicSetting.PARTITIONS: (Health.ERROR, PARTITIONS_ADVICE),
     TopicSetting.CLEANUP: (
         Health.ERROR,
         (

@@ -29,13 +29,7 @@ from tidelog_events import identity
 from tidelog_events.bounds import MAX_KEY_CHARS, MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.commands import Enqueue
 from tidelog_events.identity import DEFAULT_QUEUE, ClientId, CommandId, InvalidName, QueueName
-from tidelog_events.instants import (
-    MAX_SECONDS,
-    Instant,
-    format_instant,
-    from_seconds,
-    later,
-)
+from tidelog_events.instants import MAX_SECONDS, Instant, format_instant, from_seconds, later
 from tidelog_events.jsontext import Json, JsonBytes, NotStorable, dumps, from_python, loads
 from tidelog_events.retry import DEFAULT_RETRY, RetryPolicy
 from tidelog_events.specs import DEFAULT_PRIORITY

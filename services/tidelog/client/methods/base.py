@@ -11,12 +11,7 @@ from tidelog.encryption import KeyStoreUnavailable
 from tidelog.encryption.data_keys import DataKeys
 from tidelog.encryption.rows import Refuse, attempt_refusal, decrypt, guarded, readable
 from tidelog.explain.why import Timeline, Why
-from tidelog_events.identity import (
-    JobId,
-    Partition,
-    ScheduleId,
-    queue_of,
-)
+from tidelog_events.identity import JobId, Partition, ScheduleId, queue_of
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.wire import plain

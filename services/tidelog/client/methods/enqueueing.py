@@ -8,14 +8,10 @@ from functools import partial
 from typing import Unpack
 
 from tidelog.client.batch import Batch
-from tidelog.client.building.checking import (
-    check_job_id,
-)
+from tidelog.client.building.checking import check_job_id
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import JobOptions, NewJob, new_job
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-)
+from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encrypting import encrypted_jobs
 from tidelog.client.sending.many import (
@@ -25,12 +21,8 @@ from tidelog.client.sending.many import (
     submit_one,
     without_blocking,
 )
-from tidelog_events.commands import (
-    CloseBatch,
-)
-from tidelog_events.identity import (
-    NO_SEQUENCE,
-)
+from tidelog_events.commands import CloseBatch
+from tidelog_events.identity import NO_SEQUENCE
 from tidelog_events.identity import Sequence as EventSequence
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Result

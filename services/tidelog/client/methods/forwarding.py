@@ -4,18 +4,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-)
+from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encrypting import encrypted_command
-from tidelog_events.commands import (
-    Command,
-    Enqueue,
-    RecordStep,
-    SignalJob,
-    TriggerSchedule,
-)
+from tidelog_events.commands import Command, Enqueue, RecordStep, SignalJob, TriggerSchedule
 from tidelog_events.replies import Reply
 from tidelog_events.spellings import in_seconds
 

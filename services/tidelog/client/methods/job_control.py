@@ -5,34 +5,14 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias, cast, get_args
 
-from tidelog.client.building.checking import (
-    check_actor,
-    check_data_key,
-    check_job_id,
-)
+from tidelog.client.building.checking import check_actor, check_data_key, check_job_id
 from tidelog.client.building.newjob import due_instant
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-    Duplicate,
-    InvalidCommand,
-)
+from tidelog.client.errors import DEFAULT_TIMEOUT, Duplicate, InvalidCommand
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.rerun import checked_copy, enqueue_copy
-from tidelog.client.sending.many import (
-    OnDuplicate,
-    check_on_duplicate,
-)
+from tidelog.client.sending.many import OnDuplicate, check_on_duplicate
 from tidelog.encryption.cipher import erase
-from tidelog_events.commands import (
-    Cancel,
-    PauseJob,
-    Purge,
-    Requeue,
-    Reschedule,
-    ResumeJob,
-    Revive,
-    Skip,
-)
+from tidelog_events.commands import Cancel, PauseJob, Purge, Requeue, Reschedule, ResumeJob, Revive, Skip
 from tidelog_events.instants import format_instant
 from tidelog_events.replies import Result
 from tidelog_events.spellings import in_seconds

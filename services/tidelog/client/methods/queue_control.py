@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from tidelog.client.building.checking import (
-    check_command,
-)
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-)
+from tidelog.client.building.checking import check_command
+from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.methods.base import ClientBase
 from tidelog_events.commands import (
     PauseQueue,

@@ -5,16 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Unpack
 
-from tidelog.client.building.checking import (
-    check_job_id,
-    check_queue,
-    check_schedule_id,
-)
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-    NoProjection,
-    WaitTimeout,
-)
+from tidelog.client.building.checking import check_job_id, check_queue, check_schedule_id
+from tidelog.client.errors import DEFAULT_TIMEOUT, NoProjection, WaitTimeout
 from tidelog.client.lists.job_query import JobFilters, JobList, read_filters
 from tidelog.client.methods.base import ClientBase
 from tidelog.encryption.envelope import Envelope

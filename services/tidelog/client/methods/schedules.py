@@ -4,23 +4,12 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from tidelog.client.building.checking import (
-    check_command,
-)
+from tidelog.client.building.checking import check_command
 from tidelog.client.building.schedule import Schedule
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-    ScheduleNotFound,
-    unexpected_reply,
-)
+from tidelog.client.errors import DEFAULT_TIMEOUT, ScheduleNotFound, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encrypting import encrypted_schedule
-from tidelog_events.commands import (
-    PauseSchedule,
-    RemoveSchedule,
-    ResumeSchedule,
-    TriggerSchedule,
-)
+from tidelog_events.commands import PauseSchedule, RemoveSchedule, ResumeSchedule, TriggerSchedule
 from tidelog_events.replies import Result, TriggerReply
 from tidelog_events.spellings import in_seconds
 

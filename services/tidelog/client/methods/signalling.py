@@ -5,29 +5,15 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, Literal, TypeAlias, cast, get_args
 
-from tidelog.client.building.checking import (
-    check_command,
-    check_queue,
-)
+from tidelog.client.building.checking import check_command, check_queue
 from tidelog.client.building.newjob import request_of
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-    InvalidCommand,
-    PayloadTooLarge,
-    unexpected_reply,
-)
+from tidelog.client.errors import DEFAULT_TIMEOUT, InvalidCommand, PayloadTooLarge, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encrypting import encrypted_signal
 from tidelog.encryption.envelope import Place
 from tidelog_events.bounds import MAX_STEP_BYTES
-from tidelog_events.commands import (
-    SendSignal,
-    SignalJob,
-)
-from tidelog_events.identity import (
-    DEFAULT_QUEUE,
-    queue_of,
-)
+from tidelog_events.commands import SendSignal, SignalJob
+from tidelog_events.identity import DEFAULT_QUEUE, queue_of
 from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.replies import Result, SignalReply, StepReply
 from tidelog_events.spellings import in_seconds

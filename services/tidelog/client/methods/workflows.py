@@ -7,21 +7,11 @@ from datetime import timedelta
 from functools import partial
 
 from tidelog.client.building.workflow import Repair, Workflow
-from tidelog.client.errors import (
-    DEFAULT_TIMEOUT,
-    WITHOUT_EFFECT,
-)
+from tidelog.client.errors import DEFAULT_TIMEOUT, WITHOUT_EFFECT
 from tidelog.client.methods.base import ClientBase
-from tidelog.client.sending.many import (
-    generations,
-    submit_many,
-)
+from tidelog.client.sending.many import generations, submit_many
 from tidelog_events.causes import CancelCause, CancelKind
-from tidelog_events.commands import (
-    Cancel,
-    Requeue,
-    Revive,
-)
+from tidelog_events.commands import Cancel, Requeue, Revive
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, WorkflowJob, WorkflowRecord

@@ -29,10 +29,7 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Micros, later
 from tidelog_events.specs import BatchCounts
 from tidelog_events.states import DependencyMode, JobState
-from tidelog_events.transitions import (
-    MemberEnded,
-    ParentResolved,
-)
+from tidelog_events.transitions import MemberEnded, ParentResolved
 from tidelog_events.wire import derive
 
 _PENDING_TIMEOUT: Final = Micros(30 * SECOND)

@@ -143,10 +143,7 @@ def follow_up(decision: Decision, message: FollowUp) -> None:
         parent = ParentState(state=JobState.SUCCEEDED, sequence=message.parent_sequence)
         # Only for this decision: the new job gets the number and the parent's sequence from there.
         state.pending[job_id] = PendingEnqueue(
-            job_id=job_id,
-            number=link.pending_number,
-            command=command,
-            parents={link.parent_id: parent},
+            job_id=job_id, number=link.pending_number, command=command, parents={link.parent_id: parent}
         )
         parents = {link.parent_id: JobState.SUCCEEDED}
         is_created = create_job(decision, command, job_id, parents, worker_id=message.worker_id) is None

@@ -12,19 +12,8 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final, Protocol
 
-from tidelog.core.state.entities import (
-    DIGEST_BYTES,
-    PURGED_JOBS,
-    Job,
-    PurgedJobs,
-    Table,
-    id_digest,
-)
-from tidelog_events.identity import (
-    JobId,
-    QueueName,
-    Sequence,
-)
+from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, Job, PurgedJobs, Table, id_digest
+from tidelog_events.identity import JobId, QueueName, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 

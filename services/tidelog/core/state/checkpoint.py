@@ -15,15 +15,9 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from tidelog.core.state.entities import (
-    Job,
-    Table,
-)
+from tidelog.core.state.entities import Job, Table
 from tidelog.core.state.queue import Queue
-from tidelog_events.identity import (
-    JobId,
-    Sequence,
-)
+from tidelog_events.identity import JobId, Sequence
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import (

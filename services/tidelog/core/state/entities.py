@@ -17,14 +17,7 @@ from tidelog.core.state.journal import Journal
 from tidelog.core.state.rate import TokenBucket
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
-from tidelog_events.identity import (
-    NO_SEQUENCE,
-    ClientId,
-    CommandId,
-    JobId,
-    QueueName,
-    Sequence,
-)
+from tidelog_events.identity import NO_SEQUENCE, ClientId, CommandId, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant, later
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState

@@ -35,15 +35,7 @@ from tidelog.core.state.retention import RetainedJobs, Retention
 from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
 from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import Turns
-from tidelog_events.identity import (
-    JobId,
-    Partition,
-    QueueName,
-    ScheduleId,
-    Sequence,
-    partition_of,
-    queue_of,
-)
+from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, partition_of, queue_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 

@@ -11,22 +11,12 @@ from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from tidelog.core.state.entities import (
-    HeapEntry,
-    Job,
-    QueueSettings,
-)
+from tidelog.core.state.entities import HeapEntry, Job, QueueSettings
 from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import DueJobs, Turns, first_due
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
-from tidelog_events.identity import (
-    CommandId,
-    JobId,
-    QueueName,
-    Sequence,
-    WorkerId,
-)
+from tidelog_events.identity import CommandId, JobId, QueueName, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import SCHEDULED

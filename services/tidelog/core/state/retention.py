@@ -9,13 +9,8 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from tidelog.core.state.archive import JobTable
-from tidelog.core.state.entities import (
-    HeapEntry,
-    Job,
-)
-from tidelog_events.identity import (
-    JobId,
-)
+from tidelog.core.state.entities import HeapEntry, Job
+from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Instant, Micros
 from tidelog_events.states import SUCCEEDED, JobState
 

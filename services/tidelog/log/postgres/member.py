@@ -80,13 +80,7 @@ class PostgresMember(SignalledMember):
                 for partition in offsets
             ]
             await self._session.fetch(
-                _COMMIT,
-                self._group_id,
-                self.id,
-                list(offsets),
-                list(offsets.values()),
-                said,
-                timeout=timeout,
+                _COMMIT, self._group_id, self.id, list(offsets), list(offsets.values()), said, timeout=timeout
             )
 
     def decline(self, partitions: frozenset[int]) -> None:

@@ -10,14 +10,7 @@ from fastapi import Query, Request
 from starlette.responses import Response
 
 from tidelog.admin.doctor.engines import PartitionStatus
-from tidelog.admin.views import (
-    DoctorView,
-    ObserverView,
-    Time,
-    history_view,
-    job_view,
-    schedule_view,
-)
+from tidelog.admin.views import DoctorView, ObserverView, Time, history_view, job_view, schedule_view
 from tidelog.client.building.checking import check_job_id, check_schedule_id
 from tidelog.inspection.active_workers import WorkerStatus
 from tidelog.monitor.api.common import (
@@ -201,11 +194,7 @@ async def _schedule(request: Request, queue: str, name: str) -> ScheduleView:
     return found
 
 
-@V1.get(
-    "/schedules/{queue}/{name}",
-    operation_id="schedule",
-    responses=returns(),
-)
+@V1.get("/schedules/{queue}/{name}", operation_id="schedule", responses=returns())
 async def schedule(queue: Queue, name: Name, request: Request, access: Viewer) -> Response:
     """A schedule, with the newest 64 ticks that it skipped."""
     found = await _schedule(request, queue, name)
@@ -222,11 +211,7 @@ class Ticks:
 
 @V1.get("/schedules/{queue}/{name}/next", operation_id="next_ticks", responses=returns(Ticks))
 async def next_ticks(
-    queue: Queue,
-    name: Name,
-    request: Request,
-    _access: Viewer,
-    n: Annotated[int, Query(ge=1, le=100)] = 10,
+    queue: Queue, name: Name, request: Request, _access: Viewer, n: Annotated[int, Query(ge=1, le=100)] = 10
 ) -> Response:
     """The next times at which a schedule is due."""
     runs = next_runs(await _schedule(request, queue, name), n)

@@ -92,10 +92,7 @@ def _problem(
 
 
 def _later_problem(
-    entry: JobSummary | FutureRun,
-    loads: Mapping[QueueName, QueueLoad],
-    workers: ActiveWorkers,
-    now: Instant,
+    entry: JobSummary | FutureRun, loads: Mapping[QueueName, QueueLoad], workers: ActiveWorkers, now: Instant
 ) -> str:
     """Why a later job will probably not start when it is due."""
     problem, load = _problem(entry, loads, workers), loads.get(entry.queue)

@@ -359,10 +359,7 @@ def page(
 
         async def respond(request: Request) -> Response:
             require(
-                request,
-                scope,
-                has_queue_filter=has_queue_filter,
-                handler_checks_queues=handler_checks_queues,
+                request, scope, has_queue_filter=has_queue_filter, handler_checks_queues=handler_checks_queues
             )
             if interval is not None and _UPDATES in request.query_params:
                 return _stream(request, read, template, interval)

@@ -261,12 +261,7 @@ class CommitBatch:
         return self._records
 
     def _append(
-        self,
-        topic: str,
-        partition: int,
-        key: bytes | None,
-        value: bytes | None,
-        headers: Headers = (),
+        self, topic: str, partition: int, key: bytes | None, value: bytes | None, headers: Headers = ()
     ) -> None:
         self._records.append(_new_record((topic, partition, key, value, headers)))
         self.size += len(key or b"") + len(value or b"")

@@ -199,10 +199,7 @@ class Observer:
     async def _back_off(self, stop: asyncio.Event, error: TidelogError) -> None:
         self.counters.retries += 1
         _logger.log(
-            self._backoff.log_level,
-            "Observer %s cannot read the log; retrying: %s",
-            self._observer_id,
-            error,
+            self._backoff.log_level, "Observer %s cannot read the log; retrying: %s", self._observer_id, error
         )
         await self._backoff.pause(stop)
 

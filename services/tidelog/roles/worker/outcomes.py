@@ -40,11 +40,7 @@ logger: Final = logging.getLogger("tidelog.worker")
 
 def job_fields(job: Grant | Outcome) -> dict[str, object]:
     """The `extra` of a log line about a job, for Sentry and JSON formatters."""
-    fields: dict[str, object] = {
-        "job_id": job.job_id,
-        "queue": queue_of(job.job_id),
-        "attempt": job.attempt,
-    }
+    fields: dict[str, object] = {"job_id": job.job_id, "queue": queue_of(job.job_id), "attempt": job.attempt}
     if isinstance(job, Grant):
         fields["wire_name"] = job.wire_name
     return fields
@@ -161,12 +157,7 @@ def cancelled(grant: Grant) -> CancelledOutcome:
 
 def unroutable(grant: Grant, reason: str) -> Unroutable:
     """No handler can run the job, and no other worker took it for a while. The engine quarantines it."""
-    return Unroutable(
-        job_id=grant.job_id,
-        attempt=grant.attempt,
-        lease=grant.lease,
-        reason=cut_text(reason),
-    )
+    return Unroutable(job_id=grant.job_id, attempt=grant.attempt, lease=grant.lease, reason=cut_text(reason))
 
 
 def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = None) -> ReturnedOutcome:
