@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -14,6 +16,7 @@ from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_projections.errors import ProjectionUnavailable
+from tidelog_projections.postgres import polling
 from tidelog_projections.projection import Projection
 
 if TYPE_CHECKING:
@@ -95,6 +98,29 @@ async def test_a_wait_outlasts_an_outage(projection: Projection, monkeypatch: py
     monkeypatch.setattr(projection.postgres, "run", run)
     await projection.apply(batch_of(story.events))
     assert await waiting is not None
+
+
+async def test_a_poll_that_hung_does_not_delay_the_next(
+    projection: Projection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A statement hangs during a failover, or behind a lock, and then succeeds."""
+    story = Story()
+    story.enqueue()
+    story.do("cancel", job_id=JOB)
+    run, hung = projection.postgres.run, 0.0
+
+    async def hanging_once(work: Callable[[Connection], Awaitable[object]]) -> object:
+        nonlocal hung
+        result = await run(work)
+        hung = 10 * BOUND
+        return result
+
+    monkeypatch.setattr(projection.postgres, "run", hanging_once)
+    monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + hung))
+    waiting = asyncio.create_task(projection.wait_terminal(JOB, timeout=100 * BOUND))
+    await until(lambda: hung > 0)
+    await projection.apply(batch_of(story.events))
+    assert await asyncio.wait_for(waiting, BOUND) is not None
 
 
 async def test_a_cancelled_wait_does_not_affect_others_and_closing_ends_all(projection: Projection) -> None:

@@ -22,6 +22,8 @@ _PAUSE_FACTOR: Final = 4
 
 So polling takes at most a fifth of the time, even with 100,000 callers.
 """
+_LONGEST_READ: Final = 0.1
+"""A longer read has waited, for a failover or a lock. That is no reason to pause for longer."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -90,11 +92,10 @@ class SharedPoll(Generic[K, V]):
             self._has_new.clear()
             now = time.monotonic()
             if now >= next_poll:
-                if not await self._poll_for(self._waiters):
-                    now = time.monotonic()  # an outage is no reason to pause for longer
+                took = await self._poll_for(self._waiters)
                 self._waiters = [waiter for waiter in self._waiters if not waiter.value.done()]
                 ended = time.monotonic()
-                pause_ends = ended + _PAUSE_FACTOR * (ended - now)
+                pause_ends = ended + _PAUSE_FACTOR * took
                 next_poll = max(pause_ends, ended + delay.take())
             elif new:
                 # Poll for new callers at once: their row may exist already.
@@ -110,24 +111,27 @@ class SharedPoll(Generic[K, V]):
                 with suppress(ProjectionUnavailable):  # the next poll fails too
                     await self._wake()
 
-    async def _poll_for(self, waiters: list[_Waiter[K, V]]) -> bool:
-        """Read the values once. Returns False if Postgres is unavailable."""
+    async def _poll_for(self, waiters: list[_Waiter[K, V]]) -> float:
+        """Read the values once. Returns the seconds that this cost Postgres and this process."""
+        took = 0.0
         left = [waiter for waiter in waiters if not waiter.value.done()]
         for start in range(0, len(left), _KEYS_AT_ONCE):
             part = left[start : start + _KEYS_AT_ONCE]
+            began = time.monotonic()
             try:
                 found = await self._read({waiter.key for waiter in part})
             except ProjectionUnavailable as error:
                 now = time.monotonic()
                 self._fail(error, [waiter for waiter in left if now >= waiter.deadline])
-                return False
+                return 0.0
             now = time.monotonic()
+            took += min(now - began, _LONGEST_READ)
             for waiter in part:
                 value = found.get(waiter.key)
                 # If a caller was cancelled, its future is done.
                 if not waiter.value.done() and (value is not None or now >= waiter.deadline):
                     waiter.value.set_result(value)
-        return True
+        return took
 
     def _fail_all(self, error: Exception) -> None:
         self._fail(error, [*self._waiters, *self._new])
