@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -89,6 +92,15 @@ async def test_demand_respects_limits_and_pauses(house: House) -> None:
         assert value("queue_demand_jobs", queue="mail") == 1
         assert value("queue_due_jobs", queue="mail") == 3
     assert value("queue_due_jobs", queue="mail") is None  # another engine reports it from now on
+
+
+async def test_a_count_that_was_held_up_is_not_kept_for_longer(house: House, monkeypatch) -> None:
+    slow_clock = SimpleNamespace(monotonic=count(step=1_000).__next__, thread_time=time.thread_time)
+    monkeypatch.setattr("tidelog.roles.engine.metrics.time", slow_clock)
+    async with measured(house):
+        for number in (1, 2):
+            await house.ask(enqueue(f"mail/{number}", command_id=str(number)))
+            assert value("queue_due_jobs", queue="mail") == number
 
 
 async def test_jobs_that_wait_for_the_rate_limit_are_no_demand(house: House) -> None:

@@ -107,9 +107,9 @@ class EngineMetrics:
         )
         yield definitions.BROKEN_SCHEDULES, (), broken
         if time.monotonic() >= self._count_again_at:
-            began = time.monotonic()
+            began = time.thread_time()
             self._loads = self._count(states)
-            self._count_again_at = time.monotonic() + _SHARE * (time.monotonic() - began)
+            self._count_again_at = time.monotonic() + _SHARE * (time.thread_time() - began)
         for name, load in self._loads.items():
             yield from load.read(name)
 
