@@ -95,7 +95,7 @@ async def test_demand_respects_limits_and_pauses(house: House) -> None:
 
 
 async def test_a_count_that_was_held_up_is_not_kept_for_longer(house: House, monkeypatch) -> None:
-    slow_clock = SimpleNamespace(monotonic=count(step=1_000).__next__, thread_time=time.thread_time)
+    slow_clock = SimpleNamespace(**vars(time) | {"monotonic": count(step=1_000).__next__})
     monkeypatch.setattr("tidelog.roles.engine.metrics.time", slow_clock)
     async with measured(house):
         for number in (1, 2):
