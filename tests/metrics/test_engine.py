@@ -17,7 +17,7 @@ from tests.log.conformance.cluster import MemoryCluster
 from tests.roles.engine.faults import Fault, FaultyLog, once
 from tests.roles.engine.house import House, eventually
 
-from tidelog.core.state.demand import estimate_tokens
+from tidelog.core.state.limits import estimate_tokens
 from tidelog.log.port import Log
 from tidelog.metrics.definitions import COMMANDS_BEHIND
 from tidelog.metrics.serving import latest, read_unread, reading

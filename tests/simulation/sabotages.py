@@ -14,10 +14,10 @@ from tidelog.client.sending.exchange import Request
 from tidelog.core import changelog
 from tidelog.core.rules import dependencies, steps
 from tidelog.core.state import checkpoint
-from tidelog.core.state.key_rates import KeyBuckets
-from tidelog.core.state.order_lines import OrderLines
+from tidelog.core.state.queue import OrderLines
 from tidelog.core.state.retention import RetainedJobs
 from tidelog.core.state.timers import Timers
+from tidelog.core.state.turns import KeyBuckets
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs

@@ -192,7 +192,7 @@ async def worker(
                     arguments, processes, stop, grace_seconds=grace_seconds, metrics_folder=folder
                 )
         return
-    from tidelog.roles.worker.retirement import WorkerLimits, WorkerRetired
+    from tidelog.roles.worker.settings import WorkerLimits, WorkerRetired
     from tidelog.runtime.worker_role import open_worker
 
     metrics_enabled = serve_metrics(metrics, "worker") or metrics_file is not None

@@ -19,7 +19,7 @@ from tidelog.core.messages import (
     ParentLinked,
     PartitionMessage,
 )
-from tidelog.core.rules import batches, control, pauses, schedules, signals, steps
+from tidelog.core.rules import batches, control, queue_control, schedules, signals, steps
 from tidelog.core.rules.claim import claim, end_waits, serve_parked, wake_due_queues
 from tidelog.core.rules.deadlines import drop_overdue_jobs
 from tidelog.core.rules.dependencies import (
@@ -46,7 +46,7 @@ RULES: Final[Rules] = {
     Heartbeat: heartbeat,
     Report: report,
     **control.RULES,
-    **pauses.RULES,
+    **queue_control.RULES,
     **signals.RULES,
     **steps.RULES,
     **batches.RULES,
@@ -121,7 +121,7 @@ def fire_timers(state: PartitionState, now: Instant, limit: int = _NO_LIMIT) -> 
     for job in state.retained.take_due(state.now, limit):
         decision.purge(job)
     expire_pending_enqueues(decision)
-    pauses.end_pauses(decision, limit)
+    queue_control.end_pauses(decision, limit)
     state.key_buckets.forget_full(state.now, limit)
     wake_due_queues(decision)
     return _finish(decision)

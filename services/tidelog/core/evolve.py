@@ -12,9 +12,9 @@ from typing import Final
 from tidelog.core.state.checkpoint import outlasts_checkpoint
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import GATES, PARENTS, SIGNAL
+from tidelog.core.state.limits import TokenBucket
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.queue import ORDER_FIELDS, Queue
-from tidelog.core.state.rate import TokenBucket
 from tidelog.core.state.schedule_index import ScheduleEntry
 from tidelog.core.state.turns import Turns
 from tidelog_events.identity import JobId, Sequence, WorkerId, is_generated

@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from tidelog.roles.engine import Engine, ProcessorSettings
+from tidelog.roles.engine.metrics import EngineMetrics
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings, SettingsError
@@ -73,7 +74,6 @@ async def open_engine(
             return
         from tidelog.metrics.definitions import COMMANDS_BEHIND
         from tidelog.metrics.serving import read_unread, reading
-        from tidelog.roles.engine.metrics import EngineMetrics
 
         engine.metrics = EngineMetrics(engine)
         with reading(engine.metrics.read, read_unread(COMMANDS_BEHIND, log, lambda: engine.next_offsets)):

@@ -17,8 +17,7 @@ from tidelog.handler.schedules import ScheduleSync
 from tidelog.log.address import open_log as open_address
 from tidelog.roles.worker.driver import WorkerHangs
 from tidelog.roles.worker.lifespan import Lifespan
-from tidelog.roles.worker.retirement import NO_LIMITS, WorkerLimits
-from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.roles.worker.worker import Worker
 from tidelog.runtime.connections import open_client, open_log
 from tidelog.runtime.roles import Role, beside, on_own_loop, require_topics

@@ -20,8 +20,7 @@ from tidelog.roles.engine.engine import Engine
 from tidelog.roles.worker.metrics import WorkerMetrics
 from tidelog.roles.worker.pump import LogFactory
 from tidelog.roles.worker.registry import JobRegistry
-from tidelog.roles.worker.retirement import NO_LIMITS, WorkerLimits
-from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.roles.worker.worker import Worker
 from tidelog.runtime.roles import Role, on_own_loop
 from tidelog_events.codec import decode_transition

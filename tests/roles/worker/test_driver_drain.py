@@ -7,7 +7,7 @@ from tests.roles.worker.simulation import Simulation, granting, id_of, key_of
 
 from tidelog.roles.worker.driver_port import Drain, Retire, SendFailed, Stored
 from tidelog.roles.worker.outcomes import returned
-from tidelog.roles.worker.retirement import WorkerRetired
+from tidelog.roles.worker.settings import WorkerRetired
 
 
 def test_an_idle_worker_withdraws_its_claim_and_ends() -> None:

@@ -13,8 +13,7 @@ from tidelog.client.building.newjob import NewJob
 from tidelog.handler.context import JobContext
 from tidelog.log.port import Log, LogUnavailable, TopicPartition
 from tidelog.roles.worker.registry import JobRegistry
-from tidelog.roles.worker.retirement import WorkerLimits, WorkerRetired
-from tidelog.roles.worker.settings import BadWorkerSettings, WorkerSettings
+from tidelog.roles.worker.settings import BadWorkerSettings, WorkerLimits, WorkerRetired, WorkerSettings
 from tidelog.roles.worker.worker import Worker, new_worker_id
 from tidelog.testing import Harness
 from tidelog_events.identity import partition_of

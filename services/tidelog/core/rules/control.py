@@ -1,4 +1,4 @@
-"""What operators do to jobs and queues (contract section 3, Cancel, Requeue, Pause, Reschedule and Purge)."""
+"""What operators do to jobs (contract section 3, Cancel, Requeue, Pause, Reschedule and Purge)."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import Final
 
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.deadlines import is_too_late
-from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.rules.dependencies import has_line, leave_line, resolve_dependents
 from tidelog.core.rules.enqueue import revive_job
-from tidelog.core.rules.order import has_line, leave_line
 from tidelog.core.rules.steps import end_of_sleep
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import SIGNAL
@@ -23,11 +22,6 @@ from tidelog_events.commands import (
     Reschedule,
     ResumeJob,
     Revive,
-    SetConcurrencyLimit,
-    SetFairness,
-    SetKeyLimit,
-    SetKeyRateLimit,
-    SetRateLimit,
     Skip,
 )
 from tidelog_events.identity import NO_SEQUENCE
@@ -35,14 +29,9 @@ from tidelog_events.replies import CancelRequestedPush, Result
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_events.transitions import (
     CancelRequested,
-    ConcurrencyLimitSet,
-    FairnessSet,
     JobPaused,
     JobResumed,
-    KeyLimitSet,
-    KeyRateLimitSet,
     PurgeRequested,
-    RateLimitSet,
     Requeued,
     Rescheduled,
 )
@@ -202,50 +191,6 @@ def purge(decision: Decision, command: Purge) -> None:
     decision.reply(command, Result.PURGED)
 
 
-def set_concurrency_limit(decision: Decision, command: SetConcurrencyLimit) -> None:
-    """Limit how many jobs of a queue run at once. Lowering the limit does not stop running jobs."""
-    decision.emit(
-        ConcurrencyLimitSet(
-            **decision.event_fields(), actor=command.actor, queue=command.queue, limit=command.limit
-        )
-    )
-    decision.wake_claims(command.queue)
-    decision.reply(command, Result.OK)
-
-
-def set_key_limit(decision: Decision, command: SetKeyLimit) -> None:
-    """Limit how many jobs with the same concurrency key run at once."""
-    fields = decision.event_fields()
-    decision.emit(KeyLimitSet(**fields, actor=command.actor, queue=command.queue, limit=command.limit))
-    decision.wake_claims(command.queue)
-    decision.reply(command, Result.OK)
-
-
-def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
-    """Limit how many jobs of a queue, or of each of its concurrency keys, start in a window of time."""
-    limit = command.limit
-    cls = KeyRateLimitSet if isinstance(command, SetKeyRateLimit) else RateLimitSet
-    decision.emit(
-        cls(
-            **decision.event_fields(),
-            actor=command.actor,
-            queue=command.queue,
-            limit=limit,
-            window_seconds=None if limit is None else command.window_seconds,
-            burst=None if limit is None else command.burst or limit,
-        )
-    )
-    decision.wake_claims(command.queue)
-    decision.reply(command, Result.OK)
-
-
-def set_fairness(decision: Decision, command: SetFairness) -> None:
-    """Let the concurrency keys of a queue take turns, or not."""
-    fields = decision.event_fields()
-    decision.emit(FairnessSet(**fields, actor=command.actor, queue=command.queue, fair=command.fair))
-    decision.reply(command, Result.OK)
-
-
 RULES: Final[Rules] = {
     Cancel: cancel,
     Requeue: requeue,
@@ -255,9 +200,4 @@ RULES: Final[Rules] = {
     Reschedule: reschedule,
     Purge: purge,
     Skip: skip,
-    SetConcurrencyLimit: set_concurrency_limit,
-    SetKeyLimit: set_key_limit,
-    SetRateLimit: set_rate_limit,
-    SetKeyRateLimit: set_rate_limit,
-    SetFairness: set_fairness,
 }

@@ -1,7 +1,10 @@
-"""What the end of a job does to its batch and dependents (contract section 3, Batches and Dependencies).
+"""What the end of a job does to the jobs that wait (contract section 3, Batches, Dependencies, Order keys).
 
 Dependents in the same partition are resolved in the decision that ends the parent. For those in other
 partitions, the two partitions exchange messages (docs/architecture.md, section 4).
+
+A job with an order key is AwaitingParent unless it is the first in its line. It has no other gate, so it is
+released as soon as it becomes the first.
 """
 
 from __future__ import annotations
@@ -21,15 +24,15 @@ from tidelog.core.messages import (
     ParentEnded,
     ParentLinked,
 )
-from tidelog.core.rules.order import release_next
 from tidelog.core.state.entities import Job, PendingEnqueue, RemoteDependent
 from tidelog.core.state.gates import MEMBERS, PARENTS, fails, failure_cause, opens, waits
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.causes import CancelCause, CancelKind
-from tidelog_events.identity import JobId
+from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import SECOND, Micros, later
 from tidelog_events.specs import BatchCounts
-from tidelog_events.states import DependencyMode, JobState
-from tidelog_events.transitions import MemberEnded, ParentResolved
+from tidelog_events.states import AWAITING_PARENT, DependencyMode, JobState
+from tidelog_events.transitions import JobSkipped, MemberEnded, ParentResolved
 from tidelog_events.wire import derive
 
 _PENDING_TIMEOUT: Final = Micros(30 * SECOND)
@@ -132,6 +135,27 @@ def resolve_batch(decision: Decision, batch: Job, counts: BatchCounts) -> None:
         decision.cancel(batch, CancelCause(CancelKind.NO_MEMBER_FAILED))
     else:
         decision.release(batch)
+
+
+# Order keys
+
+
+def has_line(state: PartitionState, queue: QueueName, key: str) -> bool:
+    """Whether a job that joins the line of this key has to wait for its turn."""
+    return state.order_lines.first(queue, key) is not None
+
+
+def release_next(decision: Decision, job: Job) -> None:
+    """Release the first job with the order key of one that has ended or was skipped, unless it is stopped."""
+    first = None if job.order_key is None else decision.state.order_lines.first(job.queue, job.order_key)
+    if first is not None and (waiting := decision.state.jobs[first]).state is AWAITING_PARENT:
+        decision.release(waiting)
+
+
+def leave_line(decision: Decision, job: Job, actor: str | None) -> None:
+    """Skip a job that stops its key, and release the next one."""
+    decision.emit(JobSkipped(**decision.fact_fields(job, actor)))
+    release_next(decision, job)
 
 
 # Dependents in other partitions

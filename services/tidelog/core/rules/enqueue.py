@@ -14,12 +14,12 @@ from tidelog.core.decision import Decision
 from tidelog.core.messages import DependentEnded, LinkParent, ParentEnded, ParentLinked
 from tidelog.core.rules.batches import counts_after_revival, may_join
 from tidelog.core.rules.dependencies import (
+    has_line,
     reply_to_link,
     resolve_dependents,
     resolve_remote_parent,
     set_deadline,
 )
-from tidelog.core.rules.order import has_line
 from tidelog.core.rules.unique import replace_waiting
 from tidelog.core.state.entities import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
 from tidelog.core.state.gates import GATES, PARENTS, SIGNAL, ParentStates

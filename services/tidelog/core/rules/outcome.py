@@ -11,7 +11,7 @@ from tidelog.core.rules.deadlines import drop_if_overdue, skip_late_job
 from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.followups import start_follow_ups
 from tidelog.core.rules.lease import leased_job, save_cursor
-from tidelog.core.rules.pauses import pause_for_worker
+from tidelog.core.rules.queue_control import pause_for_worker
 from tidelog.core.rules.steps import begin_wait
 from tidelog.core.rules.unique import yield_to_newer
 from tidelog.core.state.entities import Job

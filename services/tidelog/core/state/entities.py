@@ -14,7 +14,7 @@ import msgspec
 
 from tidelog.core.messages import LinkParent
 from tidelog.core.state.journal import Journal
-from tidelog.core.state.rate import TokenBucket
+from tidelog.core.state.limits import TokenBucket
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
 from tidelog_events.identity import NO_SEQUENCE, ClientId, CommandId, JobId, QueueName, Sequence

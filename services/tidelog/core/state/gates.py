@@ -2,7 +2,7 @@
 
 A job is AwaitingParent while one of its gates is closed: its parents, its signal, or the members of a batch.
 To add another kind, add it to `GATES` and write the rule that opens it. The rule emits `released` if `waits`
-finds no other closed gate. An order key excludes all these gates, so `order.py` handles it alone.
+finds no other closed gate. A job with an order key has none of these gates (`rules/dependencies.py`).
 """
 
 from __future__ import annotations

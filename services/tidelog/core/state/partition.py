@@ -18,6 +18,7 @@ from typing import Any, Final
 from tidelog.core.messages import DependencyKey
 from tidelog.core.state.archive import Archive, JobTable
 from tidelog.core.state.checkpoint import DirtyJobs
+from tidelog.core.state.claims import KnownPolicies, Parking
 from tidelog.core.state.entities import (
     REMOTE_DEPENDENTS,
     HeldCommand,
@@ -27,14 +28,11 @@ from tidelog.core.state.entities import (
     Table,
     id_digest,
 )
-from tidelog.core.state.key_rates import KeyBuckets
-from tidelog.core.state.order_lines import OrderLines
-from tidelog.core.state.policies import KnownPolicies
-from tidelog.core.state.queue import Parking, Queue
+from tidelog.core.state.queue import OrderLines, Queue
 from tidelog.core.state.retention import RetainedJobs, Retention
 from tidelog.core.state.schedule_index import ScheduleEntry, ScheduleIndex
 from tidelog.core.state.timers import Timers
-from tidelog.core.state.turns import Turns
+from tidelog.core.state.turns import KeyBuckets, Turns
 from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, partition_of, queue_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState

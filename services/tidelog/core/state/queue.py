@@ -1,4 +1,4 @@
-"""A queue with its claim order, and the claims that wait (contract section 3, Claim order and Parking).
+"""The claim order of a queue, and its order keys (contract section 3, Claim order and Order keys).
 
 Heaps are never searched. A job that changes gets a new entry, and its old one is *stale*: it no longer
 matches the job's state, due time or priority, and is dropped when it comes first.
@@ -6,13 +6,13 @@ matches the job's state, due time or priority, and is dropped when it comes firs
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import Final
 
 from tidelog.core.state.entities import HeapEntry, Job, QueueSettings
-from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import DueJobs, Turns, first_due
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
@@ -325,35 +325,40 @@ class Queue:
         return False
 
 
-@dataclass(slots=True)
-class Parking:
-    """The parked claims of all queues of a partition. They do not survive a restart."""
+class OrderLines:
+    """A line for each order key: the jobs that have an `order_position`. Only the first one may run.
 
-    queues: dict[QueueName, Queue] = field(default_factory=dict)
-    """The queues with parked claims."""
-    wait_timers: Timers[tuple[int, QueueName, WorkerId]] = field(default_factory=Timers)
-    """When the claims time out, by number, queue and worker."""
-    queue_timers: Timers[QueueName] = field(default_factory=Timers)
-    """When each of these queues can grant its next job."""
-    next_number: int = 0
+    Nothing here is stored, and a key without such jobs takes no memory.
+    """
 
-    def park(self, queue: Queue, claim: Claim, until: Instant, now: Instant) -> None:
-        """Park a claim until a job is due, or until its wait times out."""
-        parked = queue.parked[claim.worker_id] = ParkedClaim(self.next_number, claim)
-        self.next_number += 1
-        self.queues[queue.name] = queue
-        self.wait_timers.set((parked.number, queue.name, claim.worker_id), until)
-        self.set_queue_timer(queue, now)
+    __slots__ = ("_lines",)
 
-    def unpark(self, queue: Queue, parked: ParkedClaim) -> None:
-        """Remove a parked claim, which gets its reply now."""
-        worker_id = parked.claim.worker_id
-        del queue.parked[worker_id]
-        self.wait_timers.set((parked.number, queue.name, worker_id), None)
-        if not queue.parked:
-            del self.queues[queue.name]
-            self.queue_timers.set(queue.name, None)
+    def __init__(self) -> None:
+        # After deletions at the front of a plain dict, finding its first key takes linear time.
+        self._lines: dict[tuple[QueueName, str], OrderedDict[JobId, None]] = {}
 
-    def set_queue_timer(self, queue: Queue, now: Instant) -> None:
-        """Wake the parked claims of a queue when its first job is due, unless no job may be leased."""
-        self.queue_timers.set(queue.name, queue.next_grant(now))
+    def first(self, queue: QueueName, key: str) -> JobId | None:
+        """The job whose turn it is, or that stops the key. None if the line is empty."""
+        line = self._lines.get((queue, key))
+        return None if line is None else next(iter(line))
+
+    def update(self, job: Job) -> None:
+        """Add a job to the end of its line, or remove it, if its `order_position` has changed."""
+        if job.order_key is None:
+            return
+        key = job.queue, job.order_key
+        line = self._lines.get(key)
+        if job.order_position is not None:
+            if line is None:
+                line = self._lines[key] = OrderedDict()
+            line[job.job_id] = None
+        elif line is not None:
+            line.pop(job.job_id, None)
+            if not line:
+                del self._lines[key]
+
+    def restore(self, jobs: Iterable[Job]) -> None:
+        """Build the lines after a takeover."""
+        in_line = (job for job in jobs if job.order_position is not None)
+        for job in sorted(in_line, key=lambda job: job.order_position or 0):
+            self.update(job)

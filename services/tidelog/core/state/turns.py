@@ -2,7 +2,7 @@
 
 A queue with fair turns, or with a rate for each key, moves its due jobs into a *lane* for each key. A heap
 has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and gets
-its new place when a claim comes. Nothing here is stored, so turns start again after a takeover.
+its new place when a claim comes. Only the token buckets are stored, so turns start again after a takeover.
 
 A key is often without a runnable job for a moment, for example between two jobs of an order key. Its last
 turn is remembered, since it would otherwise be new each time, and go first.
@@ -14,15 +14,17 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
+from operator import attrgetter
 from typing import Final, TypeAlias
 
-from tidelog.core.state.entities import Job, QueueSettings
-from tidelog.core.state.key_rates import KeyBuckets
+from tidelog.core.state.entities import Job, QueueSettings, Table
+from tidelog.core.state.limits import TokenBucket
 from tidelog.core.state.timers import Timers
-from tidelog_events.identity import NO_SEQUENCE, JobId, Sequence
+from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import LEASED, SCHEDULED, JobState
+from tidelog_events.wire import derive
 
 DueJobs: TypeAlias = list[tuple[int, Sequence, JobId]]
 """A heap of due jobs in claim order: rank, enqueue sequence and id. Entries may be stale."""
@@ -52,6 +54,62 @@ def first_due(due: DueJobs, jobs: Mapping[JobId, Job]) -> Job | None:
             return job
         heappop(due)
     return None
+
+
+class KeyBucket(TokenBucket, tag_field="version", tag=1):
+    """The bucket of one key. Its `name` is `<queue>/<key>`."""
+
+    name: str
+
+
+class KeyBuckets(Table[str, KeyBucket]):
+    """The buckets that are not full, of all queues of a partition.
+
+    A key has a bucket only from a grant until the bucket is full again. So idle keys take no memory.
+
+    Attributes:
+        timers: when each is full again.
+    """
+
+    __slots__ = ("timers",)
+
+    def __init__(self) -> None:
+        super().__init__(KeyBucket, "~", attrgetter("name"))
+        self.timers: Timers[str] = Timers()
+
+    def bucket(self, queue: QueueName, key: str, full: TokenBucket) -> TokenBucket:
+        """The bucket of a key; `full` if it has none."""
+        return self.get(f"{queue}/{key}", full)
+
+    def take(self, queue: QueueName, key: str, full: TokenBucket, now: Instant) -> None:
+        """Take a token for a job that was granted."""
+        name = f"{queue}/{key}"
+        bucket = self.get(name)
+        if bucket is None:
+            bucket = self[name] = derive(KeyBucket, full, name=name)
+        bucket.take(now)
+        self.changed[name] = None
+        self.timers.set(name, bucket.full_at)
+
+    def refill(self, queue: QueueName) -> None:
+        """Fill all buckets of a queue, because its limit was set."""
+        for name in [name for name in self if name.startswith(f"{queue}/")]:
+            self._forget(name)
+
+    def forget_full(self, now: Instant, limit: int) -> None:
+        """Delete some of the buckets that are full again."""
+        for name in self.timers.take_due(now, limit):
+            self._forget(name)
+
+    def reindex(self) -> None:
+        """Set the timers after a takeover."""
+        for name, bucket in self.items():
+            self.timers.set(name, bucket.full_at)
+
+    def _forget(self, name: str) -> None:
+        del self[name]
+        self.changed[name] = None
+        self.timers.set(name, None)
 
 
 @dataclass(slots=True)

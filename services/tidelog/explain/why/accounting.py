@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from tidelog.core.evolve import full_bucket
-from tidelog.core.state.rate import TokenBucket
+from tidelog.core.state.limits import TokenBucket
 from tidelog.explain.why.timeline import Gap, TimeKind, Timeline, TimePart
 from tidelog.inspection.spans import was_running
 from tidelog_events import transitions as events

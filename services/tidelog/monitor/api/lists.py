@@ -19,7 +19,7 @@ from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, BulkResult, matching_tags, read_filters
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.client.rerun import MAX_GENERATION
-from tidelog.core.state.demand import demand, estimate_tokens
+from tidelog.core.state.limits import demand, estimate_tokens
 from tidelog.monitor.api.common import (
     PATH_PATTERNS,
     V1,

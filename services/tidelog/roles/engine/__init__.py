@@ -3,8 +3,8 @@ May use: `core`, `log` and `inspection`.
 Start at: `engine.py`, then `processor.py`.
 """
 
-from tidelog.roles.engine.counters import EngineCounters
 from tidelog.roles.engine.engine import Engine, EngineError, EngineSettings
+from tidelog.roles.engine.metrics import EngineCounters
 from tidelog.roles.engine.processor import ProcessorSettings
 
 __all__ = ["Engine", "EngineCounters", "EngineError", "EngineSettings", "ProcessorSettings"]

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from itertools import chain
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
@@ -25,15 +24,12 @@ from tidelog.log.port import (
     TopicPartition,
 )
 from tidelog.log.topics import PARTITIONS_ADVICE, Topics
-from tidelog.roles.engine.counters import EngineCounters
+from tidelog.roles.engine.metrics import EngineCounters, EngineMetrics
 from tidelog.roles.engine.processor import Processor, ProcessorSettings
 from tidelog.util.clock import Backoff, Clock, Reminder, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import listed
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
-
-if TYPE_CHECKING:
-    from tidelog.roles.engine.metrics import EngineMetrics
 
 logger = logging.getLogger("tidelog.engine")
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidelog.core.decision import OutgoingReply
-from tidelog.core.state.demand import demand
+from tidelog.core.state.limits import demand
 from tidelog.metrics import definitions
 from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES, Durations
 from tidelog_events.causes import is_dropped
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from tidelog.core.state.partition import PartitionState
     from tidelog.core.state.queue import Queue
     from tidelog.metrics.serving import Reading
-    from tidelog.roles.engine.counters import EngineCounters
     from tidelog.util.clock import Clock
     from tidelog_events.identity import QueueName
 
@@ -38,6 +37,17 @@ _IDLE: Final = 3_600 * SECOND
 """A queue without jobs and events for this long is left out, so that others can be named."""
 _SHARE: Final = 20
 """Counting jobs may take one twentieth of a core. With a million jobs, a count is used for some seconds."""
+
+
+@dataclass(slots=True)
+class EngineCounters:
+    """What has happened to the partitions of an engine since it started."""
+
+    takeovers: int = 0
+    fenced: int = 0
+    outcome_unknown: int = 0
+    failures: int = 0
+    stalled: int = 0
 
 
 class Measured(Protocol):

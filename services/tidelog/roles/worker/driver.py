@@ -35,9 +35,7 @@ from tidelog.roles.worker.driver_port import (
 from tidelog.roles.worker.leases import Heartbeats
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.reports import Reports
-from tidelog.roles.worker.retirement import WorkerRetired
-from tidelog.roles.worker.settings import WorkerSettings
-from tidelog.roles.worker.utilization import Utilization
+from tidelog.roles.worker.settings import WorkerRetired, WorkerSettings
 from tidelog.util.formatting import plural
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import CommandId, JobId, WorkerId
@@ -60,6 +58,12 @@ one finds them in the log."""
 WITHDRAW_SECONDS = 5.0
 """How long it waits for replies to its open claims. Jobs that are granted later wait until their leases
 expire."""
+_ENOUGH_SLOTS = 100
+"""With so many, CPU time limits short jobs, and not the round trips."""
+_SAMPLE_SECONDS = 5.0
+_SAMPLE_JOBS = 200
+_LONGEST_ROUND_TRIP = 0.25
+"""A longer wait is an outage, which more slots do not shorten."""
 
 
 class WorkerHangs(TidelogError):
@@ -102,7 +106,7 @@ class Driver:
         self._reports = Reports(worker_id, partitions, self._next_id)
         heartbeats = Heartbeats(worker_id, settings, self._next_id)
         self._attempts = Attempts(self._reports, heartbeats, settings, partitions)
-        self._utilization = Utilization(settings.concurrency)
+        self._utilization = _Utilization(settings.concurrency)
         self._drain_from = inf
         self._grace_ends = inf
         self._max_jobs = max_jobs
@@ -302,3 +306,37 @@ class Driver:
             )
         self._grace_ends = min(self._grace_ends, now + grace_seconds)
         self._attempts.stop_waiting(now)
+
+
+class _Utilization:
+    """Logs a hint, once, if jobs are due and the slots wait for the engine longer than they run handlers."""
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self._is_watching = concurrency < _ENOUGH_SLOTS
+        self._at = inf
+        self._busy = self._waiting = 0.0
+        self._started_before = 0
+
+    def count(self, now: float, running: int, started: int, *, has_backlog: bool) -> None:
+        """Count the time since the last call, during which the arguments were true."""
+        seconds, self._at = max(0.0, now - self._at), now
+        if not self._is_watching:
+            return
+        if has_backlog:
+            self._busy += running * seconds
+            self._waiting += (self._concurrency - running) * min(seconds, _LONGEST_ROUND_TRIP)
+            total = self._busy + self._waiting
+            if total < _SAMPLE_SECONDS * self._concurrency or started - self._started_before < _SAMPLE_JOBS:
+                return
+            if self._waiting > self._busy:
+                self._is_watching = False
+                logger.info(
+                    "Jobs are due, but the handlers are so short that this worker's slots wait for the "
+                    "engine %.0f %% of the time. A --concurrency above %d would run more jobs, if the "
+                    "handlers' databases and services can take them.",
+                    100 * self._waiting / total,
+                    self._concurrency,
+                )
+        self._busy = self._waiting = 0.0
+        self._started_before = started

@@ -33,9 +33,8 @@ from tidelog.roles.worker.driver_port import (
     Start,
     Stored,
 )
-from tidelog.roles.worker.retirement import WorkerLimits, resident_bytes
 from tidelog.roles.worker.runner import Runner
-from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.settings import WorkerLimits, WorkerSettings, resident_bytes
 from tidelog.roles.worker.stalls import StallWatch
 from tidelog.util.formatting import byte_size
 from tidelog.util.liveness import report_liveness

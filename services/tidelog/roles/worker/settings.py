@@ -1,10 +1,14 @@
-"""`WorkerSettings`: queues, concurrency, leases and shutdown."""
+"""The settings of a worker, and the limits at which it retires so that a new process replaces it."""
 
 from __future__ import annotations
 
+import mmap
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
+from typing import Final
 
 from tidelog.roles.worker.dispatch import BadDispatch, DispatchPolicy, Strict, Weighted
 from tidelog_events.errors import TidelogError
@@ -94,3 +98,34 @@ class WorkerSettings:
                 "declare its jobs in the application's module, or name the queues."
             )
         return Weighted(dict.fromkeys(declared, 1))
+
+
+class WorkerRetired(TidelogError):
+    """The worker has reached a limit and finished its jobs. Start a new process."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerLimits:
+    """When a worker retires. None is no limit.
+
+    Attributes:
+        jobs: how many attempts it starts.
+        memory: bytes of resident memory. It is checked when an attempt ends, so even a process that is over
+            the limit from its start gets work done.
+    """
+
+    jobs: int | None = None
+    memory: int | None = None
+
+
+NO_LIMITS: Final = WorkerLimits()
+
+
+def resident_bytes() -> int:
+    """The resident memory of this process. On systems without /proc, its peak so far."""
+    try:
+        return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+    except OSError:
+        import resource  # Windows lacks it, and the harness imports this module
+
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1_024)

@@ -18,9 +18,8 @@ from tidelog.roles.worker.driver import CLOSE_SECONDS, WorkerHangs
 from tidelog.roles.worker.driver_port import Drain
 from tidelog.roles.worker.pump import LogFactory, Pump
 from tidelog.roles.worker.registry import JobRegistry
-from tidelog.roles.worker.retirement import NO_LIMITS, WorkerLimits
 from tidelog.roles.worker.runner import Runner
-from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.util.formatting import first_few
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, WorkerId
