@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from tidelog.handler.context import CancelSignal
 from tidelog.roles.worker.driver_port import Ended, HandlerEvent, LeaseKey
-from tidelog.roles.worker.runner import HandlerExecutor
+from tidelog.roles.worker.execution import HandlerExecutor
 from tidelog.testing.caller import CallerThread
 from tidelog.testing.failures import Raised
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers, current_attempt, has_ready_callbacks

@@ -1,0 +1,215 @@
+"""Turns the end of a handler into an outcome: it returned, raised, was stopped, or could not start.
+
+`forecast` predicts what becomes of the job, for code that must know before the engine has decided. It mirrors
+`Endings` and the contract's rules for reports, so change them together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from enum import Enum, auto
+from typing import Any
+
+from msgspec import UNSET
+
+from tidelog.encryption import DataKeyMissing, KeyStoreUnavailable, Undecryptable
+from tidelog.handler.context import JobContext
+from tidelog.handler.failure import FailureText, failure_text, verdict_on
+from tidelog.handler.signature import OutputNotJson
+from tidelog.handler.step_gate import StepChanged
+from tidelog.handler.waits import wait_in
+from tidelog.retry import BY_POLICY, NextDue, is_last
+from tidelog.roles.worker import outcomes
+from tidelog.roles.worker.driver_port import StopReason
+from tidelog.roles.worker.execution import HandlerExecutor, Run
+from tidelog.roles.worker.outcomes import job_fields, log_failure, logger
+from tidelog.roles.worker.registry import UnroutableJob
+from tidelog.util.formatting import escape
+from tidelog.util.redaction import Redact, redacted
+from tidelog.util.shell import suggest
+from tidelog_events.commands import Failure, Outcome
+from tidelog_events.instants import from_seconds, later
+from tidelog_events.replies import Grant
+
+_MAX_RETURN_DELAY = 60
+
+
+class Endings:
+    """Decides the outcomes of one worker's attempts, and logs the failures.
+
+    Args:
+        redact: the application's function that removes secrets.
+        executor: tells the time, and is told of each exception that fails an attempt.
+        quarantine_after: for how many seconds a job that no handler accepts is returned.
+    """
+
+    def __init__(self, redact: Redact, executor: HandlerExecutor, quarantine_after: float) -> None:
+        self._redact = redact
+        self._executor = executor
+        self._quarantine_after = quarantine_after
+
+    def unroutable(self, grant: Grant, error: UnroutableJob | StepChanged) -> Outcome:
+        """Return a job that no handler accepts, for a while: a newer release may run it during a deploy."""
+        reason = redacted(self._redact, str(error), "UnroutableJob")
+        if sum(map(_return_delay, range(_returns(grant)))) >= self._quarantine_after:
+            return _quarantined(grant, reason)
+        return self._return(grant, reason, "If no other worker can run it, it will be quarantined.")
+
+    def without_key(self, grant: Grant, error: Undecryptable | KeyStoreUnavailable) -> Outcome:
+        """Return a job that needs a key. If the store is at fault, it is never quarantined."""
+        if isinstance(error, KeyStoreUnavailable):
+            return self._return(grant, "it waits for the store of the data keys", str(error))
+        if isinstance(error, DataKeyMissing):
+            outlook = (
+                "Restore the key from a backup, or erase it with `tidelog erase` if it is gone permanently."
+            )
+            return self._return(grant, str(error), outlook)
+        return self.unroutable(grant, UnroutableJob(str(error)))
+
+    def returned(self, run: Run, value: object) -> Outcome:
+        """The outcome of a handler that returned. It counts even if the handler was asked to stop."""
+        tags = run.context.added_tags
+        try:
+            output = run.definition.signature.encode_output(value)
+        except OutputNotJson as error:
+            self._executor.raised(run.grant, error)
+            message = (
+                f"OutputNotStored: {error}. The handler finished. Make it return plain JSON values, or a "
+                "reference to data stored elsewhere."
+            )
+            detail = redacted(run.redact, message, "OutputNotStored")
+            text = FailureText(detail if run.cipher is None else "OutputNotStored", detail)
+            outcome: Outcome = outcomes.failed(run.grant, text, tags, due=None)
+        else:
+            follow_ups = run.context.follow_ups
+            if run.cipher is not None:
+                output, follow_ups = run.cipher.encrypt("output", output), run.cipher.follow_ups(follow_ups)
+            outcome = outcomes.succeeded(run.grant, output, tags, follow_ups)
+        if isinstance(outcome, Failure):
+            log_failure(run.grant, outcome.error, due=None)
+        return outcome
+
+    def raised(self, run: Run, error: BaseException) -> Outcome | None:
+        """The outcome of a handler that raised."""
+        if error is (missing_key := run.context._missing_key):  # noqa: SLF001
+            return self.without_key(run.grant, missing_key)
+        # Not `isinstance`: it reads `__class__`, which may be the handler's code and raise.
+        if issubclass(type(error), asyncio.CancelledError) and run.stop is not None:
+            return stopped_outcome(run, error)
+        now = self._executor.now()
+        if (wait := wait_in(error)) is not None:
+            is_late = run.stop is StopReason.TIMED_OUT
+            return stopped_outcome(run) if is_late else outcomes.waiting(run.grant, wait, now)
+        rules = run.definition.rules
+        due, reason = verdict_on(error, run.grant, now, rules.give_up_on if run.stop is None else ())
+        if due is BY_POLICY and run.stop is None:
+            due = rules.due_after(error, run.grant, now)
+        text = failure_text(reason, run.redact)
+        # The traceback has the whole group. If it will be encrypted, it also has the messages.
+        if run.cipher is not None or reason is not error:
+            text = FailureText(text.error, failure_text(error, self._redact).detail)
+        # Client libraries turn a cancellation into errors of their own, such as "connection interrupted".
+        # `GiveUp` and `TryAgain` are deliberate: the handler knows what another attempt would do.
+        if run.stop is StopReason.LEASE_LOST or (run.stop is StopReason.SHUT_DOWN and due is BY_POLICY):
+            logger.info(
+                "Job %s (%s) was interrupted at attempt %d, so the error of its handler is ignored: %s",
+                run.grant.job_id,
+                run.grant.wire_name,
+                run.grant.attempt,
+                escape(text.error),
+                extra=job_fields(run.grant),
+            )
+            return stopped_outcome(run, error)
+        self._executor.raised(run.grant, error)
+        log_failure(run.grant, text.error, due=due, exception=error, redact=run.redact)
+        return outcomes.failed(run.grant, text, run.context.added_tags, due=due)
+
+    def _return(self, grant: Grant, reason: str, outlook: str) -> Outcome:
+        """Return a job that cannot start now, for longer each time."""
+        # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
+        # go to the same wrong worker every time.
+        delay = _return_delay(_returns(grant)) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
+        logger.warning(
+            "Job %s (%s) is returned for %.0f s: %s. %s",
+            grant.job_id,
+            grant.wire_name,
+            delay,
+            escape(reason),
+            outlook,
+            extra=job_fields(grant),
+        )
+        due = later(self._executor.now(), from_seconds(delay))
+        return outcomes.returned(grant, due=due, reason=reason)
+
+
+def _returns(grant: Grant) -> int:
+    """How often workers could not run the job. Waits do not count."""
+    return (grant.returned or 0) - (grant.waits or 0)
+
+
+def _return_delay(returns: int) -> int:
+    """The average delay in seconds, for a job with this number of earlier returns."""
+    return int(min(2 ** min(returns, 6), _MAX_RETURN_DELAY))
+
+
+def _quarantined(grant: Grant, reason: str) -> Outcome:
+    logger.error(
+        "Job %s (%s) is quarantined: %s. Deploy a worker that can run it, then run %s. If "
+        "the payload is wrong, enqueue a corrected job instead.",
+        grant.job_id,
+        grant.wire_name,
+        escape(reason),
+        suggest("requeue", grant.job_id),
+        extra=job_fields(grant),
+    )
+    return outcomes.unroutable(grant, reason)
+
+
+def stopped_outcome(run: Run, error: BaseException | None = None) -> Outcome | None:
+    """The outcome of a handler that stopped because it was asked to. `error` has its traceback."""
+    match run.stop:
+        case StopReason.CANCELLED:
+            return outcomes.cancelled(run.grant)
+        case StopReason.TIMED_OUT:
+            outcome = outcomes.timed_out(run.grant, run.definition.timeout or 0.0, run.context.added_tags)
+            log_failure(run.grant, outcome.error, exception=error, redact=run.redact)
+            return outcome
+        case StopReason.LEASE_LOST:
+            return None
+        case StopReason.SHUT_DOWN | None:
+            return outcomes.returned(run.grant)
+
+
+class Forecast(Enum):
+    """`IS_RETRIED` follows a failed attempt, `IS_RETURNED` one that does not count. `FAILS` is final."""
+
+    SUCCEEDS = auto()
+    IS_RETURNED = auto()
+    IS_RETRIED = auto()
+    FAILS = auto()
+
+
+def forecast(
+    ctx: JobContext[Any], error: BaseException | None, give_up_on: tuple[type[Exception], ...]
+) -> Forecast:
+    """What follows if the handler raises `error` now, or returns (None). Middleware can still change it."""
+    grant, now, stop, lacks_key = ctx._grant, ctx._now(), ctx._stop_reason, ctx._missing_key  # noqa: SLF001
+    if stop is StopReason.LEASE_LOST and (max_expiries := grant.retry.max_expiries) is not UNSET:
+        return Forecast.FAILS if (grant.expired or 0) >= max_expiries else Forecast.IS_RETRIED
+    due: NextDue = BY_POLICY
+    if stop is not StopReason.LEASE_LOST:
+        if error is None and lacks_key is None:
+            return Forecast.SUCCEEDS
+        if stop is StopReason.CANCELLED:
+            return Forecast.FAILS  # workers start no further attempt
+        if error is None or lacks_key is not None:
+            return Forecast.IS_RETURNED
+        if wait_in(error) is not None:
+            if stop is not StopReason.TIMED_OUT:
+                return Forecast.IS_RETURNED
+        elif stop is None or not issubclass(type(error), asyncio.CancelledError):
+            due = verdict_on(error, grant, now, give_up_on if stop is None else ()).due
+        if stop is StopReason.SHUT_DOWN and due is BY_POLICY:
+            return Forecast.IS_RETURNED
+    return Forecast.FAILS if is_last(grant, now, due) else Forecast.IS_RETRIED

@@ -1,0 +1,90 @@
+"""Where the handler of an attempt runs, and the state of that run."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Coroutine
+from contextvars import Context
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from tidelog.handler.attempt_log import AttemptLog
+from tidelog.handler.context import CancelSignal, JobContext
+from tidelog.handler.definitions import AnyJobDefinition
+from tidelog.roles.worker.driver_port import LeaseKey, StopReason
+from tidelog.roles.worker.encrypted import AttemptCipher
+from tidelog.roles.worker.stalls import THREAD_PREFIX
+from tidelog.util.clock import wall_clock
+from tidelog.util.redaction import Redact
+from tidelog.util.threads import DaemonThreads, Work
+from tidelog_events.instants import Instant
+from tidelog_events.replies import Grant
+
+T = TypeVar("T")
+
+
+class HandlerExecutor:
+    """Runs coroutines and functions for `Runner`. The test harness has another one, with virtual time.
+
+    Each attempt has a new `contextvars` context, so nothing leaks from one job into another.
+    """
+
+    def __init__(self) -> None:
+        self._threads = DaemonThreads("tidelog-job")
+
+    def create_task(
+        self, grant: Grant, loop: asyncio.AbstractEventLoop, handler: Coroutine[Any, Any, T]
+    ) -> asyncio.Task[T]:
+        """Start an async handler. Called on its loop."""
+        return loop.create_task(handler, name=_thread_name(grant), context=Context())
+
+    def submit(self, grant: Grant, work: Work) -> None:
+        """Run a plain function in a thread soon."""
+
+        def run() -> None:
+            threading.current_thread().name = _thread_name(grant)
+            work()
+
+        self._threads.submit(run)
+
+    def cancel_signal(self, grant: Grant) -> CancelSignal:  # noqa: ARG002  the harness needs it
+        """The `ctx.cancelled` of an attempt."""
+        return CancelSignal()
+
+    def now(self) -> Instant:
+        """The current time."""
+        return wall_clock()
+
+    def raised(self, grant: Grant, error: BaseException) -> None:
+        """An attempt failed with this exception. Called before its outcome is reported."""
+
+    def close(self) -> None:
+        """End idle threads. Does not wait."""
+        self._threads.close()
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """One attempt. `lock` guards `has_begun` and `stop`, since a stop may come while the handler starts.
+
+    `redact` is for logs and for the `error` of a failure, which are never encrypted.
+    """
+
+    key: LeaseKey
+    grant: Grant
+    definition: AnyJobDefinition
+    context: JobContext
+    redact: Redact
+    log: AttemptLog
+    cipher: AttemptCipher | None
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    has_begun: bool = False
+    began_at: float = 0.0
+    stop: StopReason | None = None
+    task: asyncio.Task[None] | None = None
+
+
+def _thread_name(grant: Grant) -> str:
+    """Names the thread or task of an attempt, for debuggers and `StallWatch`."""
+    return f"{THREAD_PREFIX}{grant.wire_name} ({grant.job_id})"
