@@ -37,7 +37,7 @@ class UnreadableState(TidelogError):
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """The topics that a state is written for: their partition count, and the id of each, or "" if unknown."""
+    """The partition count and the topic ids that a state was written for. An unknown id is ""."""
 
     partitions: int
     commands: str
@@ -50,8 +50,8 @@ class InputMark(NamedTuple):
     """Identifies a record without its offset, which a mirror does not keep.
 
     Attributes:
-        written_at: in milliseconds since 1970.
-        checksum: of its value.
+        written_at: the record's time, in milliseconds since 1970.
+        checksum: the CRC-32 of its value.
         repeats: how many earlier records have the same time and value.
     """
 
@@ -61,7 +61,7 @@ class InputMark(NamedTuple):
 
 
 class InputMarks:
-    """Gives the records of one input their marks.
+    """Computes the mark of each record of one input.
 
     It forgets old records, so `repeats` may be too low. A restore then repeats a command, but skips none.
     """
@@ -72,7 +72,7 @@ class InputMarks:
             self._counts[last.written_at, last.checksum] = last.repeats + 1
 
     def next(self, written_at: int | None, value: bytes | None) -> InputMark | None:
-        """The mark of the next record. None in a log that stores no times, and so has no mirrors."""
+        """The mark of the next record. None if the log stores no times: such a log has no mirrors."""
         if written_at is None:
             return None
         key = written_at, crc32(value or b"")
@@ -90,7 +90,7 @@ class InputPositions:
     If the next record of `commands` is an array, its first `decided` commands are already decided.
 
     Attributes:
-        origin: the topics that the offsets belong to. None in Postgres, and if 0.3 or earlier wrote them.
+        origin: the topics that the offsets belong to. None in Postgres, or if 0.3 or earlier wrote them.
         last_command, last_link: the last record of each input that is completely decided.
     """
 
@@ -109,7 +109,7 @@ class _Position(Message, tag_field="version", tag=1, omit_defaults=True):
         sequence, now, next_pending_number, terms: as in `PartitionState`.
         commands, links, decided, origin, last_command, last_link: as in `InputPositions`.
         zones: the release of the time zone database that the next ticks were computed with.
-        first_dirty: the entries of jobs may lack events from this one on. None if they have all.
+        first_dirty: the first event that the entries of jobs may lack. None if they lack no event.
     """
 
     sequence: Sequence
@@ -190,7 +190,7 @@ def position_change(state: PartitionState, positions: InputPositions) -> Change:
 def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
     """The input positions of a partition; None if nothing was ever written. Raises `UnreadableState`.
 
-    Without `decided`, which `relocate` keeps.
+    The result leaves out `decided`, which `relocate` keeps.
     """
     raw = entries.get(POSITION_KEY)
     if raw is None:
@@ -201,7 +201,7 @@ def positions_in(entries: Mapping[str, bytes]) -> InputPositions | None:
 
 @dataclass(frozen=True, slots=True, order=True)
 class SavedPosition:
-    """What the entry of a position says. That of a later transaction is not smaller.
+    """A decoded position entry. A later transaction's position never compares as smaller.
 
     Attributes:
         sequence, now: as in `PartitionState`.
@@ -215,14 +215,14 @@ class SavedPosition:
 
 
 def saved_position(raw: bytes) -> SavedPosition:
-    """Decode the entry of a position. Raises `UnreadableState`."""
+    """Decode a position entry. Raises `UnreadableState`."""
     position = _decode(_Position, "the position", raw)
     progress = position.commands + position.links, position.decided, dirty_range(raw).start
     return SavedPosition(position.sequence, position.now, progress, position.inputs)
 
 
 def origin_in(raw: bytes) -> Origin | None:
-    """The origin in the entry of a position. Raises `UnreadableState`."""
+    """The origin in a position entry. Raises `UnreadableState`."""
     return _decode(_Position, "the position", raw).origin
 
 
@@ -230,7 +230,7 @@ def dirty_range(raw: bytes) -> range:
     """The sequences of the events that entries may lack. Raises `UnreadableState`.
 
     Args:
-        raw: the entry of the position.
+        raw: the position entry.
     """
     position = _decode(_Position, "the position", raw)
     first = position.sequence if position.first_dirty is None else position.first_dirty
@@ -255,7 +255,7 @@ def continues(raw: bytes, earlier: bytes) -> bool:
 
 
 def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_end: int) -> dict[str, bytes]:
-    """The entries of a partition for another log, where the input has other offsets.
+    """Rewrite the entries of a partition for another log, in which its inputs have other offsets.
 
     Args:
         entries: the newest entry of each key.
@@ -283,9 +283,10 @@ def relocate(entries: Mapping[str, bytes], positions: InputPositions, commands_e
 
 
 def rewound(entries: Mapping[str, bytes]) -> dict[str, bytes]:
-    """The entries of a partition whose later transactions are lost. Raises `UnreadableState`.
+    """Rewrite the entries of a partition that has lost its later transactions. Raises `UnreadableState`.
 
-    Other partitions may know pending enqueues of these transactions, so their numbers are not used again.
+    Other partitions may remember pending enqueues from the lost transactions, so their numbers are not used
+    again.
     """
     position = _decode(_Position, "the position", entries[POSITION_KEY])
     position.next_pending_number += _SKIPPED_NUMBERS
@@ -324,7 +325,7 @@ def is_job_key(key: str) -> bool:
 
 
 def misplaced_queue(keys: Iterable[str], partition: int, partitions: int) -> str | None:
-    """A queue of these entries or events that belongs to another partition; None if there is none."""
+    """The first queue in these record keys that belongs to another partition, or None."""
     queues = dict.fromkeys(filter(None, map(_queue_in, keys)))
     return next((queue for queue in queues if partition_of(queue, partitions) != partition), None)
 

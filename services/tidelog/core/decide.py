@@ -103,7 +103,7 @@ def receive(
 
 
 def commands_decided(state: PartitionState, now: Instant, decided: int) -> Decision:
-    """Reply to the links that waited for earlier commands, now that those before `decided` are decided."""
+    """Reply to the links that waited for earlier commands. All before the offset `decided` are decided."""
     decision = _begin(state, now)
     reply_to_deferred_links(decision, decided)
     return _finish(decision)
@@ -155,7 +155,7 @@ def _apply_rule(decision: Decision, command: Command | Invalid, position: Positi
 
 
 def _finish(decision: Decision) -> Decision:
-    """Decide the commands that were held until now, then serve the parked claims."""
+    """Decide the held commands that were released, then serve the parked claims."""
     while decision.next_commands:
         commands, decision.next_commands = decision.next_commands, []
         for command in commands:

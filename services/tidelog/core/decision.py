@@ -42,7 +42,7 @@ _FRAME_BYTES = 2_048
 class OutgoingReply(msgspec.Struct, frozen=True, gc=False):
     """A reply or notification, and the client to send it to. If `to` is None, the engine drops it.
 
-    `encoded` is its JSON, if that was needed to decide whether it must be split. `command` is what it
+    `encoded` is its JSON, if it was already encoded to check its size. `command` is the command that it
     answers.
     """
 
@@ -74,7 +74,7 @@ class JobFields(EventFields):
 
 
 class FactFields(JobFields):
-    """The fields of every event about a job that leaves its state as it is."""
+    """The fields of every event that is about a job but does not change its state."""
 
     actor: str | None
     state: JobState
@@ -174,10 +174,10 @@ class Decision:
         """Reply with rows, split into several replies if one would be too large (contract section 5).
 
         Args:
-            command: gets one reply even if there are no rows.
+            command: the command to reply to. It gets one reply even if there are no rows.
             cls: the class of the replies.
             name: the field that holds the rows.
-            rows: keep their order.
+            rows: the rows, which are sent in this order.
             fields: the other fields, the same in each reply.
         """
         whole = self._answer(command, Result.OK, cls, {name: tuple(rows), **fields})
@@ -274,7 +274,7 @@ class Decision:
         }
 
     def fact_fields(self, job: Job, actor: str | None = None) -> FactFields:
-        """The fields of the next event, if it is about a job and leaves its state as it is."""
+        """The fields of the next event, if it is about a job but does not change its state."""
         return {
             "at": self.now,
             "partition": self.state.partition,

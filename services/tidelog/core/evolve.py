@@ -154,7 +154,7 @@ def _create_job(state: PartitionState, event: Enqueued) -> None:
         batch = state.jobs[event.member_of]
         batch.joined += 1
         state.jobs.changed[batch.job_id] = None
-        job.member_of = batch.job_id  # a batch may have a million members: they share the text
+        job.member_of = batch.job_id  # a batch may have a million members: they share one string
 
 
 def _set_parents(state: PartitionState, job: Job, parents: Iterable[JobId]) -> None:
@@ -217,7 +217,7 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
 
 
 def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None:
-    """An ended job is live again."""
+    """Make an ended job live again."""
     job.purge_requested = False
     job.signal_deadline = None  # a job that was created as Cancelled still has one
     if isinstance(event, Revived):
@@ -264,7 +264,7 @@ def _unindex_job(
 ) -> None:
     """Remove a job from the indexes that its previous state needed."""
     if before is SCHEDULED:
-        if job.state is not LEASED:  # a claim has removed those
+        if job.state is not LEASED:  # a claim has already removed its heap entry
             queue.count_stale()
     elif before is LEASED:
         queue.remove_lease(job, owner)
@@ -343,7 +343,7 @@ def _set_queue(state: PartitionState, event: QueueEvent) -> None:
 
 
 def full_bucket(event: RateLimitSet | KeyRateLimitSet) -> TokenBucket | None:
-    """The bucket of a limit that was just set. None if it was removed."""
+    """A full bucket for a rate limit that was just set. None if the limit was removed."""
     if event.limit is None or event.window_seconds is None or event.burst is None:
         return None
     return TokenBucket.full(event.limit, event.window_seconds, event.burst, event.at)

@@ -63,7 +63,7 @@ class Installation:
         return self._state_of(queue_of(job_id)).jobs.get(job_id)
 
     def next_due(self, queue: QueueName) -> Instant | None:
-        """When a claim can be granted a job; None if that needs another command first."""
+        """When a claim can next get a job from the queue; None if another command must come first."""
         state = self._state_of(queue)
         found = state.queues.get(queue)
         return None if found is None else found.next_grant(state.now)
@@ -74,7 +74,7 @@ class Installation:
         return min((timer for timer in timers if timer is not None), default=None)
 
     def pass_time(self, until: Instant) -> Iterator[Output]:
-        """Move the time forward, and fire each timer at its own instant, also those due at `until`."""
+        """Move the time forward, and fire each timer at its own instant, including those due at `until`."""
         while (due := self.next_timer()) is not None and due <= until:
             self._now = max(self._now, due)
             yield from self._fire()

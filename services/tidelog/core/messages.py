@@ -1,8 +1,8 @@
-"""Messages between partitions: about a job and its parent, and follow-ups (docs/architecture.md, section 4).
+"""Messages between partitions, about dependencies and follow-ups (docs/architecture.md, section 4).
 
 A message about a parent identifies the dependency by the child's partition, the number of its pending
-enqueue, and the parent. Job ids are reused, these numbers are not. So a late message about an earlier job is
-ignored.
+enqueue, and the parent. Job ids are reused, but these numbers are not. So a late message about an earlier job
+is ignored.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class PartitionMessage(Message, tag_field="type", omit_defaults=True):
 
     @property
     def queue(self) -> QueueName:
-        """The message is for the partition of this queue."""
+        """The queue whose partition receives the message."""
         raise NotImplementedError
 
 
@@ -64,7 +64,7 @@ class DependencyMessage(PartitionMessage):
 
 
 class LinkParent(DependencyMessage):
-    """To the parent's partition: send its state and its end, and keep it until the child has ended."""
+    """To the parent's partition: report the parent's state and end, and keep it until the child ends."""
 
     TYPE = "link_parent"
 
@@ -112,10 +112,11 @@ class FollowUp(PartitionMessage):
     """Create a follow-up of a job that has succeeded.
 
     Attributes:
-        command: has a `job_id`.
-        worker_id: who reported the success.
-        link: the dependency on the job that has succeeded, which keeps that job. None if there is none.
-        parent_sequence: the enqueue sequence of that job.
+        command: the enqueue, which always has a `job_id`.
+        worker_id: the worker that reported the success.
+        link: the follow-up's dependency on the succeeded job, which keeps that job from being purged. None if
+            the follow-up has no parent.
+        parent_sequence: the enqueue sequence of the succeeded job.
     """
 
     TYPE = "follow_up"

@@ -75,7 +75,7 @@ def _instant(number: int, key: str, value: Json) -> Instant:
 
 
 class Replay:
-    """Runs scripts, each in the state that the one before has left."""
+    """Runs scripts. Each continues from the state that the previous one left."""
 
     def __init__(self, partitions: int = 1) -> None:
         self._installation = Installation(partitions)

@@ -33,7 +33,7 @@ _MAX_COMMANDS: Final = 20_000
 _MAX_CONCURRENT: Final = 8
 """How many partitions are read at the same time."""
 _MAX_OF_EACH: Final = 5_000
-"""When all partitions are read. That takes at most a second or two."""
+"""The most commands to read from each partition when all are read. That takes at most a second or two."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class ActiveWorkers:
     slots: Mapping[WorkerId, int] = field(default_factory=dict)
 
     def serve(self, queue: QueueName) -> bool:
-        """Whether any of them serves the queue."""
+        """Whether any of these workers serves the queue."""
         return bool(self.claiming.get(queue) or self.running.get(queue))
 
     @property
@@ -63,7 +63,7 @@ class ActiveWorkers:
         return frozenset().union(*self.claiming.values(), *self.running.values())
 
     def join(self, known: Iterable[WorkerRow], now: Instant) -> list[WorkerStatus]:
-        """All workers, the most recently seen first. Postgres does not know those without a job so far."""
+        """All workers, the most recently seen first. Adds those that Postgres has not seen run a job."""
         queues: defaultdict[WorkerId, set[QueueName]] = defaultdict(set)
         for queue, workers in chain(self.claiming.items(), self.running.items()):
             for worker_id in workers:
@@ -90,7 +90,7 @@ class WorkerStatus(WorkerRow):
 
     Attributes:
         slots: how many jobs it runs at most. None if it has not said so in the last minute.
-        queues: those that it serves. Empty if it was not active in the last minute.
+        queues: the queues that it serves. Empty if it was not active in the last minute.
     """
 
     slots: int | None
@@ -143,7 +143,7 @@ async def active_workers(
 ) -> ActiveWorkers:
     """Find the active workers in the newest commands of a partition; workers do not register anywhere.
 
-    Reads at most as many commands as `most` says. With `until`, it finds those that were active then.
+    Reads at most `most` commands. With `until`, it finds the workers that were active at that time.
 
     Raises:
         LogUnavailable: the log does not answer.
@@ -212,7 +212,7 @@ def _wait_of(command: bytes | None) -> float:
 
 def _worker_commands(records: Iterable[Record]) -> Iterator[tuple[Record, Json]]:
     for record in records:
-        if b'"worker_id"' in (record.value or b""):  # parsing the commands of clients, too, would take long
+        if b'"worker_id"' in (record.value or b""):  # parsing every command would be slow
             for value in values_in(record.value):
                 with suppress(NotJson):
                     yield record, loads(value or b"")

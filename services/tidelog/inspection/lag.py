@@ -181,7 +181,7 @@ async def projection_lags(
 def _behind(
     ends: Mapping[Partition, int], positions: Mapping[Partition, ProjectionPosition]
 ) -> dict[Partition, int]:
-    """The ends that Postgres has not reached."""
+    """The end offsets that Postgres has not reached."""
     return {
         partition: end
         for partition, end in ends.items()

@@ -38,9 +38,9 @@ async def find_mismatches(
     Partitions whose marked record was deleted by retention are skipped.
 
     Args:
-        log: the log; one short read for all partitions.
-        marks: of committed records.
-        timeout: seconds in all.
+        log: the log. One short read covers all partitions.
+        marks: the mark of a committed record in each partition.
+        timeout: the limit for the whole search, in seconds.
 
     Raises:
         LogUnavailable: the log does not answer in time.

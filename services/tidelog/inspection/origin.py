@@ -25,7 +25,7 @@ class ForeignState(TopicMismatch):
 
 
 async def current_origin(log: Log, topics: Topics, partitions: int) -> Origin | None:
-    """The origin of state that is written now. None for a log whose topics nobody else can change."""
+    """The origin to store with new state. None if no other program can change the log's topics."""
     ids = await log.topic_ids(topics.partitioned)
     if not ids:
         return None
@@ -43,7 +43,7 @@ def ids_by_topic(origin: Origin | None, topics: Topics) -> dict[str, str]:
 async def is_replaced(
     log: Log, source: TopicPartition, offset: int, *, known: str | None, found: str | None
 ) -> bool:
-    """Whether an input is another topic than the one that a saved offset belongs to.
+    """Whether an input topic was replaced since an offset of it was saved.
 
     `known` is the id saved with the offset, and `found` the present one. Without a saved id, only a topic
     that is shorter than the offset can be told from the old one.
@@ -54,7 +54,7 @@ async def is_replaced(
 
 
 async def check_origins(log: Log, topics: Topics) -> None:
-    """Check the state of all partitions: an added one is empty, and cannot tell by itself.
+    """Check the state of all partitions: an added partition is empty, so its own state reveals nothing.
 
     Raises:
         ForeignState: it is a copy, or partitions were added.

@@ -33,7 +33,7 @@ class Part(NamedTuple):
 
     Attributes:
         first: its first event, wanted or not.
-        events: the wanted ones that this release can read.
+        events: the wanted events that this release can read.
         records: how many records of the span have been read, including these.
     """
 
@@ -95,7 +95,7 @@ def of_queue(queue: QueueName) -> Callable[[Record], bool]:
 
 
 def was_running(event: JobEvent) -> bool:
-    """Whether a job was leased before an event. So its first event in a span tells how the span began."""
+    """Whether a job was leased before an event. Its first event in a span shows if it ran at the start."""
     if isinstance(event, Enqueued | Leased):
         return False
     is_outcome = isinstance(event, JobTransition) and getattr(event, "worker_id", None) is not None

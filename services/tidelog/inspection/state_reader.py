@@ -1,4 +1,4 @@
-"""Reads the state of a partition from the log: its entries, and the events that these lack (docs/adr/0013).
+"""Reads the state of a partition from the log: its entries, and the events that they lack (docs/adr/0013).
 
 A takeover, an observer and a rebuild all read it this way. Each keeps the entries where it needs them.
 """
@@ -30,7 +30,7 @@ class StateReader:
     """Reads one partition. All methods may raise `LogError`.
 
     Attributes:
-        state, transitions: that partition of each topic.
+        state, transitions: this partition in each of the two topics.
     """
 
     def __init__(self, log: Log, topics: Topics, partition: int) -> None:
@@ -56,7 +56,7 @@ class StateReader:
         """Read the events that the entries of jobs lack.
 
         Args:
-            position: the newest entry of the position; None if there is none.
+            position: the newest position entry; None if there is none.
             last: leave out the events after this one.
 
         Raises:

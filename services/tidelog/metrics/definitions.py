@@ -12,7 +12,7 @@ from tidelog_events.instants import SECOND
 from tidelog_projections.tables.statistics import BUCKET_SECONDS
 
 MAX_QUEUES: Final = 100
-"""How many queues a process names. It counts all others as `_other`."""
+"""How many queues get a label of their own in one process. It counts all others as `_other`."""
 MAX_HISTOGRAMS: Final = 50
 """How many histograms with different labels a metric has. Each takes 21 time series."""
 
@@ -24,10 +24,10 @@ class Definition:
     """A metric.
 
     Attributes:
-        name: as in queries.
+        name: the name that queries use.
         kind: its type.
         labels: the names of its labels.
-        meaning: shown by Prometheus.
+        meaning: the help text that Prometheus shows.
     """
 
     name: str
@@ -80,9 +80,11 @@ TRANSITIONS = _define(
 )
 DROPPED = _define("counter", "jobs_dropped_total", "Jobs that were cancelled at their deadline.", "queue")
 WAIT = _define("histogram", "job_wait_seconds", "How long jobs were due before a worker got them.", "queue")
-JOBS = _define("gauge", "queue_jobs", "Jobs that have not ended, or have failed for good.", "queue", "state")
+JOBS = _define(
+    "gauge", "queue_jobs", "Jobs that have not ended, or are dead-lettered or quarantined.", "queue", "state"
+)
 DUE = _define("gauge", "queue_due_jobs", "Jobs that are due and wait for a worker.", "queue")
-OLDEST = _define("gauge", "queue_oldest_due_seconds", "How long the oldest of them has been due.", "queue")
+OLDEST = _define("gauge", "queue_oldest_due_seconds", "How long the oldest due job has been due.", "queue")
 DEMAND = _define(
     "gauge",
     "queue_demand_jobs",
@@ -96,7 +98,9 @@ LIMIT = _define("gauge", "queue_limit_jobs", "The concurrency limit, if there is
 TICKS = _define(
     "counter", "schedule_ticks_total", "Ticks of schedules: `created` a job, or `skipped`.", "outcome"
 )
-SCHEDULE_DELAY = _define("histogram", "schedule_delay_seconds", "From a tick to the creation of its job.")
+SCHEDULE_DELAY = _define(
+    "histogram", "schedule_delay_seconds", "The time from a tick to the creation of its job."
+)
 BROKEN_SCHEDULES = _define("gauge", "schedules_broken", "Schedules that can no longer tick.")
 
 # Engine: itself
@@ -107,7 +111,7 @@ COMMANDS = _define("counter", "engine_commands_total", "Commands and messages th
 COMMANDS_BEHIND = _define(
     "gauge",
     "engine_commands_behind",
-    "Commands and messages that wait for a decision. On Kafka, at most so many.",
+    "Commands and messages that wait for a decision. On Kafka this is an upper bound.",
 )
 COMMITS = _define("histogram", "engine_commit_seconds", "Duration of transactions.")
 TAKEOVERS = _define("histogram", "engine_takeover_seconds", "How long it took to take over a partition.")
@@ -121,7 +125,7 @@ ENGINE_FAILURES = _define(
 STALE_REPORTS = _define(
     "counter", "reports_stale_total", "Outcomes that did not count, because the lease had expired."
 )
-REJECTS = _define("counter", "rejects_total", "Records that are no valid command, see `tidelog.rejects`.")
+REJECTS = _define("counter", "rejects_total", "Records that are not valid commands, see `tidelog.rejects`.")
 
 # Worker
 RUN = _define(
@@ -136,7 +140,7 @@ FAILURES = _define(
     "error_type",
     "final",
 )
-SLOTS = _define("gauge", "worker_slots", "How many jobs the worker runs at most.")
+SLOTS = _define("gauge", "worker_slots", "How many jobs the worker can run at once.")
 RUNNING = _define("gauge", "worker_running_jobs", "Handlers that run now.")
 
 # Projector and observers
@@ -144,7 +148,9 @@ PROJECTION_BEHIND = _define(
     "gauge", "projection_behind_seconds", "The age of the newest state that Postgres shows completely."
 )
 EVENTS_BEHIND = _define(
-    "gauge", "projection_behind_events", "Events that Postgres does not show yet. On Kafka, at most so many."
+    "gauge",
+    "projection_behind_events",
+    "Events that Postgres does not show yet. On Kafka this is an upper bound.",
 )
 PROJECTED = _define("counter", "projection_events_total", "Events that were written to Postgres.")
 PROJECTION_REJECTS = _define(
@@ -161,7 +167,7 @@ DELIVERIES = _define(
     "outcome",
 )
 
-# With the names and labels of OpenTelemetry, so that they can be added to those of other systems
+# These have OpenTelemetry's names and labels, so that they can be summed with the metrics of other systems.
 _MESSAGING: Final = ("messaging_system", "messaging_operation_name", "messaging_destination_name")
 SENT = _define(
     "counter",

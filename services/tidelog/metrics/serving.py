@@ -37,7 +37,7 @@ from tidelog_events.instants import SECOND
 from tidelog_projections.tables.statistics import BUCKET_SECONDS, OTHER
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
-"""Of `latest`."""
+"""The content type of what `latest` returns."""
 
 Reading: TypeAlias = tuple[Definition, tuple[str, ...], float | Durations]
 """A metric, the values of its labels, and its value now."""
@@ -100,24 +100,24 @@ def _create(kind: type[M], definition: Definition, **options: Any) -> M:
 
 @cache
 def counter(definition: Definition) -> Counter:
-    """The metric of this process. Unlike a `Reading`, it also works after `count_for_parent`."""
+    """The counter of this process. Unlike a `Reading`, it also works after `count_for_parent`."""
     return _create(Counter, definition)
 
 
 @cache
 def gauge(definition: Definition) -> Gauge:
-    """As `counter`. Those of all children are added up."""
+    """The gauge of this process. The gauges of all child processes are added up."""
     return _create(Gauge, definition, multiprocess_mode="livesum")
 
 
 @cache
 def histogram(definition: Definition) -> Histogram:
-    """As `counter`, in seconds."""
+    """The histogram of this process, in seconds."""
     return _create(Histogram, definition, buckets=BUCKET_SECONDS)
 
 
 class Limited(Generic[M]):
-    """A metric that has at most so many combinations of labels. It counts all others as `OTHER`."""
+    """A metric with at most `limit` combinations of labels. It counts all others as `OTHER`."""
 
     def __init__(self, metric: M, limit: int) -> None:
         self._metric = metric
@@ -178,7 +178,7 @@ def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> 
     Args:
         host, port: where to listen.
         role: for `tidelog_build_info`.
-        processes: a folder in which child processes count. Their metrics are added up.
+        processes: Prometheus's multiprocess directory. The metrics of the child processes are added up.
     """
     disable_created_metrics()  # they would add two time series to each histogram
     registry = REGISTRY
@@ -191,13 +191,14 @@ def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> 
 
 
 def count_for_parent(file: Path) -> None:
-    """Count in files that the parent process adds up. Call this before any metric is created.
+    """Write metrics to files that the parent process adds up. Call this before any metric is created.
 
     A process that replaces another one continues its files. So totals never fall, and restarts leave nothing
     behind.
 
     Args:
-        file: in the folder that the parent serves. Processes that run at the same time need different names.
+        file: a path in the parent's multiprocess directory. Processes that run at the same time need
+            different names.
     """
     own = os.getpid()
 
@@ -210,7 +211,7 @@ def count_for_parent(file: Path) -> None:
 
 
 def forget_process(file: Path) -> None:
-    """Remove what a child process had at its end, such as its running jobs. Its totals stay."""
+    """Remove the gauges of a child process that has ended, such as its running jobs. Its totals stay."""
     for name in (file.name, f"{file.name}-*"):
         mark_process_dead(name, str(file.parent))
 

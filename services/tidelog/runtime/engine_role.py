@@ -32,7 +32,7 @@ def tune_collector() -> None:
 
 
 def _check_store(folder: Path) -> None:
-    """An engine without a store must not join the group, where it would take partitions from healthy ones."""
+    """Fail early if the store is not writable, before this engine takes partitions from healthy ones."""
     try:
         create_folder(folder)
         with TemporaryFile(dir=folder, buffering=0) as file:
@@ -48,7 +48,7 @@ def _check_store(folder: Path) -> None:
 async def open_engine(
     settings: Settings, *, metrics_enabled: bool, exempt_jobs: bool = False
 ) -> AsyncIterator[Role]:
-    """An engine.
+    """Open an engine.
 
     Args:
         settings: the settings of the installation.

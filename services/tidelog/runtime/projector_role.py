@@ -22,7 +22,7 @@ logger = logging.getLogger("tidelog.cli")
 
 @asynccontextmanager
 async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncIterator[Role]:
-    """A projector. It creates or upgrades the schema of the tables."""
+    """Open a projector. It creates or upgrades the schema of the tables."""
 
     async with open_log(settings) as log:
         require_server(settings.postgres)  # only `up` and `init` create one

@@ -197,7 +197,7 @@ class _RoleThread:
         self._ended.exception()  # `run` raises it; without this call, asyncio would log it as never retrieved
 
     async def _wait_for(self, event: asyncio.Future[Any]) -> None:
-        """Wait until that is done or the thread has ended. A cancellation closes the role."""
+        """Wait until `event` is done or the thread has ended. A cancellation closes the role."""
         try:
             await asyncio.wait({event, self._ended}, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:

@@ -161,9 +161,9 @@ async def keep_running(
     Args:
         arguments: the role and its options.
         count: how many processes to run.
-        stop: ends them.
+        stop: the event that stops them.
         grace_seconds: how long they may take to finish their work.
-        metrics_folder: where they count, for the metrics; None without `--metrics`.
+        metrics_folder: Prometheus's multiprocess directory; None without `--metrics`.
 
     Raises:
         ProcessFailed: a process exited before it was ready.

@@ -39,12 +39,12 @@ async def open_worker(
     lifeline: int | None = None,
     limits: WorkerLimits = NO_LIMITS,
 ) -> AsyncIterator[Role]:
-    """A worker on this event loop, with the application's lifespan and its declared schedules.
+    """Open a worker on this event loop, with the application's lifespan and its declared schedules.
 
     Args:
         app: the application.
         settings: the settings of the worker.
-        stop: reaches the worker even while a handler blocks this loop.
+        stop: stops the worker, even while a handler blocks this loop.
         prune: whether to delete schedules that the application no longer declares.
         metrics_enabled: whether anybody reads its metrics.
         give_up: ends the process. It is called on another thread if a hanging handler blocks this loop.
@@ -82,7 +82,7 @@ async def open_worker(
         worker.ended.add_done_callback(partial(give_up_if_blocked, asyncio.get_running_loop(), give_up))
 
         async def work(stopped: asyncio.Event) -> None:
-            gc.freeze()  # no collection need visit what was imported
+            gc.freeze()  # so that collections skip everything that was imported
             report_ready(lifeline)
             async with _declared_schedules(app, prune=prune):
                 await worker.run(stopped)

@@ -93,7 +93,7 @@ class VirtualWorker:
         while True:
             events = list(self._events)
             self._events.clear()
-            for action in self._driver.step(events, self._clock()):
+            for action in self._driver.advance(events, self._clock()):
                 self._runner.perform(action)
             sent = self._send()
             served = self._serve()

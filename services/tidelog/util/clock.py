@@ -94,7 +94,7 @@ async def unless_stopped(stop: asyncio.Event, wait: Coroutine[Any, Any, T]) -> T
 
 
 class Reminder:
-    """Lets a failure that repeats be a warning once a minute, and a debug message in between."""
+    """Chooses the log level of a repeating failure: a warning once a minute, and debug in between."""
 
     def __init__(self) -> None:
         self._due = 0.0
@@ -110,7 +110,7 @@ class Reminder:
 
 
 class Backoff(ExponentialDelay, Reminder):
-    """Pauses between retries, in seconds. Each is twice as long as the one before."""
+    """Exponential backoff between retries, in seconds."""
 
     def __init__(self, first: float = 0.1, longest: float = 5.0) -> None:
         ExponentialDelay.__init__(self, first, longest)

@@ -1,4 +1,4 @@
-"""Times, durations, numbers and lists as text, and other people's text made safe for a terminal."""
+"""Times, durations, numbers and lists as text, and untrusted text made safe for a terminal."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def escape_lines(text: str) -> str:
 
 
 def escape_json(document: str) -> str:
-    """A compact JSON document with the same value, in which `escape` would find nothing."""
+    """Rewrite the unsafe characters of a compact JSON document as JSON escapes. Its value stays the same."""
     return _UNSAFE.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
 
 
 def indent_lines(text: str) -> str:
-    """As `escape_lines`, and no line after the first starts at the margin, where it could fake a record."""
+    """As `escape_lines`, but indents the lines after the first, so that they cannot fake a log record."""
     return escape_lines(text).replace("\n", "\n  ")
 
 

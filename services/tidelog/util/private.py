@@ -14,8 +14,8 @@ _OWN_FOLDER: Final = ".tidelog"
 def create_folder(folder: Path) -> None:
     """Create a folder and its missing parents, for this account only. Raises `OSError`.
 
-    One that exists stays as it is, since the user may keep other things there. The exception is `.tidelog`,
-    which earlier releases left open.
+    An existing folder keeps its permissions, since the user may keep other things there. The exception is
+    `.tidelog`, which earlier releases left open.
     """
     for path in (*reversed(folder.absolute().parents), folder):
         if not path.is_dir():
@@ -37,7 +37,7 @@ def protect_own_folder(path: Path) -> None:
 
 
 def make_private(path: Path, *, may_hold_postgres: bool = False) -> None:
-    """Take all rights from other accounts. Leaves links, other owners' files and read-only disks alone.
+    """Remove all permissions of other accounts. Leaves links, other owners' files and read-only disks alone.
 
     Under root, the embedded Postgres has another account, which must pass through the folders above its own.
     """

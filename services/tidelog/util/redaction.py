@@ -1,6 +1,6 @@
-"""Removes credentials from the texts of errors, before they are stored, logged or shown (contract section 8).
+"""Removes credentials from error messages, before they are stored, logged or shown (contract section 8).
 
-The texts may come from anyone, so the time is linear in their length: every pattern begins with a fixed word,
+The messages may come from anyone, so redaction takes linear time: every pattern begins with a fixed word,
 looks a bounded distance ahead for a value, and then consumes that value without backtracking.
 """
 
@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Final, TypeAlias
 
 Redact: TypeAlias = Callable[[str], str]
-"""Returns a text without its secrets."""
+"""Returns a string without its secrets."""
 
 _logger: Final = logging.getLogger("tidelog.redaction")
 
@@ -36,14 +36,14 @@ _NAMES: Final = (
     "session_id",
 )
 _QUOTE: Final = r"""\\{0,3}["']"""
-"""Also one in JSON that is itself quoted."""
+"""A quotation mark, which may be escaped, as in JSON within a string."""
 _ASSIGNS: Final = rf"(?:{_QUOTE}\]?)?[ \t]{{0,8}}(?:=>|=(?!=)|:(?!:)|%3D)[ \t]{{0,8}}"
 _QUOTED: Final = (
     r"""[\[(]?b?(?:"(?P<double>(?:\\.|[^"\n])*+)|'(?P<single>(?:\\.|[^'\n])*+)"""
     r"""|\\{1,3}["'](?P<nested>(?:(?!\\{1,3}["']).)*+))"""
 )
 _WORD: Final = r"""(?P<word>(?:(?![&;,][\w.-]{1,40}=|["'][,:)\]}])\S)++)"""
-"""Up to a blank, the next parameter, or the end of the quotes around it."""
+"""An unquoted value. It ends at a space, the next parameter, or the end of the quotes around it."""
 _CLOSING: Final = "\"'.,;)]}>"
 
 _URL: Final = re.compile(r'(?<=://)(?:(?!://)[^\s"<>])++')
@@ -61,7 +61,7 @@ _SECRETS: Final = (
 
 
 class Redactor:
-    """Replaces credentials in a text with `***`. The default of `App(redact=...)`.
+    """Replaces credentials in a string with `***`. The default of `App(redact=...)`.
 
     It finds passwords in URLs, `Authorization` and `Cookie` headers, bearer tokens, JSON web tokens, private
     keys, and the values of names that end in `password`, `secret`, `token`, `api_key` and the like. It cannot
@@ -135,7 +135,7 @@ DEFAULT_REDACTOR: Final = Redactor()
 
 
 class RedactionFailed(Exception):
-    """The application's function raised, or returned no text. Nothing of the text may be used."""
+    """The application's function raised, or did not return a string. No part of its input may be used."""
 
 
 def apply(redact: Redact, text: str) -> str:
@@ -147,7 +147,9 @@ def apply(redact: Redact, text: str) -> str:
         problem = f"returned {type(result).__name__}, not str"
     except BaseException as error:  # noqa: BLE001  the application's code
         problem = f"raised {type(error).__name__}"  # its message may quote the text
-    _logger.warning("The function in App(redact=...) %s, so a text is left out. Fix it.", problem)
+    _logger.warning(
+        "The function in App(redact=...) %s, so its input is left out. Fix the function.", problem
+    )
     raise RedactionFailed
 
 

@@ -10,8 +10,8 @@ def suggest(command: str, *arguments: object, **options: object) -> str:
 
     Args:
         command: its name, such as `observers redrive`.
-        arguments: any text.
-        options: `per_key=True` is the flag `--per-key`. Other values are any text.
+        arguments: its positional arguments, which may contain any character.
+        options: `per_key=True` is the flag `--per-key`. Other values may contain any character.
     """
     values = [str(argument) for argument in arguments]
     flags = []
@@ -30,15 +30,15 @@ def suggest_words(*words: str) -> str:
 
 
 def plain(text: str) -> str:
-    """A user's text for a sentence that suggests commands. No part of it looks like a suggestion."""
+    """Change a user's string so that no part of it looks like a suggested command."""
     return text.replace("`tidelog", "'tidelog")
 
 
 def _quote(text: str) -> str:
-    """One word for a POSIX shell, which also survives being shown.
+    """Quote a string as one word for a POSIX shell, in a form that survives being displayed.
 
-    A backtick would end the suggestion, logs escape control characters, and browsers merge blanks. So
-    `printf` writes a text that has any of these.
+    A backtick would end the suggestion, logs escape control characters, and browsers collapse spaces. So a
+    string with any of these is written with `printf`.
     """
     if text.isprintable() and "`" not in text and "  " not in text:
         return shlex.quote(text)

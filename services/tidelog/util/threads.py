@@ -29,7 +29,7 @@ def is_running(loop: asyncio.AbstractEventLoop) -> bool:
 class LoopThread(Generic[T]):
     """Runs one coroutine on a daemon thread with its own event loop, which nothing else can block.
 
-    After `start`, every method is thread-safe and may be called at any time, also after the thread has ended.
+    After `start`, every method is thread-safe and may be called at any time, even after the thread has ended.
 
     Attributes:
         ended: the result or the error of the coroutine. It is set after the loop has been closed, and nobody

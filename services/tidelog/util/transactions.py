@@ -29,7 +29,7 @@ class Transaction(Protocol):
 def follow(connection: Any) -> Transaction:
     """Follow the current transaction of a connection or session.
 
-    Drivers such as psycopg do not report the end of a transaction, so theirs count as committed.
+    Drivers such as psycopg do not report the end of a transaction, so their transactions count as committed.
     """
     if hasattr(connection, "atomic_blocks"):
         return _DjangoTransaction(connection)
@@ -51,7 +51,7 @@ class _Committed:
 
 
 class _DjangoTransaction:
-    """Django drops the callbacks of `on_commit` at a rollback, also to a savepoint.
+    """Detects a rollback, even to a savepoint, because Django then drops the callbacks of `on_commit`.
 
     A `TestCase` never commits. There, the end of the application's outermost block counts as the commit.
     """
@@ -84,7 +84,7 @@ class _DjangoTransaction:
 
 
 class _SqlAlchemyTransaction:
-    """Of a `Session` or a `Connection`. Savepoints that begin later do not concern it."""
+    """The transaction of a `Session` or a `Connection`. Savepoints that begin later do not affect it."""
 
     def __init__(self, source: Any) -> None:
         from sqlalchemy import event

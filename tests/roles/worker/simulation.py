@@ -85,7 +85,7 @@ class Simulation:
 
     def step(self, *events: Event) -> None:
         """Pass events to the driver. Each command that it sends must be valid for an engine."""
-        self.actions = self.driver.step(events, self.now)
+        self.actions = self.driver.advance(events, self.now)
         self.sent = self.driver.take_commands()
         for outgoing in self.sent:
             command = loads(encode_command(outgoing.command))

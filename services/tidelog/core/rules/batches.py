@@ -26,8 +26,8 @@ def may_join(decision: Decision, batch_id: JobId, reporter: Job | None) -> bool:
     """Whether a batch takes a new member.
 
     Args:
-        decision: the current one.
-        batch_id: any id.
+        decision: the current decision.
+        batch_id: the id of the batch. It may name another kind of job, or none.
         reporter: if the new job is a follow-up, the job that it follows. A member may add others until the
             batch is resolved.
     """
@@ -56,7 +56,7 @@ def close_batch(decision: Decision, command: CloseBatch) -> None:
 def close(
     decision: Decision, batch: Job | None, *, actor: str | None = None, worker_id: WorkerId | None = None
 ) -> bool:
-    """Close a batch. Returns False if the job is no open batch."""
+    """Close a batch. Returns False if the job is not an open batch."""
     if batch is None or batch.batch is None or not batch.batch.open:
         return False
     counts = replace(batch.batch, open=False, members=batch.joined)

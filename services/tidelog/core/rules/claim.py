@@ -28,7 +28,7 @@ _MAX_STEP_BYTES: Final = 8 * 1024 * 1024
 """A claim gets no more jobs once their steps are this large, so that its transaction stays short."""
 
 _MAX_OVERDUE: Final = 1_000
-"""How many jobs past their deadline a claim passes over for each job that it gets."""
+"""How many overdue jobs a claim may skip for each job that it gets."""
 
 
 def claim(decision: Decision, command: Claim) -> None:
@@ -59,9 +59,9 @@ def claim(decision: Decision, command: Claim) -> None:
 
 
 def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
-    """The jobs that this claim was granted when it was first sent, if the worker still holds them.
+    """For a repeated claim, the jobs that its first copy was granted and that the worker still holds.
 
-    Their leases are renewed to the length of new ones, since the worker counts from its last claim.
+    Their leases are renewed for the full lease time, since the worker counts from its last claim.
     """
     if command.command_id is None:
         return []

@@ -40,10 +40,10 @@ from tidelog_events.transitions import (
 def _find(
     decision: Decision, command: GuardedCommand, states: Set[JobState], otherwise: Result
 ) -> Job | None:
-    """The job of a command, if it is in one of these states.
+    """The job that a command names, if it is in one of these states.
 
-    Returns None if it is not, and has then replied `otherwise` or `Changed`. Also returns None if the job's
-    enqueue is pending, because the command is then decided later.
+    If it is not, replies `otherwise` or `Changed`, and returns None. Also returns None if the job's enqueue
+    is pending, because the command is then decided later.
     """
     if decision.state.hold(command.job_id, command):
         return None
@@ -153,7 +153,7 @@ def resume_job(decision: Decision, command: ResumeJob) -> None:
 
 
 def reschedule(decision: Decision, command: Reschedule) -> None:
-    """Change when a job is due that has not started."""
+    """Change the due time of a waiting job."""
     job = _find(decision, command, WAITING_STATES, Result.NOT_RESCHEDULABLE)
     if job is None:
         return
@@ -167,7 +167,7 @@ def reschedule(decision: Decision, command: Reschedule) -> None:
 
 
 def skip(decision: Decision, command: Skip) -> None:
-    """Let the later jobs of an order key run, although this one has failed."""
+    """Let the later jobs of an order key run, although this one is dead-lettered or quarantined."""
     job = _find(decision, command, REQUEUEABLE_STATES, Result.NOT_SKIPPABLE)
     if job is None:
         return

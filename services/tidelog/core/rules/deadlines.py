@@ -1,7 +1,7 @@
 """Deadlines: no attempt of a job starts at or after its deadline (contract section 3, Deadlines).
 
-Each Scheduled or AwaitingParent job with a deadline has a timer. An engine fires only so many timers at once,
-so claims also pass over jobs that are overdue.
+Each Scheduled or AwaitingParent job with a deadline has a timer. An engine fires a limited number of timers
+at once, so claims also skip overdue jobs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tidelog_events.transitions import JobSkipped
 
 
 def is_too_late(job: Job, start: Instant) -> bool:
-    """Whether the deadline of a job forbids an attempt that starts then."""
+    """Whether the deadline of a job forbids an attempt at `start`."""
     return job.deadline is not None and job.deadline <= start
 
 
@@ -30,7 +30,7 @@ def drop_if_overdue(decision: Decision, job: Job) -> None:
 
 
 def skip_late_job(decision: Decision, job: Job) -> None:
-    """Take a job out of its line that was dead-lettered only because it had no time for a retry.
+    """Take a job out of its line, after it was dead-lettered only because it had no time for a retry.
 
     It would have left the line if it had never started. The caller resolves its dependents.
     """

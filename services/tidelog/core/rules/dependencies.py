@@ -36,8 +36,8 @@ from tidelog_events.transitions import JobSkipped, MemberEnded, ParentResolved
 from tidelog_events.wire import derive
 
 _PENDING_TIMEOUT: Final = Micros(30 * SECOND)
-"""How long dependents wait for a pending enqueue. Otherwise two that name each other as parents would wait
-forever."""
+"""How long dependents wait for a pending enqueue. Without a limit, two enqueues that name each other as
+parents would wait forever."""
 _COUNTS: Final = {
     JobState.SUCCEEDED: "succeeded",
     JobState.CANCELLED: "cancelled",
@@ -50,8 +50,8 @@ _COUNTS: Final = {
 def resolve_dependents(decision: Decision, ended: Job) -> None:
     """Resolve the jobs that wait for a job that has just ended, and the whole cascade.
 
-    The next job of its order key comes first. Then breadth first: the batch of a job, then its dependents in
-    the order in which they were enqueued. Not recursive: a chain may have 10,000 jobs.
+    The next job of its order key comes first. The rest is breadth first: a job's batch, then its dependents
+    in the order in which they were enqueued. It does not recurse, because a chain may have 10,000 jobs.
     """
     if ended.order_key is not None:  # no job of the cascade has one
         release_next(decision, ended)
@@ -146,7 +146,7 @@ def has_line(state: PartitionState, queue: QueueName, key: str) -> bool:
 
 
 def release_next(decision: Decision, job: Job) -> None:
-    """Release the first job with the order key of one that has ended or was skipped, unless it is stopped."""
+    """After a job has ended or was skipped, release the next one of its key, unless that key is stopped."""
     first = None if job.order_key is None else decision.state.order_lines.first(job.queue, job.order_key)
     if first is not None and (waiting := decision.state.jobs[first]).state is AWAITING_PARENT:
         decision.release(waiting)
@@ -212,7 +212,7 @@ def reply_to_link(decision: Decision, dependent: RemoteDependent, parent: Job | 
 
 
 def set_deadline(decision: Decision, pending: PendingEnqueue) -> None:
-    """Limit how long dependents wait for a pending enqueue, from the first one on."""
+    """Limit how long dependents wait for a pending enqueue. The time counts from the first dependent."""
     if pending.deadline is None:
         pending.deadline = later(decision.now, _PENDING_TIMEOUT)
         decision.state.deadlines[pending.job_id] = pending.deadline
@@ -249,7 +249,7 @@ def dependent_requeued(decision: Decision, message: DependentRequeued) -> None:
 
 
 def keep_parent(decision: Decision, link: LinkParent, parent: Job) -> None:
-    """Keep a job until a dependent in another partition has ended, although that waits for it no longer."""
+    """Keep a parent until its dependent in another partition ends. The dependent no longer waits for it."""
     state = decision.state
     dependent = RemoteDependent(link=link, parent_sequence=parent.enqueue_sequence)
     state.remote_dependents[link.key] = dependent

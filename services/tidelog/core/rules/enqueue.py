@@ -1,7 +1,8 @@
 """Creates jobs, and revives them (contract section 3, Bounds, Creation and Revive).
 
-If parents are in other partitions, the command is pending until these have replied. Until then later commands
-about the job are held. A job that is enqueued does not exist yet, and jobs that name it as a parent wait.
+If parents are in other partitions, the command is pending until those partitions have replied. Meanwhile,
+later commands about the job are held. The job of a pending enqueue does not exist yet, and jobs that name it
+as a parent wait.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _new_enqueued: Final = constructor(Enqueued)
 
 
 class EnqueueRefusal(NamedTuple):
-    """Why a job was not created. `job_id` is the one that has its unique key."""
+    """Why a job was not created. After a conflict, `job_id` is the job that holds the unique key."""
 
     result: Result
     message: str
@@ -106,15 +107,15 @@ def create_job(
     reporter: Job | None = None,
     worker_id: WorkerId | None = None,
 ) -> EnqueueRefusal | None:
-    """Create a job whose parents are known. Returns why, if it cannot be created.
+    """Create a job whose parents are known. Returns the refusal if it cannot be created.
 
     Args:
-        decision: the current one.
+        decision: the current decision.
         command: describes the job.
         job_id: its id, which is free.
         parents: the state of each parent.
         reporter: for a follow-up, the running job that it follows, if that is in this partition.
-        worker_id: for a follow-up, who reported the success.
+        worker_id: for a follow-up, the worker that reported the success.
     """
     if command.member_of is not None and not may_join(decision, command.member_of, reporter):
         return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
@@ -309,7 +310,8 @@ def _hold(decision: Decision, pending: PendingEnqueue, job_id: JobId) -> None:
 def parent_linked(decision: Decision, message: ParentLinked) -> None:
     """Handle the reply from the partition of a parent.
 
-    After a restore, children ask again. A parent that was lost then counts as cancelled.
+    After a restore, children ask for their parents' state again. A parent that was lost then counts as
+    cancelled.
     """
     parent = ParentState(state=message.state, sequence=message.parent_sequence)
     pending = decision.state.pending.get(message.child_id)
@@ -360,7 +362,7 @@ def expire_pending_enqueues(decision: Decision) -> None:
 def _parent_found(decision: Decision, pending: PendingEnqueue, parent_id: JobId, parent: ParentState) -> None:
     """Record the state of a parent, and decide the enqueues that now know all their parents.
 
-    Not recursive: a chain of pending enqueues may be long.
+    It does not recurse, because a chain of pending enqueues may be long.
     """
     state = decision.state
     todo = deque([(pending, parent_id, parent)])

@@ -1,7 +1,7 @@
-"""Follow-ups: jobs that the decision enqueues which applies a success (contract section 3, Follow-ups).
+"""Follow-ups: jobs that are enqueued in the same decision as a success (contract section 3, Follow-ups).
 
-Those in other partitions are enqueued by messages. Their enqueue is never pending, because their only parent
-can be the job that has succeeded.
+Follow-ups for other partitions are sent there as messages. Their enqueue is never pending, because their only
+parent can be the job that has succeeded.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _COMMON_FIELDS: Final = frozenset({"type", *Command.__struct_fields__})
 def start_follow_ups(
     decision: Decision, report: Report, row: Success, reporter: Job
 ) -> tuple[JobId, ...] | None:
-    """Enqueue the follow-ups of a job that is about to succeed. Those that cannot be created are skipped.
+    """Enqueue the follow-ups of a job that is about to succeed. Any that cannot be created are skipped.
 
-    Returns the ids of all. If one is invalid, returns None and enqueues nothing.
+    Returns all their ids. If one is invalid, returns None and enqueues nothing.
     """
     follow_ups = _read(decision, report, row, reporter)
     if follow_ups is None:
@@ -141,7 +141,7 @@ def follow_up(decision: Decision, message: FollowUp) -> None:
     is_created = False
     if not state.is_taken(job_id):
         parent = ParentState(state=JobState.SUCCEEDED, sequence=message.parent_sequence)
-        # Only for this decision: the new job gets the number and the parent's sequence from there.
+        # Only for this decision: the new job gets the number and the parent's sequence from it.
         state.pending[job_id] = PendingEnqueue(
             job_id=job_id, number=link.pending_number, command=command, parents={link.parent_id: parent}
         )

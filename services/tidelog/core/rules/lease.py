@@ -49,7 +49,7 @@ def renew(
 
 
 def save_cursor(decision: Decision, job: Job, command: Heartbeat | Report, cursor: JsonBytes | None) -> None:
-    """Store the cursor of a running job, unless it has that one already."""
+    """Store the cursor of a running job, unless it is unchanged."""
     cursor = cursor or NULL
     if cursor != (NULL if job.journal is None else job.journal.cursor):
         fields = decision.fact_fields(job, command.actor)

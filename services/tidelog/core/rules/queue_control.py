@@ -102,7 +102,7 @@ def set_rate_limit(decision: Decision, command: SetRateLimit) -> None:
 
 
 def set_fairness(decision: Decision, command: SetFairness) -> None:
-    """Let the concurrency keys of a queue take turns, or not."""
+    """Turn fair turns between the concurrency keys of a queue on or off."""
     fields = decision.event_fields()
     decision.emit(FairnessSet(**fields, actor=command.actor, queue=command.queue, fair=command.fair))
     decision.reply(command, Result.OK)

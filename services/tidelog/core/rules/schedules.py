@@ -51,7 +51,7 @@ _MISSED_AFTER: Final = 60 * SECOND
 _MAX_TICKS_IN_TIME: Final = _MISSED_AFTER // SECOND + 1
 """How many ticks of a schedule can be due and not missed."""
 _WEIGHT_BYTES: Final = 1_024
-"""A schedule and each job that it creates count once towards the limit of a decision, and once more for each
+"""Towards the limit of a decision, a schedule and each job that it creates count as one, plus one for each
 kilobyte of payload and tags."""
 _BYTES_PER_CHAR: Final = 4
 """The largest size of a character in a tag, except for control characters."""
@@ -204,8 +204,8 @@ def _create_job(
 def tick_schedules(decision: Decision, limit: int) -> None:
     """Handle the schedules that are due.
 
-    Those over the limit come first in the next decision. Otherwise schedules that tick every second could
-    starve the others.
+    Schedules that exceed the limit come first in the next decision. Otherwise schedules that tick every
+    second could starve the others.
     """
     state = decision.state
     if state.schedule_index.is_outdated:

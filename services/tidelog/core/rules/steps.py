@@ -1,6 +1,7 @@
 """Steps, the cursor, and the waits of handlers (contract section 3, Steps and Waits).
 
-A sleep, a signal and a timeout are steps too. A name gets one value for good, so whichever comes first wins.
+A sleep, a signal and a timeout are steps too. The value of a name is recorded once and never changes, so
+whichever comes first wins.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
 
 
 def time_out_signals(decision: Decision, job: Job) -> None:
-    """Record the ends of a job's waits that are due. A job that waits for one is due at that time anyway."""
+    """Record the timeouts and sleeps that are due. A job that waits for one becomes due by itself."""
     for wait in () if job.journal is None else job.journal.open_waits():
         if wait.until <= decision.now:
             decision.emit(StepRecorded(**_step_fields(decision, job, wait.name, *wait.ending())))
@@ -96,8 +97,8 @@ def begin_wait(
 ) -> JobWait | None:
     """The wait of a job that is about to be returned. None if its steps do not fit.
 
-    A sleep alone is recorded now, since only its end makes the job due. Beside other waits it is recorded
-    when it ends, so that the order of the steps tells which wait came first.
+    A single sleep is recorded now, since only its end makes the job due. A sleep beside other waits is
+    recorded when it ends, so that the order of the steps tells which wait came first.
     """
     until = decision.now if end is None else end
     if wait.name is None:
@@ -122,7 +123,7 @@ def begin_wait(
 def end_of_sleep(job: Job, kept_steps: int | None) -> Instant | None:
     """The end of a sleep that the job began in its last attempt, if a requeue keeps it.
 
-    It counts as over at the next grant, although the job's deadline may have interrupted it.
+    The next attempt treats the sleep as over, even if the job's deadline interrupted it.
     """
     steps = () if job.journal is None else islice(job.journal.steps.values(), kept_steps)
     sleeps = (step for step in steps if step.kind is StepKind.SLEEP and step.attempt == job.attempt)
@@ -130,7 +131,7 @@ def end_of_sleep(job: Job, kept_steps: int | None) -> Instant | None:
 
 
 def _instant(value: JsonBytes) -> Instant | None:
-    """None for the value of a sleep that a worker has recorded, if that is encrypted or no time."""
+    """The end of a recorded sleep. None if a worker recorded a value that is encrypted or not a time."""
     with suppress(ValueError):
         return parse_instant(str(loads(value)))
     return None

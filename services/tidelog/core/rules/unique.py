@@ -11,7 +11,7 @@ from tidelog_events.states import WAITING_STATES, JobState
 
 
 def replace_waiting(decision: Decision, holders: list[Job], new: JobId) -> None:
-    """Cancel the jobs that wait with the key of a new one, each with its cascade.
+    """Cancel the waiting jobs that hold the unique key of a new job, each with its cascade.
 
     Jobs that run or are half done continue.
     """

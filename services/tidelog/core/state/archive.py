@@ -20,20 +20,20 @@ from tidelog_events.states import JobState
 _MAX_PURGED: Final = 4_096
 """The most ids in one entry of the changelog."""
 _MAX_RELEASED: Final = 10
-"""The most entries that one step deletes."""
+"""The most entries that one call of `release` deletes from memory, and from the archive."""
 
 
 class Archive(Protocol):
-    """Keeps ended jobs, and the ids of purged ones, outside of memory."""
+    """Keeps ended jobs, and the ids of purged ones, on disk."""
 
     def find(self, job_id: JobId) -> Job | Instant | None:
-        """An ended job; or when it was purged, if its id is remembered."""
+        """The ended job with this id, or the time of its purge if the id is still remembered."""
 
     def members(self, batch_id: JobId) -> Iterable[Job]:
         """The ended members of this batch, or of an earlier one with its id, that did not succeed at once."""
 
     def first_ends(self) -> Mapping[JobState, Instant]:
-        """By terminal state: when the earliest job ended that `take_ended` has not returned yet."""
+        """For each terminal state, the earliest end of a job that `take_ended` has not returned yet."""
 
     def take_ended(self, state: JobState, until: Instant, limit: int) -> list[JobId]:
         """The next jobs that ended in this state, up to an instant. Returns each job only once."""
@@ -63,7 +63,7 @@ class PurgedIds(Table[str, PurgedJobs]):
         self.purged_at: dict[bytes, Instant] = {}
 
     def remember(self, job_id: JobId, sequence: Sequence, now: Instant) -> None:
-        """Keep the id of a job taken. `sequence` is that of its `purged`."""
+        """Keep the id of a job taken. `sequence` is the sequence of its `purged` event."""
         last = next(reversed(self.values()), None)
         if last is None or last.at != now or len(last.digests) >= _MAX_PURGED * DIGEST_BYTES:
             last = PurgedJobs(first=sequence, at=now, digests=b"")
@@ -87,7 +87,7 @@ class PurgedIds(Table[str, PurgedJobs]):
             self.changed.update(dict.fromkeys(archive.take_purges(until, _MAX_RELEASED)))
 
     def evict(self, archive: Archive) -> None:
-        """Remove the entries that the archive has from memory."""
+        """Drop the entries from memory that the archive has saved."""
         for key in list(self):
             if key not in self.changed and archive.is_saved(f"{PURGED_JOBS}{key}"):
                 del self[key]
@@ -102,7 +102,7 @@ class JobTable(Table[JobId, Job]):
     """The jobs in memory. Use `load` to find one that may have ended.
 
     Attributes:
-        archive: has the evicted jobs; None if all stay in memory.
+        archive: holds the evicted jobs; None if all stay in memory.
         evictable: eviction candidates: ended jobs that were loaded, or are no longer needed as parents.
         purged: the ids of purged jobs.
     """
@@ -147,7 +147,7 @@ class JobTable(Table[JobId, Job]):
     def members(self, batch: Job) -> Iterator[Job]:
         """The members of a batch that have not been purged, except for archived ones that succeeded at once.
 
-        A batch may have a million of those. Visits every job in memory.
+        A batch may have a million such members. This visits every job in memory.
         """
         for job in self.values():
             if job.member_of == batch.job_id and self.batch_of(job) is batch:

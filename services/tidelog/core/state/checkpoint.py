@@ -1,9 +1,9 @@
 """Checkpoints the entries of jobs lazily, and completes them from the events (docs/adr/0013).
 
 Most jobs end within seconds. So an enqueue, a lease or a renewal is *deferred*: it does not write the job's
-entry, but makes the job *dirty*. So are steps and cursors, of which a job may have many, and the release of
-the next job of an order key. Every other event writes the entry in its own transaction. Dirty jobs are
-checkpointed about once a minute.
+entry, but makes the job *dirty*. Steps and cursors are deferred too, since a job may have many, and so is the
+release of the next job of an order key. Every other event writes the entry in its own transaction. Dirty jobs
+are checkpointed about once a minute.
 
 The guarantee: the entries, plus the events from `DirtyJobs.first_event` on, give every job exactly. Each
 transaction stores that sequence. It assumes that a deferred event carries all that it changes in the entry.
@@ -83,7 +83,7 @@ class DirtyJobs:
         return self._first_new if self._new else None
 
     def is_urgent(self, now: Instant, sequence: Sequence) -> bool:
-        """Whether a takeover would have to read old events, or many. `sequence` is that of the next one."""
+        """Whether a takeover would read too old or too many events. `sequence` is the next event's."""
         if self.first_event is None:
             return False
         began = self._due_began if self._due else self._new_began
@@ -92,8 +92,8 @@ class DirtyJobs:
     def track(self, job: Job, event: JobEvent) -> None:
         """Write the job's entry in the next transaction, or make the job dirty if that is enough.
 
-        Only jobs with an order key defer their release. Others may meet an engine of 0.2.0, which takes every
-        `released` for written, and their release also changes the gates in their entry.
+        Only jobs with an order key defer their release. Other jobs may be taken over by an engine of 0.2.0,
+        which assumes that every `released` was written. Their release also changes the gates in their entry.
         """
         if not _is_deferrable(event) or (type(event) is Released and job.order_key is None):
             self._jobs.changed[event.job_id] = None
@@ -134,7 +134,7 @@ class DirtyJobs:
             self._new[event.job_id] = None
 
     def _take_due(self, now: Instant, sequence: Sequence) -> JobId | None:
-        """Remove a job whose entry is due. The newest comes first, because the others may end before."""
+        """Remove a job whose entry is due. The newest goes first, because older jobs may end meanwhile."""
         if not self._due and (now >= self._new_began + _INTERVAL or self.is_urgent(now, sequence)):
             self._due, self._first_due, self._due_began = self._new, self._first_new, self._new_began
             self._new = {}
@@ -154,7 +154,7 @@ def collect_deferred(found: dict[JobId, list[JobEvent]], event: Transition) -> N
 def replay(
     jobs: dict[JobId, RecordT], events: Iterable[JobEvent], create: Callable[[Enqueued], RecordT]
 ) -> Iterator[JobEvent]:
-    """Apply deferred events to the jobs from the entries, unless those are newer. Yields those applied."""
+    """Apply deferred events to restored jobs that do not have them yet. Yields the applied events."""
     for event in sorted(events, key=attrgetter("sequence")):
         job = jobs.get(event.job_id)
         if job is not None and job.sequence >= event.sequence:

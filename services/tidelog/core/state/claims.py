@@ -19,7 +19,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.retry import RetryPolicy
 
 _MAX_IDS: Final = 100
-"""The workers of one application have the same id."""
+"""How many ids are remembered. All workers of one application send the same id."""
 
 
 @dataclass(slots=True)
@@ -69,7 +69,7 @@ class KnownPolicies:
         self._by_id: OrderedDict[str, dict[str, RetryPolicy]] = OrderedDict()
 
     def complete(self, claim: Claim) -> Claim:
-        """Remember the policies of a claim, or add them to one that has only a known id."""
+        """Remember the policies of a claim. If it has only a known id, return it with that id's policies."""
         if claim.policies_id is None:
             return claim
         known = self._by_id.pop(claim.policies_id, None)

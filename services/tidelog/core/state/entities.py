@@ -29,14 +29,14 @@ K = TypeVar("K", bound=str)
 V = TypeVar("V", bound=Message)
 
 HeapEntry: TypeAlias = tuple[Instant, Sequence, JobId]
-"""When a job is due, its enqueue sequence and its id. Ids are reused, enqueue sequences are not."""
+"""When a job is due, its enqueue sequence and its id. Ids are reused, but enqueue sequences are not."""
 
 HeldCommand: TypeAlias = Enqueue | GuardedCommand | CloseBatch | SignalJob
 """A command that may have to wait for a pending enqueue."""
 
 REMOTE_DEPENDENTS: Final = ">"
 PURGED_JOBS: Final = "#"
-"""The prefixes of their keys in the changelog."""
+"""The key prefixes of these two tables in the changelog."""
 
 
 class Table(dict[K, V], Generic[K, V]):
@@ -66,7 +66,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         ordinal: the ordinal of its newest transition.
         enqueue_command_id: the command that created it. If the command is repeated, it gets the same reply.
         lease: the sequence of the event that granted its current lease.
-        leased_at: when that was. None if a release before 0.4 has written the entry.
+        leased_at: when that lease was granted. None if a release before 0.4 has written the entry.
         lease_command_id: the claim that was granted this lease. If the claim is repeated, it gets the same
             jobs.
         lease_reply_to: the client that is notified when a cancellation is requested.
@@ -77,9 +77,9 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         signal_deadline: when it stops waiting for its signal; None while it waits for parents.
         last_end: the sequence of its last end, if it was started again after that.
         joined: for a batch, the number of its members. The next event copies it to `batch`.
-        member_failure: for a batch, how the first member ended that did not succeed.
-        revived_at: for a batch, the sequence of its last `revived`. It counts the first end of a member after
-            that.
+        member_failure: for a batch, the state of the first member that ended without success.
+        revived_at: for a batch, the sequence of its last `revived`. The batch counts only the first end of
+            each member after that event.
         journal: its steps, cursor and waits; None if it has never had any.
     """
 
@@ -119,7 +119,10 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
 
     @property
     def is_half_done(self) -> bool:
-        """Whether its handler has recorded a step. The engine does not cancel it, since that is final."""
+        """Whether its handler has recorded a step.
+
+        The engine does not cancel such a job on its own, because a cancellation is final.
+        """
         steps = () if self.journal is None else self.journal.steps.values()
         return any(step.kind is StepKind.STEP for step in steps)
 
@@ -199,7 +202,7 @@ _MAX_HELD_BYTES: Final = 512 * 1024
 class PendingEnqueue(Message, tag_field="version", tag=1):
     """An enqueue or revive that waits for other partitions to report the state of the job's parents.
 
-    A job that is enqueued does not exist yet. One that is revived is still Cancelled.
+    During a pending enqueue the job does not exist yet. During a pending revive it is still Cancelled.
 
     Attributes:
         number: identifies it in messages; never reused in its partition.
@@ -244,7 +247,7 @@ class RemoteDependent(Message, tag_field="version", tag=1):
 
 
 DIGEST_BYTES: Final = 12
-"""With a billion ids, the probability that two have the same digest is 1 to 10 to the power of 11."""
+"""With a billion ids, the probability that two have the same digest is less than 1e-11."""
 
 
 def id_digest(job_id: JobId) -> bytes:
@@ -255,7 +258,7 @@ def id_digest(job_id: JobId) -> bytes:
 class PurgedJobs(Message, tag_field="version", tag=1):
     """The digests of the ids of jobs that were purged at the same time. These ids stay taken for a while.
 
-    `first` is the sequence of the first `purged`.
+    `first` is the sequence of the first `purged` event.
     """
 
     first: Sequence
@@ -265,10 +268,10 @@ class PurgedJobs(Message, tag_field="version", tag=1):
     @property
     def key(self) -> str:
         """Its key in the changelog."""
-        return f"{self.first:016}"  # in the order of time
+        return f"{self.first:016}"  # sorts by time
 
     def split(self) -> list[bytes]:
-        """The single digests."""
+        """The digests, one by one."""
         return [
             self.digests[start : start + DIGEST_BYTES] for start in range(0, len(self.digests), DIGEST_BYTES)
         ]

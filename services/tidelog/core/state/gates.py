@@ -41,7 +41,7 @@ class JobGate(Protocol):
 
 
 class ParentGate:
-    """A job waits until its parents have ended. `command` may be a job that is revived."""
+    """A job waits until its parents have ended. For a revive, `command` is the job itself."""
 
     def failure(self, command: Enqueue | Job, parents: ParentStates) -> CancelCause | None:
         """The cause from the first parent that ended in a state that the mode does not accept."""
@@ -85,7 +85,7 @@ class SignalGate:
     """A job waits until its signal has come."""
 
     def failure(self, command: Enqueue, parents: ParentStates) -> CancelCause | None:  # noqa: ARG002
-        """Any signal may come."""
+        """Never fails, because the signal can still come."""
         return None
 
     def closes(self, command: Enqueue, parents: ParentStates) -> bool:  # noqa: ARG002
@@ -120,7 +120,7 @@ class MemberGate:
     """A batch waits until it is closed and all members have ended. Members name it, so it needs no index."""
 
     def failure(self, command: Enqueue, parents: ParentStates) -> CancelCause | None:  # noqa: ARG002
-        """Its members come later."""
+        """Never fails, because the members join later."""
         return None
 
     def closes(self, command: Enqueue, parents: ParentStates) -> bool:  # noqa: ARG002
@@ -128,7 +128,7 @@ class MemberGate:
         return command.batch
 
     def is_closed(self, job: Job) -> bool:
-        """Whether the batch takes members, or one has not ended."""
+        """Whether the batch is still open, or has a member that has not ended."""
         return job.batch is not None and (job.batch.open or job.batch.ended < job.joined)
 
     def watch(self, state: PartitionState, job: Job) -> None:

@@ -48,10 +48,10 @@ class Journal(Message, omit_defaults=True):
     """The journal of a job. Only jobs that use steps, a cursor or waits have one.
 
     Attributes:
-        steps: by name, in the order of recording.
+        steps: the steps by name, in the order of recording.
         size: the bytes of their names and values.
-        timeouts: when each signal times out that the job has waited for and not got.
-        sleeps: when each sleep ends that began beside another wait, and is not over.
+        timeouts: the timeout of each signal that the job has waited for and not received.
+        sleeps: the end of each unfinished sleep that began beside another wait.
         waits: how many of the job's `returned` attempts ended in a wait.
     """
 
@@ -96,7 +96,7 @@ class Journal(Message, omit_defaults=True):
         ]
 
     def exceeded_bound(self, values: Mapping[str, JsonBytes]) -> str | None:
-        """Why new steps do not fit. Each open wait has a place, so its end always fits."""
+        """Why new steps do not fit, or None. Room is reserved for each open wait, so its end always fits."""
         if (size := max(map(len, values.values()))) > MAX_STEP_BYTES:
             return f"the value has {size} bytes of compact JSON; at most {MAX_STEP_BYTES} are allowed"
         places = {**dict.fromkeys(self.timeouts, NULL), **dict.fromkeys(self.sleeps, _LONGEST_TIME), **values}
@@ -107,7 +107,7 @@ class Journal(Message, omit_defaults=True):
         return None
 
     def apply(self, event: JobEvent, wait: JobWait | None) -> None:
-        """Apply an event of the job. `wait` is that of its record after the event."""
+        """Apply an event of the job. `wait` is the job's wait after the event."""
         match event:
             case StepRecorded():
                 sender = sender_of(event.cause_command_id) if event.kind is StepKind.SIGNAL else None

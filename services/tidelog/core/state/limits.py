@@ -11,11 +11,11 @@ _HORIZON_SECONDS: Final = 60
 
 
 class TokenBucket(Message):
-    """A token bucket. A token has as many units as the window has microseconds. Each one adds `limit` units.
+    """A token bucket in integers. A token is worth `window` units, and each microsecond adds `limit` units.
 
     Attributes:
-        limit: tokens for each window.
-        window: microseconds.
+        limit: the tokens per window.
+        window: the length of the window, in microseconds.
         burst: the most tokens that it holds.
         units: what it held at `at`.
         at: when a token was last taken, or the limit was set.

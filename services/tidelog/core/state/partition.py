@@ -80,7 +80,7 @@ class PartitionState:
         self.remote_dependents: Table[DependencyKey, RemoteDependent] = Table(
             RemoteDependent, REMOTE_DEPENDENTS, attrgetter("link.key")
         )
-        """Each has its own key, since a parent may have thousands."""
+        """Each dependent has its own entry, since a parent may have thousands."""
         self.schedules: Table[ScheduleId, ScheduleEntry] = Table(
             ScheduleEntry, "%", attrgetter("schedule_id")
         )
@@ -92,7 +92,7 @@ class PartitionState:
         self.pending_by_parent: dict[JobId, dict[JobId, None]] = {}
         """The pending enqueues whose parent is itself a pending enqueue."""
         self.remote_by_parent: dict[JobId, dict[DependencyKey, RemoteDependent]] = {}
-        """The remote dependents, except for those in `deferred`."""
+        """The remote dependents that are not in `deferred`."""
         self.deferred: dict[DependencyKey, RemoteDependent] = {}
         """The remote dependents whose reply waits for earlier commands."""
         self.deadlines: dict[JobId, Instant] = {}
@@ -152,7 +152,8 @@ class PartitionState:
     def forget_idle_queues(self) -> None:
         """Drop the queues that hold nothing and were not used since the last call.
 
-        No decision depends on it, because `queue` creates an equal one. Call it only between decisions.
+        No decision depends on it, because `queue` recreates a dropped queue as it was. Call it only between
+        decisions.
         """
         self.next_sweep = Instant(self.now + _SWEEP_INTERVAL)
         self.queues = {name: queue for name, queue in self.queues.items() if not queue.is_idle()}

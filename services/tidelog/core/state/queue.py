@@ -47,13 +47,13 @@ class Queue:
     granted: dict[tuple[WorkerId, CommandId], dict[JobId, None]] = field(default_factory=dict)
     """Its leased jobs by worker and claim, except for claims without a `command_id`."""
     parked: dict[WorkerId, ParkedClaim] = field(default_factory=dict)
-    """In the order of parking."""
+    """Its parked claims, in the order of parking."""
     signals: dict[str, dict[JobId, None]] = field(default_factory=dict)
     """Its jobs that wait for a signal, by the signal's key."""
     unique: dict[str, dict[JobId, None]] = field(default_factory=dict)
     """Its jobs that have not ended, by unique key and in the order of their enqueues."""
     turns: Turns | None = None
-    """Has its due jobs instead of `_ready` and `_blocked`, if its settings need that."""
+    """Holds the due jobs instead of `_ready` and `_blocked`, if the settings need turns."""
     is_used: bool = True
     """Whether a rule has asked for it since the last sweep of idle queues."""
     _ready: dict[int, list[HeapEntry]] = field(default_factory=dict)
@@ -180,9 +180,10 @@ class Queue:
         return sum(map(len, self._ready.values()))
 
     def has_ahead(self, job: Job, count: int) -> bool:
-        """Whether about `count` jobs of its priority, or more, come before a new job.
+        """Whether at least about `count` jobs of the same priority come before a new job.
 
-        It is an estimate: the last entry of the heap stands for the due times of all. With turns, all count.
+        It is an estimate: it compares only the due time of the heap's last entry. With turns, every job
+        counts.
         """
         if self.turns is not None:
             return self.turns.size >= count
@@ -201,7 +202,7 @@ class Queue:
         return self.room_at(now) > 0 and self._has_due_job(now)
 
     def next_grant(self, now: Instant) -> Instant | None:
-        """When a claim may be granted a job. None if that needs another command first."""
+        """When a claim may be granted a job. None if another command must come first."""
         paused_until, rate = self.settings.paused_until, self.settings.rate
         if self.room <= 0 and paused_until is None:
             return None

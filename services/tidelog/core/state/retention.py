@@ -16,7 +16,7 @@ from tidelog_events.states import SUCCEEDED, JobState
 
 _DAY: Final = 24 * 3_600 * SECOND
 _PURGE_DELAY: Final = 1_000
-"""Archived jobs are purged together, so up to one thousandth of the retention time late."""
+"""Archived jobs are purged in groups, so a purge may be late by one thousandth of the retention time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,8 @@ class RetainedJobs:
         self._kept_members: dict[JobId, list[HeapEntry]] = {}
         """The members whose retention time is over, by the batch that still keeps them."""
         self._released_members: deque[HeapEntry] = deque()
-        """The same, after their batch has ended. There may be a million, so they are purged step by step."""
+        """The kept members of batches that have ended. There may be a million, so they are purged in
+        parts."""
 
     def add_reference(self, job_id: JobId) -> None:
         """Keep a job after its retention time, because another one needs it as a parent."""
@@ -104,14 +105,17 @@ class RetainedJobs:
         )
 
     def keeping_batch(self, job: Job) -> Job | None:
-        """The batch that keeps a job after its retention time: until it ends, unless it was requeued."""
+        """The batch that keeps a member past its retention time, or None.
+
+        A batch keeps its members until it ends. A batch that was requeued does not keep them again.
+        """
         batch = self._jobs.batch_of(job)
         if batch is None or batch.state.is_terminal or batch.last_end >= batch.revived_at:
             return None
         return batch
 
     def release_members(self, batch: Job) -> None:
-        """Purge the members of a batch that has ended, with the next timers, if their time is over."""
+        """Let the next timers purge the members that an ended batch has kept past their retention time."""
         self._released_members.extend(self._kept_members.pop(batch.job_id, ()))
 
     def purge_if_due(self, job: Job, now: Instant) -> None:
@@ -185,7 +189,7 @@ class RetainedJobs:
                 yield Instant(ended + retention + retention // _PURGE_DELAY)
 
     def evict(self, saved: Iterable[JobId], now: Instant) -> None:
-        """Evict the jobs that the archive has, with their timers. It got `saved` since the last call."""
+        """Evict archived jobs and their timers. `saved` are the jobs archived since the last call."""
         self._jobs.evict(saved, self.is_needed)
         self._timers = [entry for entry in self._timers if entry[0] <= now or entry[2] in self._jobs]
         heapify(self._timers)

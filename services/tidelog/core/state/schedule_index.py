@@ -19,8 +19,9 @@ class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
     """A schedule, as the engine stores it in the changelog.
 
     Attributes:
-        pinned_retry: whether its last `put_schedule` has named the default policy, which its jobs then keep.
-            Only their events have it: the `retry` of the definition is the same either way.
+        pinned_retry: whether the last `put_schedule` named the default policy explicitly, so that its jobs
+            keep that policy. Only the events of the jobs show this: the definition's `retry` is the same
+            either way.
     """
 
     pinned_retry: bool = False

@@ -5,7 +5,7 @@ has the lanes that may start a job, so a grant takes O(log keys). A lane that ch
 its new place when a claim comes. Only the token buckets are stored, so turns start again after a takeover.
 
 A key is often without a runnable job for a moment, for example between two jobs of an order key. Its last
-turn is remembered, since it would otherwise be new each time, and go first.
+turn is remembered, since it would otherwise count as a new key each time, and go first.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from tidelog_events.wire import derive
 DueJobs: TypeAlias = list[tuple[int, Sequence, JobId]]
 """A heap of due jobs in claim order: rank, enqueue sequence and id. Entries may be stale."""
 _Turn: TypeAlias = tuple[int, Sequence, int, Sequence, str]
-"""The place of a lane: its leased jobs, its last lease, rank and sequence of its first job, and its key."""
+"""The sort key of a lane: leased jobs, last lease, rank and sequence of its first job, concurrency key."""
 
 _NO_KEY: Final = ""
 """The lane of the jobs without a key. No key is empty."""
 _MIN_STALE: Final = 64
 """A heap with fewer stale entries is not rebuilt."""
 _MAX_IDLE_KEYS: Final = 10_000
-"""A queue remembers the last turns of so many keys without a lane, and only while it has a lane."""
+"""For how many keys without a lane a queue remembers the last turn. It forgets all with its last lane."""
 
 
 def first_due(due: DueJobs, jobs: Mapping[JobId, Job]) -> Job | None:
@@ -68,7 +68,7 @@ class KeyBuckets(Table[str, KeyBucket]):
     A key has a bucket only from a grant until the bucket is full again. So idle keys take no memory.
 
     Attributes:
-        timers: when each is full again.
+        timers: when each bucket is full again.
     """
 
     __slots__ = ("timers",)
@@ -173,11 +173,11 @@ class Turns:
 
     @property
     def next_token(self) -> Instant | None:
-        """When the next key that has a due job and no token gets one."""
+        """When the first of the keys that wait for a token gets one."""
         return self._tokens.first()
 
     def count(self, job: Job, before: JobState | None) -> None:
-        """Count a job that has changed, and was in the state `before`. None if it was not counted."""
+        """Count a job that has changed. `before` is its previous state, or None if it was not counted yet."""
         key, state = job.concurrency_key or _NO_KEY, job.state
         lane = self._lanes.get(key)
         if lane is None:

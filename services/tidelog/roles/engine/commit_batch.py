@@ -53,13 +53,13 @@ _REFUSED: Final = frozenset(
         Result.STALE_LEASE,
     }
 )
-"""The results that say a command had no effect, without those that say its effect was there already."""
+"""The results that mean a command was refused. Results that mean "already done" are not among them."""
 
 MESSAGE = ("message", b"1")
 """The header of a message between partitions. Forwarded commands in `links` do not have it."""
 
 _new_record: Final = partial(tuple.__new__, NewRecord)
-"""Makes a record of a tuple with all its fields, in half the time that `NewRecord(…)` takes."""
+"""Builds a record from a tuple of all its fields, in half the time that `NewRecord(…)` takes."""
 
 
 def _is_refusal(state: PartitionState, reply: Reply, command: Command | None) -> bool:

@@ -46,11 +46,11 @@ class EngineSettings:
     """The waits of an engine, in seconds.
 
     Attributes:
-        poll: between two checks of the partitions, while some are taken over or given up.
+        poll: the time between two checks of the partitions, while some are taken over or given up.
         stalled: a partition without progress for this long is taken over again. It is longer than all
             timeouts of a partition, so that only a real hang counts.
-        first_pause, longest_pause: before a partition is taken over again after a failure. The pause
-            doubles each time.
+        first_pause, longest_pause: the pause before a partition is taken over again after a failure. The
+            pause doubles each time.
         declined: how long it leaves a partition to other engines, after it has failed to serve it.
     """
 
@@ -117,7 +117,7 @@ class Engine:
 
     @property
     def states(self) -> list[PartitionState]:
-        """The states of the partitions that it serves. Only for reading, and they change at any time."""
+        """The states of the partitions that it serves. They are read-only, and may change at any time."""
         processors = [served.processor for served in tuple(self._served.values())]
         states = [processor.state for processor in processors if processor is not None]
         return [state for state in states if state is not None]
@@ -185,7 +185,7 @@ class Engine:
             await pause(self._stop, self.settings.poll)
 
     def _seconds_until_check(self, assignment: frozenset[int]) -> float:
-        """While it serves just what is assigned, nothing needs a check before a partition may be stalled."""
+        """When to check next. While it serves exactly its assignment, only a stall needs a check."""
         if not self.serving == assignment == self._served.keys():
             return self.settings.poll
         progress = [each.processor.last_progress for each in self._served.values() if each.processor]
@@ -271,7 +271,7 @@ class Engine:
                 cause = error
                 self._log_failure(partition, error)
             except Exception as error:
-                # A bug that one partition meets must not stop the others.
+                # A bug in one partition must not stop the others.
                 self.counters.failures += 1
                 cause = error
                 logger.exception("Partition %d failed. Taking it over again.", partition)
@@ -309,7 +309,7 @@ class Engine:
         logger.log(level, "Taking over partition %d again: %s", partition, error)
 
     async def _stop_serving(self, *, is_graceful: bool) -> None:
-        """Stop all partitions. If it is graceful, first wait for their transactions in flight."""
+        """Stop all partitions. A graceful stop first waits for their transactions in flight."""
         for served in self._served.values():
             served.stop()
         tasks = {served.task for served in self._served.values()}

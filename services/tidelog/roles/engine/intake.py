@@ -22,8 +22,8 @@ logger = logging.getLogger("tidelog.engine")
 
 _SHOWN_KEY_BYTES = 200
 _LONGEST_WAIT = 60 * SECOND
-"""A claim that waits up to this long is parked without a commit. For a longer wait, commit the offset now.
-Otherwise retention could delete the claim first, and a takeover would report it as lost."""
+"""A claim that waits up to this long is parked without a commit. For a longer wait, the offset is committed
+at once. Otherwise retention could delete the claim first, and a takeover would report it as lost."""
 
 
 def is_message(record: Record) -> bool:
@@ -40,7 +40,7 @@ def _single(record: Record, value: bytes | None, index: int | None) -> Record:
 
 
 def _completed(command: Enqueue, record: Record, now: Instant) -> Enqueue:
-    """A command with what its record adds: the time of its writing, and a valid header `traceparent`."""
+    """Complete an enqueue from its record: with the record's time, and a valid `traceparent` header."""
     if command.expires_in is not None:
         command = command.written_at(_written_at(record, now))
     parent = (dict(record.headers).get("traceparent") or b"").decode("latin-1")
@@ -62,8 +62,8 @@ class Intake:
         topics: the topic names of the installation.
         state: the state of the partition.
         partitions: the number of partitions.
-        claims_from: claims with a lower offset get no jobs, because their workers may be dead. Those with
-            `wait_seconds` get no reply either. Live workers resend them after the takeover.
+        claims_from: claims with a lower offset get no jobs, because their workers may be dead. Such claims
+            with `wait_seconds` get no reply either. Live workers resend them after the takeover.
     """
 
     def __init__(self, topics: Topics, state: PartitionState, partitions: int, claims_from: int) -> None:
@@ -92,8 +92,8 @@ class Intake:
     ) -> None:
         """Decide a command, forward it to its partition, or reject a value that is not a command.
 
-        `value` is one of `values_in` the record. `index` is its place in an array, and None if it is alone.
-        The reply to a command in an array is in an array, too.
+        `value` is one of the values that `values_in` finds in the record. `index` is its place in an array,
+        and None if it is alone. The reply to a command in an array is in an array, too.
         """
         try:
             command = parse_command(read_object(value))

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
 _CANCELLED: Final = JobState.CANCELLED
 _YIELD_INTERVAL: Final = 1_000
-"""After this many jobs the thread that counts them lets others run."""
+"""The counting thread lets other threads run after this many jobs."""
 _IDLE: Final = 3_600 * SECOND
-"""A queue without jobs and events for this long is left out, so that others can be named."""
+"""A queue without jobs and events for this long loses its label, so that another queue can have one."""
 _SHARE: Final = 20
 """Counting jobs may take one twentieth of a core. With a million jobs, a count is used for some seconds."""
 
@@ -51,7 +51,7 @@ class EngineCounters:
 
 
 class Measured(Protocol):
-    """What the metrics read of an engine."""
+    """The parts of an engine that the metrics read."""
 
     @property
     def clock(self) -> Clock: ...
@@ -87,11 +87,11 @@ class EngineMetrics:
         self._count_again_at = 0.0
 
     def tally(self) -> Tally:
-        """Counts the next transaction."""
+        """A new tally for the next transaction."""
         return Tally(self)
 
     def name(self, queue: str) -> str:
-        """The label of a queue: its name, if it is among the first ones."""
+        """The label of a queue: its name, or `OTHER` once `MAX_QUEUES` queues have a label."""
         if queue not in self._queues:
             if len(self._queues) >= MAX_QUEUES:
                 return OTHER
@@ -160,7 +160,7 @@ class EngineMetrics:
         return loads
 
     def _forget(self, queue: str) -> None:
-        """Give the label of a queue to others. If it is used again, its counters begin at 0."""
+        """Free the label of a queue. If it is used again, its counters begin at 0."""
         del self._queues[queue]
         self.waits.pop(queue, None)
         self.dropped.pop(queue, None)
@@ -171,7 +171,7 @@ class EngineMetrics:
 
 @dataclass(slots=True)
 class _Load:
-    """The jobs of a queue, or of all queues without a name of their own."""
+    """The jobs of a queue, or of all queues without a label of their own."""
 
     states: Counter[JobState] = field(default_factory=Counter)
     due: int = 0
@@ -282,7 +282,7 @@ class Tally:
                 self.delays += [output.at - job.due_time for job in created]
 
     def begin_commit(self, commit: asyncio.Task[None], commands: int) -> None:
-        """Wait for the end of the transaction."""
+        """Add this tally to the metrics once the transaction is committed."""
         commit.add_done_callback(partial(self._end_commit, commands, time.monotonic()))
 
     def _end_commit(self, commands: int, began: float, commit: asyncio.Task[None]) -> None:

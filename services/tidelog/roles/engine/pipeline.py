@@ -126,7 +126,7 @@ class Pipeline:
             commit = None  # breaks a reference cycle with its exception, which would keep the state in memory
 
     async def abort(self) -> None:
-        """Cancel the transaction in flight. It may be committed nevertheless."""
+        """Cancel the transaction in flight. It may still be committed."""
         if self._commit is not None:
             await _cancel(self._commit)
             self._commit = None

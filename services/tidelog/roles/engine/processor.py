@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("tidelog.engine")
 
 _YIELD_INTERVAL = 32
-"""Commands between two yields to the event loop. Each yield takes a millisecond or two, but the transaction
-in flight needs several turns of that loop, and so do other partitions."""
+"""How many commands are decided between two yields to the event loop. Each yield takes a millisecond or two,
+but the transaction in flight needs several turns of that loop, and so do other partitions."""
 _LARGE_BYTES = 4_000
 """A command of this size, such as a report of 40 jobs, may block the event loop for milliseconds."""
 _SLOW_SECONDS = 0.2
@@ -50,14 +50,15 @@ class ProcessorSettings:
     """The limits of the work on one partition.
 
     Attributes:
-        max_commands: the most commands in one transaction. An array is only divided above `max_bytes`.
+        max_commands: the most commands in one transaction. An array is split only when the batch reaches
+            `max_bytes`.
         max_timers: the most timers of each kind that fire before the next commands are decided.
-        max_bytes: a batch of this size is committed, even if more commands are waiting. What was read counts
-            as well as what will be written, so that a row of large invalid commands is interrupted, too.
+        max_bytes: a batch of this size is committed, even if more commands are waiting. Both input and output
+            count, so a series of large invalid commands is interrupted too.
         commit_seconds: the longest wait for a commit. After that its outcome is unknown.
         idle_seconds: the longest wait for input. Waits double up to this while there is nothing to commit.
-        exempt_jobs: whether to exempt jobs from garbage collection. Only for a process that runs no handlers,
-            because their reference cycles could become exempt, too, and would never be freed.
+        exempt_jobs: whether to exempt jobs from garbage collection. Set it only in a process that runs no
+            handlers, because their reference cycles could become exempt, too, and would never be freed.
     """
 
     max_commands: int = 1_000
@@ -111,19 +112,19 @@ class Processor:
         self._waits = Backoff(min(_BUSY_SECONDS, self._settings.idle_seconds), self._settings.idle_seconds)
         self._frozen_at = 0
         self._left: list[Record] = []
-        self._backlog_end = 0  # of the commands that were sent before the takeover
-        self._step_began = time.monotonic()
+        self._backlog_end = 0  # the end offset of the commands that were sent before the takeover
+        self._work_began = time.monotonic()
         self._pipeline: Pipeline | None = None
 
     @property
     def last_progress(self) -> float:
         """The monotonic time of the last progress.
 
-        The last read or command began then, or the transaction in flight, whichever is earlier. So a hanging
-        commit is noticed although commands are still being decided.
+        It is when the last read or command began, or when the transaction in flight began if that is earlier.
+        So a hanging commit is noticed even while commands are still being decided.
         """
         commit_began = None if self._pipeline is None else self._pipeline.commit_began
-        return self._step_began if commit_began is None else min(self._step_began, commit_began)
+        return self._work_began if commit_began is None else min(self._work_began, commit_began)
 
     @property
     def state(self) -> PartitionState | None:
@@ -191,7 +192,7 @@ class Processor:
         logger.debug("Serving partition %d from event %d", self._partition, term.state.sequence)
         try:
             while not self._stop.is_set():
-                self._step_began = time.monotonic()
+                self._work_began = time.monotonic()
                 pipeline.batch.has_changes |= term.store.needs_commit
                 await self._process_next(term, pipeline, intake, reader)
                 if term.store.is_due(term.state):
@@ -270,13 +271,13 @@ class Processor:
             size = len(value or b"")
             if size > _LARGE_BYTES:
                 await pipeline.yield_to_commit()
-            self._step_began = time.monotonic()
+            self._work_began = time.monotonic()
             if has_message:
                 intake.decide_message(pipeline.batch, record, now, commands_end)
             else:
                 intake.decide_command(pipeline.batch, record, value, None if len(values) == 1 else index, now)
             pipeline.batch.count_input(size)
-            if time.monotonic() - self._step_began > _SLOW_SECONDS:
+            if time.monotonic() - self._work_began > _SLOW_SECONDS:
                 await pipeline.finish_commit()
                 await asyncio.sleep(0)
             elif not pipeline.batch.inputs % _YIELD_INTERVAL:
@@ -314,7 +315,7 @@ class Processor:
             batch.has_changes = True
 
     def _exempt_jobs_from_gc(self, state: PartitionState) -> None:
-        """Exempt all jobs from garbage collection, after each 50,000 events. Restored jobs count as events.
+        """Exempt all jobs from garbage collection, every 50,000 events. Restored jobs count as events.
 
         A full collection stops every thread: for 0.4 s with 150,000 jobs. It would free nothing, because jobs
         are in no reference cycles; each is freed when it is purged.

@@ -74,13 +74,13 @@ _SAVE_ENTRIES: Final = 10_000
 _MAX_UNSAVED: Final = 100_000
 """Backpressure: with this many unsaved entries, the engine waits for the disk."""
 _SLICE: Final = 25
-"""The entries that are written at once. The event loop waits for one slice after each of its system calls,
+"""How many entries are written at once. The event loop waits for one slice after each of its system calls,
 because this thread then has the interpreter lock."""
 _FOLDERS: Final = 8
 """An engine that hangs may still use the folder of a partition. The next one then uses another."""
 MAX_AGE: Final = 1_800.0
-"""An older store is not used. Postgres keeps tombstones for an hour. Without them, purged jobs would be
-back."""
+"""An older store is not used. Postgres keeps tombstones for an hour. Without them, purged jobs would
+reappear."""
 _REFRESH_SECONDS: Final = 300.0
 """The store of an idle partition is saved this often, so that it never reaches `MAX_AGE`."""
 
@@ -91,7 +91,7 @@ _PURGED: Final = struct.Struct(">cQQ")
 _PURGED_PREFIX: Final = PURGED_JOBS.encode()
 _CHECKPOINT_KEY: Final = b"@"
 _LAST_KEY: Final = b"\xff" * 32
-"""After a prefix, it sorts behind all keys with that prefix."""
+"""Appended to a prefix, it sorts after all keys with that prefix."""
 _ANY_JOB: Final = "queue/job"
 """A placeholder key for the entries of jobs. `restore` takes the id from the entry."""
 _ENDED: Final = b'"terminal_at":'
@@ -103,7 +103,7 @@ jobs. Most are larger than a shard of the cache, so each look-up would read them
 
 
 _opening: Final = Lock()
-"""So that no partition deletes the store that another one opens."""
+"""Keeps one partition from deleting the store that another one is opening."""
 
 
 class StoreFailed(TidelogError):
@@ -130,7 +130,7 @@ class Store:
     """An open store. `save` and `close` use a thread. The other methods block for a moment.
 
     Attributes:
-        checkpoint: the one that the store had when it was opened; None if it was empty.
+        checkpoint: the checkpoint that the store had when it was opened; None if it was empty.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -164,7 +164,7 @@ class Store:
     def open(cls, folder: Path | None) -> Store:
         """Open the store in a folder. If it is damaged, start a new one. Raises `StoreFailed`.
 
-        None uses a temporary folder until the store is closed.
+        Without a folder, it uses a temporary one until the store is closed.
         """
         if folder is None:
             store = cls(Path(mkdtemp(prefix="tidelog-store-")))
@@ -223,7 +223,7 @@ class Store:
         self._begun += 1
 
     def commit(self) -> None:
-        """The transaction in flight is committed."""
+        """Note that the transaction in flight was committed."""
         self._unsaved.update(self._in_flight)
         self._in_flight = {}
         self._committed += 1
@@ -264,7 +264,7 @@ class Store:
             self._saving.update(self._unsaved)
             self._unsaved, self._saving = self._saving, {}
             if not self._has_failed:
-                logger.warning("Ended jobs stay in memory until this is solved: %s", error)
+                logger.warning("Ended jobs stay in memory until the store can be written again: %s", error)
             self._has_failed = True
         else:
             saved, self._saving = self._saving, {}
@@ -277,9 +277,9 @@ class Store:
     async def _next_checkpoint(self, log: Log, source: TopicPartition) -> StoreCheckpoint | None:
         """The checkpoint to write with this save; None if it must wait. Raises `LogError`.
 
-        The end offset may be behind records that the store lacks: those of the transaction in flight, or of a
-        newer owner. So a later save writes it, after the commit of a transaction that began after it was
-        read. That commit has passed the fence, so there was no newer owner.
+        The end offset may lie past records that the store lacks, written by the transaction in flight or by a
+        newer owner. So the checkpoint is only proposed now. A later save writes it, once a transaction that
+        began after the proposal has committed. That commit has passed the fence, so there was no newer owner.
         """
         if self._committed <= self._begun_before_proposal and self._proposal is not None:
             return None
@@ -309,7 +309,7 @@ class Store:
     # What a takeover reads
 
     def position(self) -> bytes | None:
-        """The entry of the position. Raises `StoreFailed`."""
+        """The position entry. Raises `StoreFailed`."""
         return self._get(b"t" + POSITION_KEY.encode())
 
     def entries(self) -> Iterator[tuple[str, bytes]]:
@@ -434,7 +434,7 @@ def _write_entries(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: C
 
 
 def _write_jobs(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Changes) -> None:
-    """Write or delete jobs. Deletes the keys of their old entries, which may be of earlier jobs."""
+    """Write or delete jobs. Also deletes the keys of old entries, even of earlier jobs with these ids."""
     digests = [id_digest(JobId(key)) for key in keys]
     for key, digest, old in zip(keys, digests, _ended_entries(db, digests), strict=True):
         value = changes[key]
@@ -506,7 +506,7 @@ def _stores_beside(folder: Path) -> Iterator[Path]:
 
 
 def _delete_unused(folder: Path) -> None:
-    """Delete the stores that are too old, mostly of partitions that other hosts serve now."""
+    """Delete the stores that are too old. Most belong to partitions that other hosts serve now."""
     for file in _stores_beside(folder):
         with suppress(Exception):  # it is in use, or another engine deletes it, too
             saved_at = max(found.stat().st_mtime for found in file.parent.iterdir())
@@ -515,7 +515,7 @@ def _delete_unused(folder: Path) -> None:
 
 
 def is_usable(checkpoint: StoreCheckpoint, wanted: StoreCheckpoint) -> bool:
-    """Whether a store is young enough, and may be an earlier copy of the partition than the wanted one."""
+    """Whether a store is recent enough, and can be an earlier copy of the partition that `wanted` names."""
     return (
         (checkpoint.format, checkpoint.source) == (wanted.format, wanted.source)
         and checkpoint.offset <= wanted.offset

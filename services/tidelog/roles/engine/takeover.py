@@ -89,7 +89,7 @@ _REPLACED_EVENTS = (
 )
 
 _KNOWN_TERMS = 4
-"""How many earlier owners a position names. A store that was saved by a still earlier one is not used."""
+"""How many earlier owners a position names. A store that an even earlier owner saved is not used."""
 _SEARCH_SECONDS = 10.0
 _SCANNED_BYTES = 4 * 1024 * 1024
 """Entries are written to the store in parts of about this size."""
@@ -192,7 +192,11 @@ async def take_over(
 
 
 def _report_orphans(state: PartitionState, partitions: int) -> None:
-    """Engines before 0.4 went on with added partitions. No count fits such a state, so it is served."""
+    """Log an error if the state has a queue of another partition.
+
+    Engines before 0.4 kept running after partitions were added. No partition count fits such a state, so it
+    is served anyway.
+    """
     keys = chain(state.jobs, state.settings, state.schedules)
     if (queue := misplaced_queue(keys, state.partition, partitions)) is not None:
         logger.error(_ORPHANS, state.partition, queue, suggest("jobs", queue=queue))
@@ -289,7 +293,7 @@ async def _check_state(
 async def _next_positions(
     log: Log, topics: Topics, restored: Restored, origin: Origin | None
 ) -> InputPositions:
-    """Where to continue: at the saved offsets, or at the start of an input that is another topic now."""
+    """Where to continue: at the saved offsets, or at the start of an input topic that was replaced."""
     state, saved = restored.state, restored.positions
     commands, links = (TopicPartition(topic, state.partition) for topic in (topics.commands, topics.links))
     if saved is None:
@@ -322,7 +326,7 @@ async def _next_positions(
 async def _next_offset(log: Log, source: TopicPartition, saved: int, advice: str) -> int:
     """The offset to continue at: the saved one, or the start of the log if that is higher.
 
-    If it is higher, retention has deleted records that no engine has read. Some may be of aborted
+    If it is higher, retention has deleted records that no engine has read. Some may belong to aborted
     transactions, so the error says "up to".
     """
     start = await log.start_offset(source)

@@ -177,7 +177,7 @@ class Deliveries:
         stop: asyncio.Event,
         redrives: int,
     ) -> bool:
-        """Write a dead letter, and retry until the log has it. After a lost reply it may have two."""
+        """Write a dead letter, and retry until the log has it. A lost reply may cause a duplicate."""
         letter = DeadLetter(
             observer_id=self.definition.observer_id,
             value=record.value,

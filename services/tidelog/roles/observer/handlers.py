@@ -1,7 +1,7 @@
 """Runs an observer's handler in other threads, so that it cannot stop the observer's heartbeats.
 
-Async handlers share an event loop, plain functions have a thread each. A handler that still runs after its
-timeout is abandoned: it keeps its loop or thread, and the next handler gets another.
+Async handlers share an event loop, and plain functions have a thread each. A handler that still runs after
+its timeout is abandoned: it keeps its loop or thread, and the next handler gets another.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Refusal(FailureText):
 
 
 class Handlers:
-    """Calls the handler of one observer, also for several partitions at the same time.
+    """Calls the handler of one observer. Several partitions may call it at the same time.
 
     Args:
         definition: the observer.
@@ -144,7 +144,7 @@ class _HandlerLoop(LoopThread[object]):
 
     def _end(self, outcome: Outcome) -> None:
         task = self._tasks.pop(outcome)
-        never_ran = FailureText("CancelledError", "CancelledError: before its first step")
+        never_ran = FailureText("CancelledError", "CancelledError: before the handler started")
         outcome.set_result(never_ran if task.cancelled() else task.result())
         self._stop_if_idle()
 

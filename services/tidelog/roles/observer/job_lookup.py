@@ -1,7 +1,7 @@
 """Finds the job of an event, for `ObserverContext.job`.
 
 Only a job's first event has its payload. So when a handler first asks for a job, all jobs of the partition
-are loaded from `state`, the engines' changelog. Those that are ahead of the observer there are rebuilt from
+are loaded from `state`, the engines' changelog. Jobs whose entries are ahead of the observer are rebuilt from
 their events, in one search. From then on each event is applied to them. A job that the changelog no longer
 has is rebuilt when it is asked for.
 """
@@ -62,7 +62,7 @@ class PartitionJobs:
             self._ended = event.job_id
 
     async def find(self, event: Transition, offset: int) -> JobRecord | None:
-        """The job of an event: as the event left it. Newer or None if the log has lost its first event.
+        """The job as an event left it. If the log has lost the job's first event, a newer record or None.
 
         Raises:
             LogUnavailable: the log does not respond.
@@ -130,7 +130,7 @@ class PartitionJobs:
 def _apply(jobs: dict[JobId, JobRecord], event: JobEvent | Purged) -> bool:
     """Apply an event to its job, unless the record is newer.
 
-    Returns whether the job is there, and this event has purged it or only its purge can follow.
+    Returns whether the job is known and finished: this event has purged it, or only its purge can follow.
     """
     record = jobs.get(event.job_id)
     if isinstance(event, Purged):

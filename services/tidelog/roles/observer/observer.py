@@ -44,10 +44,11 @@ class ObserverSettings:
 
     Attributes:
         grace_seconds: how long a running delivery may continue after a stop.
-        commit_seconds: the time between commits. After a crash, events of this time are delivered again.
+        commit_seconds: the time between commits. After a crash, the events since the last commit are
+            delivered again.
         read_records: the most records in one read.
         read_seconds: the longest wait for records.
-        paused_read_seconds: the same while a partition is paused, since it may resume at any time.
+        paused_read_seconds: the longest wait while a partition is paused, since it may resume at any time.
         cancel_seconds: how long a cancelled handler may take to end before it is abandoned.
         redrive_seconds: the longest wait for redrive requests.
         alarm_seconds: how often it logs that a partition is still stopped.
@@ -139,7 +140,7 @@ class Observer:
 
     @property
     def oldest_waiting(self) -> Instant | None:
-        """The time of the oldest event that was read and is not resolved. Other threads may ask, too."""
+        """The time of the oldest event that was read and is not resolved. Thread-safe."""
         waiting = [consumer.oldest_waiting for consumer in tuple(self._consumers.values())]
         return min(filter(None, waiting), default=None)
 
@@ -182,7 +183,7 @@ class Observer:
         while not stop.is_set():
             try:
                 await self._follow_assignment(member)
-                await self._step(member)
+                await self._read_once(member)
                 self._backoff.reset()
                 succeeded_at = time.monotonic()
             except OffsetOutOfRange as error:
@@ -244,7 +245,7 @@ class Observer:
             )
 
     async def _halt_if_replaced(self, *, is_idle: bool = False) -> bool:
-        """Stop all partitions if the topic is not the one that their offsets belong to. False if it is."""
+        """Stop all partitions if the topic of their offsets was replaced. Returns whether it was."""
         if self._watch is None:
             known, present = await followed_topic(self._log, self._topics, self._observer_id)
             followed = known or present
@@ -271,7 +272,7 @@ class Observer:
                 await self._check_range(consumer)
         return len(self.stopped) > before
 
-    async def _step(self, member: Member) -> None:
+    async def _read_once(self, member: Member) -> None:
         """Read once, pass the records to their consumers, and commit if it is time."""
         self._repeat_alarms()
         self._raise_failures()

@@ -36,10 +36,11 @@ async def start_offsets(log: Log, topic: str, start: Start) -> dict[int, int]:
 
 
 async def followed_topic(log: Log, topics: Topics, observer_id: str) -> tuple[str | None, str | None]:
-    """The id of the topic of events that an observer's offsets belong to, and that of the present one.
+    """Two ids of the transitions topic: the one that an observer's offsets belong to, and the current one.
 
     Kafka deletes a group's offsets with their topic, and the observer would then start anew and miss events.
-    So the id is the note of the redrive group's offset, which is on another topic. None if it is unknown.
+    So the first id is stored as a note on the redrive group's offset, which belongs to another topic. An
+    unknown id is None.
 
     Raises:
         LogUnavailable: the log does not respond.

@@ -75,7 +75,7 @@ class PartitionConsumer:
 
     @property
     def oldest_waiting(self) -> Instant | None:
-        """The time of the first event that is not resolved. Other threads may ask, too."""
+        """The time of the first event that is not resolved. Thread-safe."""
         try:
             event = decode_transition(self._waiting[0].value)
         except (IndexError, Undecodable, UnknownVersion):

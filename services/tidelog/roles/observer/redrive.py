@@ -1,8 +1,8 @@
 """Redrives dead letters: delivers them again on request, with the same retries as new events.
 
-The process that owns their partition does it. It commits an offset when all letters before it are resolved:
-delivered, or written again as a new letter after the request. It also appends that offset to the letters,
-where it does not expire.
+The process that owns the partition of the dead letters redrives them. It commits an offset when all letters
+before it are resolved: delivered, or written again as a new letter after the request. It also appends that
+offset to the topic of the letters, where it does not expire.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Redriver:
             await reader.close()
 
     async def _note_topic(self, member: Member) -> None:
-        """Store which topic of events the observer follows, unless that is known. See `followed_topic`."""
+        """Store the id of the topic that the observer follows, if none is stored. See `followed_topic`."""
         known, present = await followed_topic(self._log, self._deliveries.topics, self._observer_id)
         partition = self._letters.partition
         if followed := known or present:
@@ -107,7 +107,7 @@ class Redriver:
             await member.commit(offsets, timeout=_COMMIT_SECONDS, notes=self._notes)
 
     async def _restore_position(self, member: Member) -> int:
-        """The later of the group's offset and the progress among the letters. Brings the other up to date."""
+        """The group's offset or the progress stored with the letters, if that is later. Updates both."""
         committed = await member.committed(self._letters.partition) or 0
         recorded = 0
         end = await self._log.end_offset(self._letters)

@@ -24,7 +24,7 @@ class Batcher:
     """Reads the batches of a projector. It does not wait during a backlog, or while a reader waits.
 
     Args:
-        listener: hears readers.
+        listener: is notified when a reader waits.
         delay: how long to collect events, in seconds.
         max_records: the most records in a batch.
     """

@@ -84,17 +84,18 @@ class Projector:
     """Writes the events of its partitions to Postgres.
 
     Args:
-        log: has the events.
+        log: the log with the events.
         topics: the names of the installation's topics.
         projection: the database.
-        delay: how long to collect events before writing them, in seconds. Readers who wait end it.
-        log_address: the DSN of a log in Postgres. Readers are heard there if the tables are behind a pooler.
+        delay: how long to collect events before writing them, in seconds. A waiting reader ends the delay.
+        log_address: the DSN of a log in Postgres. If the tables are behind a pooler, the projector listens
+            for waiting readers there.
         batch_records: the most records read at once.
         clock: the wall clock.
 
     Attributes:
-        stopped: the partitions that need an operator, and why. The others continue. After a rebuild, these
-            continue too.
+        stopped: the partitions that need an operator, and why. The others continue. After a rebuild, the
+            stopped ones continue too.
         counters: what was done so far.
         complete_until: Postgres shows everything that happened up to this time. None until that is known, and
             while this projector has no partitions.
@@ -130,7 +131,7 @@ class Projector:
 
     @property
     def next_offsets(self) -> dict[TopicPartition, int]:
-        """The next event of each partition of this projector, as far as it has read its position."""
+        """The next offset of each assigned partition whose position has been read."""
         return {
             self._source(partition): self._positions[partition].next_offset
             for partition in self._assigned & self._positions.keys()
@@ -285,7 +286,7 @@ class Projector:
             else:
                 offsets[source] = position.next_offset
         if mismatches and mismatches.keys() == marks.keys():
-            # None of the records that were read is in this log. Unread partitions must be of another log too.
+            # None of the records that were read is in this log. So the unread partitions must stop too.
             self._stop_unread([source for source in offsets if source not in marks])
             offsets = {source: offset for source, offset in offsets.items() if source in marks}
         return await self._log.reader(offsets) if offsets else None

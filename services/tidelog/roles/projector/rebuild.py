@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 async def find_reused_ids(
     log: Log, source: TopicPartition, end: int, jobs: Mapping[JobId, JobRecord]
 ) -> frozenset[JobId]:
-    """Find the jobs with the id of an earlier, purged job, if the log has that purge and their own enqueue.
+    """Find the jobs that reuse the id of a purged job, where the log has both the purge and the new enqueue.
 
     A purge archives the row that the job has then. If the state had already written the row of the later job,
     that would be archived. So these jobs are created from their events instead.
@@ -88,7 +88,7 @@ async def rebuild(
         topics: the names of the installation's topics.
         projection: the database.
         progress: called after each batch.
-        clock: tells which rows are too old to keep.
+        clock: determines which rows are too old to keep.
 
     Raises:
         RebuildRunning: another process is rebuilding.
@@ -142,10 +142,10 @@ async def _rebuild_partition(
     *,
     archives: bool,
 ) -> int:
-    """Returns the offset up to which the transitions were read."""
+    """Rebuild one partition. Returns the offset up to which its transitions were read."""
     partition = snapshot.state.partition
     source = TopicPartition(topics.transitions, partition)
-    # Found after the state was read, and including open transactions: no row may be ahead of the position.
+    # No row may be ahead of the position. So the end is read after the state, and includes open transactions.
     end = await log.end_offset(source, Isolation.UNCOMMITTED)
     reused = await find_reused_ids(log, source, end, snapshot.jobs) if archives else frozenset()
     is_restored = False

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tidelog.log.port import Log, Record
 
 Apply: TypeAlias = Callable[[EventBatch], Awaitable[ProjectionPosition]]
-"""Writes a batch to Postgres, or nothing of it. Returns the position after it."""
+"""Writes a batch to Postgres, atomically. Returns the position after it."""
 
 
 def entry_of(record: Record) -> LogEntry:

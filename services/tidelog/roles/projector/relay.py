@@ -1,7 +1,7 @@
 """Forwards the jobs that applications enqueued in their own transactions, if the log is elsewhere.
 
 It runs in projectors, because they need Postgres anyway. A batch that was appended before a crash is appended
-again. Engines answer it as a repeat, so each job exists once.
+again. Engines recognize its commands as repeats, so each job exists once.
 """
 
 from __future__ import annotations

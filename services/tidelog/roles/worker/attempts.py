@@ -42,8 +42,8 @@ class Attempts:
     Args:
         reports: takes the outcomes.
         heartbeats: renews the leases.
-        settings: of the worker.
-        partitions: of the commands topic.
+        settings: the worker's settings.
+        partitions: the partition count of the commands topic.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Attempts:
         self._newest: dict[JobId, LeaseKey] = {}
         self._actions: list[Action] = []
         self._check_at = inf
-        """When the first lease needs attention, so that most steps need not look at hundreds of leases."""
+        """When the first lease needs attention, so that most checks need not look at hundreds of leases."""
         self.running = 0
         """Occupied slots."""
         self.started = 0
@@ -72,7 +72,7 @@ class Attempts:
 
     @property
     def are_reported(self) -> bool:
-        """Whether each attempt has an outcome."""
+        """Whether every attempt has an outcome."""
         return all(lease.phase is not Phase.RUNNING for lease in self._held.values())
 
     def unfinished(self) -> list[JobId]:
@@ -254,7 +254,7 @@ class Attempts:
                 self._report_failure(
                     lease,
                     f"WaitRefused: a sleep or a signal needs a step, and the job has reached the limit of "
-                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes, or its waits side by side "
+                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes, or its concurrent waits "
                     f"have over {MAX_WAIT_NAMES_BYTES} bytes of names. {FEWER_STEPS} To wait in a loop, "
                     "raise `Snooze`.",
                     due=None,

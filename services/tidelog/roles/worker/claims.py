@@ -4,13 +4,13 @@ A queue without due jobs is long-polled: one claim waits at the engine. When a r
 due, the queue has a *backlog*: claims for it do not wait, and several may be open, so that new jobs arrive
 while others are reported.
 
-A long poll reserves the slots that it claims. With one queue these are all free slots. With several queues it
-is one slot each, until another queue has a backlog and no free slot. If there are fewer free slots than
-queues, polls are short and take turns.
+A long poll reserves the slots that it claims. With one queue it claims all free slots. With several queues
+each poll claims one slot, until another queue has a backlog and no free slot. If there are fewer free slots
+than queues, polls are short and take turns.
 
 While one queue has a backlog, the others are polled every `_IDLE_SECONDS`, for one job and without waiting.
 If there are fewer slots than queues, they are polled less often, which leaves each slot the same time for the
-backlog. With strict order, only the more urgent ones are polled.
+backlog. With strict order, only the more urgent queues are polled.
 
 Queues with a backlog take turns by whole claims, since each partition that is asked commits a transaction of
 its own.
@@ -38,7 +38,7 @@ from tidelog_events.retry import RetryPolicy
 from tidelog_events.wire import encode
 
 _REPLY_SECONDS = 10.0
-"""How late a reply may be before the claim is abandoned. This is only for lost replies, since engines
+"""How late a reply may be before the claim is abandoned. This only covers lost replies, since engines
 announce a takeover. If it were short, a slow engine would get each claim twice."""
 _REMEMBER_SECONDS = 120.0
 """How long an abandoned claim is remembered, in case it is granted after all."""
@@ -77,10 +77,10 @@ class Claims:
     """The claims of one worker.
 
     Args:
-        worker_id: also the client id for replies.
-        settings: of the worker.
+        worker_id: the worker's id, which is also its client id for replies.
+        settings: the worker's settings.
         policy: shares slots over queues with a backlog.
-        partitions: of the commands topic.
+        partitions: the partition count of the commands topic.
         next_id: creates command ids.
         retries: the retry policies of the handlers, by wire name.
     """

@@ -33,7 +33,7 @@ class DispatchPolicy(ABC):
 
     @abstractmethod
     def take_turn(self, shares: Mapping[QueueName, int], now: float) -> QueueName:
-        """Of the queues with a backlog, the one that gets the shares of all, in one claim."""
+        """Choose the queue with a backlog that gets all these shares, in one claim."""
 
 
 class Strict(DispatchPolicy):
@@ -63,8 +63,8 @@ class Strict(DispatchPolicy):
 class Weighted(DispatchPolicy):
     """Smooth weighted round robin: slots in proportion to the weights, evenly interleaved.
 
-    Weights of 6 and 3 give a b a a b a …, not six in a row. Queues with a backlog lend each other their
-    slots for a turn, and the next turn is that of the queue that is owed most.
+    Weights of 6 and 3 give a b a a b a …, not six in a row. Queues with a backlog lend each other their slots
+    for a turn, and the next turn goes to the queue that is owed most.
 
     Raises:
         BadDispatch: no queue, an invalid name, or a weight outside 1 to 1,000,000.

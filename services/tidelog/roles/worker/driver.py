@@ -1,8 +1,9 @@
 """Decides what a worker does: claim jobs, renew leases, report outcomes, start and stop handlers.
 
-It does no I/O and reads no clock. `step` takes the time and the events since the last call, and returns
+It does no I/O and reads no clock. `advance` takes the time and the events since the last call, and returns
 actions for the handlers. Then `take_commands` returns what to send, and `next_wake` returns when to call
-`step` again. Both use the time of that step, so nothing that becomes due between the calls is missed.
+`advance` again. Both use the time that `advance` was given, so nothing that becomes due between the calls is
+missed.
 
 Outcomes are reported together with the claims for the slots that they freed, so a busy worker writes about
 two records per batch.
@@ -59,7 +60,7 @@ WITHDRAW_SECONDS = 5.0
 """How long it waits for replies to its open claims. Jobs that are granted later wait until their leases
 expire."""
 _ENOUGH_SLOTS = 100
-"""With so many, CPU time limits short jobs, and not the round trips."""
+"""With this many slots, short jobs are limited by CPU time and not by round trips."""
 _SAMPLE_SECONDS = 5.0
 _SAMPLE_JOBS = 200
 _LONGEST_ROUND_TRIP = 0.25
@@ -74,12 +75,12 @@ class Driver:
     """The state machine of one worker.
 
     Args:
-        worker_id: also the client id for replies.
-        session: unique for each start, at most 60 characters. Command ids begin with it.
-        settings: of the worker.
+        worker_id: the worker's id, which is also its client id for replies.
+        session: a string of at most 60 characters that is unique for each start. Command ids begin with it.
+        settings: the worker's settings.
         policy: shares free slots over the queues.
-        partitions: of the commands topic.
-        max_jobs: it retires when it has started so many attempts.
+        partitions: the partition count of the commands topic.
+        max_jobs: the worker retires after it has started this many attempts.
         retries: the retry policies of the handlers, by wire name.
 
     Attributes:
@@ -142,7 +143,7 @@ class Driver:
         """The jobs whose handlers still run."""
         return self._attempts.unfinished()
 
-    def step(self, events: Iterable[Event], now: float) -> list[Action]:
+    def advance(self, events: Iterable[Event], now: float) -> list[Action]:
         """Handle events, and do what is due. Returns actions for the handlers."""
         self._now = now
         has_backlog = self._takes_jobs and self._claims.has_backlog
@@ -179,7 +180,7 @@ class Driver:
         return [*self._attempts.take_heartbeats(now), *self._reports.take(self._max_batch, now), *claims]
 
     def next_wake(self) -> float:
-        """When to call `step` again even if nothing happens; `inf` for never."""
+        """When to call `advance` again even if nothing happens; `inf` for never."""
         now = self._now
         wake = min(self._attempts.next_wake(now), self._claims.next_wake(now), self._reports.next_wake())
         if self.is_draining:
@@ -319,7 +320,7 @@ class _Utilization:
         self._started_before = 0
 
     def count(self, now: float, running: int, started: int, *, has_backlog: bool) -> None:
-        """Count the time since the last call, during which the arguments were true."""
+        """Count the time since the last call, which the arguments describe."""
         seconds, self._at = max(0.0, now - self._at), now
         if not self._is_watching:
             return

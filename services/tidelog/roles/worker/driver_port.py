@@ -17,14 +17,14 @@ from tidelog_events.replies import AnyReply, Grant
 
 
 class LeaseKey(NamedTuple):
-    """One lease of one job. A worker may have two of a job: one that it lost, and a newer one."""
+    """One lease of one job. A worker may have two for the same job: one that it lost, and a newer one."""
 
     job_id: JobId
     lease: Sequence
 
 
 class StopReason(IntEnum):
-    """Why a handler is asked to stop. A higher reason replaces a lower one."""
+    """Why a handler is asked to stop. A reason with a higher number replaces a lower one."""
 
     CANCELLED = 1
     """The job was cancelled."""
@@ -78,7 +78,7 @@ class SendFailed(Struct, frozen=True):
 
 
 class Stored(Struct, frozen=True):
-    """The log has confirmed that it has these commands durably."""
+    """The log has confirmed that these commands are stored durably."""
 
     command_ids: tuple[CommandId, ...]
 

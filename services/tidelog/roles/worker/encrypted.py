@@ -27,7 +27,8 @@ from tidelog_events.steps import StepValue
 class AttemptCipher:
     """Encrypts with the data key of a job, or else with the current key.
 
-    The attempt holds on to its data key. So if that is erased meanwhile, what it stores is unreadable too.
+    The attempt holds on to its data key. So if the key is erased meanwhile, what the attempt stores is
+    unreadable too.
     """
 
     def __init__(self, cipher: Cipher, grant: Grant) -> None:
@@ -63,7 +64,7 @@ class AttemptCipher:
         return NULL if plain == NULL else self._key.encrypt(plain, self._place(field))
 
     def capacity(self, envelope_bytes: int) -> int:
-        """The size of the largest value whose envelope has at most so many bytes."""
+        """The size of the largest value whose envelope has at most `envelope_bytes` bytes."""
         return self._key.capacity(envelope_bytes)
 
     def new_follow_up(
@@ -73,7 +74,7 @@ class AttemptCipher:
         new = NewJob(job, payload, key=key, **options)
         if new.data_key is None or new.data_key == self._key.data_key:
             return new.job_id, follow_up_entry(new.encrypted(self._key))
-        # `ctx.follow_up` cannot wait for the store. A key that nobody keeps gives an entry of the right size.
+        # `ctx.follow_up` cannot wait for the store. A throwaway key gives an entry of the right size.
         entry = follow_up_entry(new.encrypted(Key.for_data(new.data_key, os.urandom(KEY_BYTES))))
         self._with_other_keys[entry] = new
         return new.job_id, entry
@@ -102,7 +103,7 @@ class AttemptCipher:
 
 
 def refuse_envelopes(grant: Grant) -> None:
-    """Raise `UnroutableJob` if a worker without encryption has got an encrypted job."""
+    """Raise `UnroutableJob` if a worker without encryption was granted an encrypted job."""
     texts = [grant.payload]
     if grant.steps or grant.cursor or grant.signal is not None:  # this runs for every job, and few have these
         signal = NULL if grant.signal is None else grant.signal.payload
@@ -125,7 +126,7 @@ def erased(grant: Grant, error: DataKeyErased) -> Unroutable:
 
 
 class EncryptedAttemptLog(AttemptLog):
-    """Encrypts each `failure_detail`. All pass the log of their attempt, also if the handler hangs."""
+    """Encrypts each `failure_detail`. Every failure goes through here, even if the handler hangs."""
 
     __slots__ = ("_cipher",)
 
@@ -134,6 +135,6 @@ class EncryptedAttemptLog(AttemptLog):
         self._cipher = cipher
 
     def appended_to(self, traceback: str, max_bytes: int = MAX_TEXT_BYTES) -> str:
-        """The envelope of the text. Engines truncate longer texts, which would destroy it."""
+        """The encrypted traceback. It fits `max_bytes`, since truncation by an engine would destroy it."""
         text = super().appended_to(traceback, self._cipher.capacity(max_bytes))
         return self._cipher.encrypt("traceback", text.encode()).decode()

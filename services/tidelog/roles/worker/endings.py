@@ -50,14 +50,14 @@ class Endings:
         self._quarantine_after = quarantine_after
 
     def unroutable(self, grant: Grant, error: UnroutableJob | StepChanged) -> Outcome:
-        """Return a job that no handler accepts, for a while: a newer release may run it during a deploy."""
+        """Return a job that no handler accepts, since a newer release may run it. Later, quarantine it."""
         reason = redacted(self._redact, str(error), "UnroutableJob")
         if sum(map(_return_delay, range(_returns(grant)))) >= self._quarantine_after:
             return _quarantined(grant, reason)
         return self._return(grant, reason, "If no other worker can run it, it will be quarantined.")
 
     def without_key(self, grant: Grant, error: Undecryptable | KeyStoreUnavailable) -> Outcome:
-        """Return a job that needs a key. If the store is at fault, it is never quarantined."""
+        """Return a job whose key is not available. A fault of the key store never quarantines it."""
         if isinstance(error, KeyStoreUnavailable):
             return self._return(grant, "it waits for the store of the data keys", str(error))
         if isinstance(error, DataKeyMissing):
@@ -126,7 +126,7 @@ class Endings:
         return outcomes.failed(run.grant, text, run.context.added_tags, due=due)
 
     def _return(self, grant: Grant, reason: str, outlook: str) -> Outcome:
-        """Return a job that cannot start now, for longer each time."""
+        """Return a job that cannot start now, with exponential backoff."""
         # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
         # go to the same wrong worker every time.
         delay = _return_delay(_returns(grant)) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret

@@ -62,8 +62,8 @@ class HeldLease:
         abandon_at: when the worker no longer waits for a handler that was asked to stop.
         stop: why it was asked to stop.
         read_progress: returns the progress to send. None if there is nothing new.
-        read_cursor: returns the cursor. None if the attempt has saved none. Each heartbeat has it, since the
-            one before may be lost.
+        read_cursor: returns the cursor. None if the attempt has saved none. Every heartbeat carries it, since
+            the previous one may be lost.
         has_news: whether progress or cursor have changed since the last heartbeat.
         log: what the handler has logged, for the report if it hangs.
     """
@@ -95,7 +95,7 @@ class HeldLease:
         return not (self.occupies_slot or self.is_hanging)
 
     def renew(self, sent_at: float, lease_seconds: float) -> Instant:
-        """An engine renewed the lease after a heartbeat that was sent at that time.
+        """Note that an engine renewed the lease, for the heartbeat that was sent at `sent_at`.
 
         Returns the earliest time at which it may now expire, on the engine's clock: the expiry of the grant,
         plus the time from the grant's arrival to the heartbeat.
@@ -136,7 +136,7 @@ class Heartbeats:
     def take(self, held: Iterable[HeldLease], now: float) -> list[Outgoing]:
         """The heartbeats that are due, one for each partition. They also renew leases that are due soon.
 
-        So the leases of a partition are soon due together, also those whose jobs report progress.
+        So all leases of a partition soon fall due together, even if their jobs report progress.
         """
         active = [lease for lease in held if lease.phase is not Phase.CLOSED]
         due = dict.fromkeys(lease.partition for lease in active if self.due_at(lease) <= now)

@@ -67,7 +67,7 @@ class Lifespan:
             _logger.error("%s", failure)
 
     async def leave(self) -> None:
-        """Leave it before the end of the block, within some seconds. Raises `LifespanFailed`."""
+        """Leave the lifespan before the end of the block, with a time limit. Raises `LifespanFailed`."""
         if (failure := await self._end(self._leave_seconds)) is not None:
             raise failure
 

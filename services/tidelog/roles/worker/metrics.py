@@ -25,7 +25,7 @@ _MAX_CLASS_CHARS: Final = 100
 
 
 class WorkerMetrics:
-    """Counts the attempts of a worker that has so many slots. Thread-safe."""
+    """Counts the attempts of a worker with this many slots. Thread-safe."""
 
     def __init__(self, slots: int) -> None:
         gauge(definitions.SLOTS).set(slots)

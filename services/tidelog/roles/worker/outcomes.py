@@ -1,6 +1,6 @@
 """What an attempt led to: the row of its report, and its line in the log.
 
-Rows are not validated: outputs are encoded JSON, and texts were made safe before.
+Rows are not validated: outputs are encoded JSON, and strings are already sanitized.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ def add_log(row: Failure, log: AttemptLog) -> None:
 
 
 def timed_out(grant: Grant, seconds: float, tags: tuple[Tag, ...] = (), *, hangs: bool = False) -> Failure:
-    """The attempt took longer than the job's timeout. `hangs`: its handler still runs."""
+    """The attempt took longer than the job's timeout. `hangs` means that its handler still runs."""
     error = attempt_timed_out(seconds, hangs=hangs)
     return failed(grant, FailureText(error, error), tags)
 
@@ -161,7 +161,7 @@ def unroutable(grant: Grant, reason: str) -> Unroutable:
 
 
 def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = None) -> ReturnedOutcome:
-    """The worker returns the job to its queue, until `due` or for now. The attempt does not count."""
+    """The worker returns the job to its queue, due at `due` or at once. The attempt does not count."""
     return ReturnedOutcome(
         job_id=grant.job_id,
         attempt=grant.attempt,
@@ -186,7 +186,7 @@ def add_cursor(row: Outcome, cursor: JsonBytes) -> None:
 
 _FRAME_BYTES = 1_024
 _BYTES_PER_CHAR = 6
-"""As JSON: a control character takes six, and no character takes more."""
+"""In JSON a control character takes six bytes, and no character takes more."""
 
 
 def max_size(row: Outcome) -> int:

@@ -65,8 +65,8 @@ class Pump:
     Args:
         open_log: opens a connection to the log. The pump closes it.
         topics: the names of the installation's topics.
-        worker_id: also the client id for replies.
-        settings: of the worker.
+        worker_id: the worker's id, which is also its client id for replies.
+        settings: the worker's settings.
         policy: shares free slots over the queues.
         limits: when the worker retires.
         retries: the retry policies of the handlers, by wire name.
@@ -171,7 +171,7 @@ class Pump:
             events = [self._events.popleft() for _ in range(len(self._events))]
             if self._limits.memory is not None and any(type(event) is Ended for event in events):
                 events += _check_memory(self._limits.memory)
-            actions = driver.step(events, time.monotonic())
+            actions = driver.advance(events, time.monotonic())
             for action in actions:
                 runner.perform(action)
             starts = sum(type(action) is Start for action in actions)

@@ -39,7 +39,7 @@ class JobRegistry:
         middleware: runs around each attempt. The first one is the outermost.
         thread_hooks: surround each plain handler, in its thread.
         redact: removes secrets from errors and progress messages.
-        other_queues: served by default too, although no job is declared on them.
+        other_queues: queues that a worker also serves by default, although no job is declared on them.
     """
 
     def __init__(

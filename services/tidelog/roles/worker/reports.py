@@ -133,7 +133,7 @@ class Reports:
         return [] if sent is None else [row.outcome for row in sent.rows]
 
     def stored(self, command_ids: Iterable[CommandId]) -> None:
-        """The log has these commands durably. An engine will read them even if this worker stops."""
+        """The log has stored these commands durably. An engine will read them even if this worker stops."""
         for command_id in self._sent.keys() & command_ids:
             self._sent[command_id].is_stored = True
 

@@ -64,13 +64,13 @@ class Runner:
 
     Args:
         registry: the application's jobs.
-        worker_id: holds the leases.
+        worker_id: the worker that holds the leases.
         loop: the application's event loop, for async handlers.
         cancel_by_exception: whether an async handler gets a `CancelledError` when its job is cancelled.
-        client: the `ctx.client` of handlers. If it has encryption, so have the attempts.
+        client: the `ctx.client` of handlers. If it has encryption, the attempts are encrypted too.
         on_event: called when a handler starts or ends, from any thread.
         state: the `ctx.state` of handlers.
-        executor: a `HandlerExecutor` by default.
+        executor: runs the handlers; a `HandlerExecutor` by default.
         quarantine_after: for how many seconds a job that no handler accepts is returned. Then it is
             quarantined.
         metrics: counts attempts. None without `--metrics`.
@@ -251,7 +251,7 @@ class Runner:
         self._end(run, outcome)
 
     def _task_done(self, run: Run, task: asyncio.Task[None]) -> None:
-        if task.cancelled():  # before its first step, so it never entered its coroutine
+        if task.cancelled():  # it was cancelled before it entered its coroutine
             self._end(run, stopped_outcome(run))
 
     def _run_in_thread(self, run: Run) -> None:
@@ -304,7 +304,7 @@ class Runner:
                 result = await self._call_in_thread(run, arguments)
             return result
 
-        def step(middleware: Middleware, call_next: CallNext) -> CallNext:
+        def wrap(middleware: Middleware, call_next: CallNext) -> CallNext:
             async def call() -> object:
                 await middleware(run.context, call_next)
                 return result
@@ -313,7 +313,7 @@ class Runner:
 
         call_next: CallNext = call_handler
         for middleware in reversed(self._middleware):
-            call_next = step(middleware, call_next)
+            call_next = wrap(middleware, call_next)
         return await call_next()
 
     async def _call_in_thread(self, run: Run, arguments: dict[str, object]) -> object:

@@ -60,7 +60,7 @@ class WorkerSettings:
         grace_seconds: how long running jobs may continue after a stop.
         cancel_by_exception: whether the async handler of a cancelled job gets an `asyncio.CancelledError`.
             Otherwise only `ctx.cancelled` is set.
-        max_hanging: the worker ends, to be restarted, when so many handlers still run after their timeout.
+        max_hanging: the worker ends, to be restarted, when this many handlers still run after their timeout.
             At least `concurrency` is used, since a short outage may make all jobs time out.
         quarantine_after: for how many seconds a job that no handler accepts is returned to its queue, before
             it is quarantined. During a deploy, another worker may be able to run it.

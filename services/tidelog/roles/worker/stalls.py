@@ -25,7 +25,7 @@ _MAX_SECONDS = 5.0
 _CHECKS_PER_SAMPLE = 5
 _RECENT_SECONDS = 1.0
 _BUSY_SHARE = 0.2
-"""A thread can have caused a stall if it used the CPU for this share of it. On a busy host it gets little."""
+"""A thread can have caused a stall if it used the CPU for this share of it. It is low, for busy hosts."""
 
 
 class StallWatch:
@@ -62,7 +62,7 @@ class StallWatch:
     def check_from_handler(self) -> None:
         """Log a stall that has just ended. Call this from any thread, when a handler starts or ends.
 
-        The pump's thread may look too late, and blame the next handler.
+        The pump's thread may check too late, and blame the next handler.
         """
         now = time.monotonic()  # it stops while the machine is suspended
         seconds = now - self._ran_at

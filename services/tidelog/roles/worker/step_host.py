@@ -70,7 +70,7 @@ class WorkerStepHost:
             raise self._cancellation()
 
     async def record(self, name: str, kind: StepKind, value: JsonBytes) -> StepReply:
-        """It is repeated for as long as the lease may hold, since the step's work would be lost otherwise."""
+        """Record a step. Retries while the lease may still hold, since the step's work would be lost."""
         command = RecordStep(
             job_id=self.grant.job_id,
             worker_id=self.worker_id,

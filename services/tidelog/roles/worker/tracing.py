@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def tracing_middleware(redact: Redact) -> tuple[Callable[[JobContext[Any], CallNext], Awaitable[None]], ...]:
-    """Middleware that makes a span of each attempt. None if nothing would record it."""
+    """Middleware that makes a span of each attempt. Empty if no tracer would record it."""
     tracer = current_tracer()
     return () if tracer is None else (partial(_trace_attempt, tracer, redact),)
 

@@ -93,7 +93,7 @@ class Worker:
         return self._pump.finished
 
     def request_stop(self, *, grace_seconds: float | None = None) -> None:
-        """Stop claiming jobs, and end within the grace time. By default that of the settings.
+        """Stop claiming jobs, and end within `grace_seconds`, by default the grace time of the settings.
 
         A second call can only shorten the grace time. Thread-safe: a signal handler may call this, even if a
         job's handler blocks the event loop.
