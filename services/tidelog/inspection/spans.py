@@ -5,19 +5,35 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from tidelog.inspection.lag import next_records, sequence_and_time
 from tidelog.log.scan import event_in, scan
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_events.transitions import Enqueued, JobEvent, JobTransition, Leased, Transition
+from tidelog_events.transitions import (
+    Cancelled,
+    DeadLettered,
+    Enqueued,
+    JobEvent,
+    Leased,
+    LeaseExpired,
+    Quarantined,
+    RetryScheduled,
+    Returned,
+    Succeeded,
+    Transition,
+)
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log, Record, TopicPartition
     from tidelog_events.identity import QueueName, Sequence
 
 _PROBE_RECORDS: Final = 200
+_AttemptEnd: TypeAlias = (
+    Succeeded | RetryScheduled | LeaseExpired | Returned | DeadLettered | Quarantined | Cancelled
+)
+"""The transitions that can end an attempt. They name a worker if they do."""
 
 
 class Position(NamedTuple):
@@ -98,7 +114,7 @@ def was_running(event: JobEvent) -> bool:
     """Whether a job was leased before an event. Its first event in a span shows if it ran at the start."""
     if isinstance(event, Enqueued | Leased):
         return False
-    is_outcome = isinstance(event, JobTransition) and getattr(event, "worker_id", None) is not None
+    is_outcome = isinstance(event, _AttemptEnd) and event.worker_id is not None
     return is_outcome or event.state is JobState.LEASED
 
 

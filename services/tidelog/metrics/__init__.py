@@ -1,4 +1,4 @@
 """Owns: the name and meaning of each Prometheus metric, and their endpoint.
-May use: `util`. Roles import it only if they serve metrics.
+May use: the log's port and the projections' histogram buckets. Only `serving.py` needs `prometheus_client`.
 Start at: `definitions.py`.
 """

@@ -1,4 +1,4 @@
 """Owns: the four kinds of process: engine, worker, projector and observer.
-May use: `core`, `log`, and what applications use. The roles meet only in the log.
+May use: `core`, `log`, `inspection`, `metrics`, and what applications use. The roles meet only in the log.
 Start at: `engine/`.
 """

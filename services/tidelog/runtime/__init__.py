@@ -2,6 +2,6 @@
 May use: `app.py`, the roles, and everything below them.
 Start at: `roles.py`, the lifecycle that all roles share.
 
-Each role has a module of its own, so that a process loads only what it runs. They import metrics only if
-these are enabled, because `prometheus_client` is optional.
+Each role has a module of its own, so that a process loads only what it runs. They import `metrics.serving`
+only if metrics are enabled, because `prometheus_client` is optional.
 """

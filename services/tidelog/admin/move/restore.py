@@ -30,6 +30,7 @@ from tidelog.log.topics import DEFAULT_PARTITIONS, Topics
 from tidelog.log.watch import is_another
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.roles.engine.commit_batch import MESSAGE
+from tidelog.roles.engine.intake import record_time
 from tidelog.roles.observer.offsets import set_offsets
 from tidelog_events.codec import arrays_of, encode_command, values_in
 from tidelog_events.commands import Command, Enqueue
@@ -231,7 +232,7 @@ class Restore:
             return
         parts: dict[int, tuple[bytes | None, list[bytes]]] = {}
         for value in values_in(record.value)[decided:]:
-            queue, dated = _read(value, record.written_at)
+            queue, dated = _read(value, record_time(record))
             target, key = (
                 (own, record.key) if queue is None else (partition_of(queue, self.partitions), queue.encode())
             )
@@ -320,12 +321,12 @@ def _new_offset(cut: Cut, offset: int | None) -> int:
     return min(max(sequence - cut.events.start, 0), len(cut.events))
 
 
-def _read(value: bytes | None, written_at: int | None) -> tuple[str | None, bytes]:
+def _read(value: bytes | None, written_at: Instant | None) -> tuple[str | None, bytes]:
     """The queue of a command, and its JSON with an `expires_in` counted from the time of its record."""
     with suppress(NotACommand):
         command = parse_command(read_object(value))
         if isinstance(command, Command):
-            if type(command) is Enqueue and command.expires_in is not None and written_at and written_at > 0:
-                value = encode_command(command.written_at(Instant(written_at * 1_000)))
+            if type(command) is Enqueue and command.expires_in is not None and written_at is not None:
+                value = encode_command(command.written_at(written_at))
             return next(iter(command.routing_keys()), None), value or b""
     return None, value or b""

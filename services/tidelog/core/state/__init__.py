@@ -1,4 +1,4 @@
 """Owns: what a partition stores, and the indexes that make its decisions fast.
-May use: only the messages. It decides nothing.
+May use: the messages, including the core's `messages.py`. It decides nothing.
 Start at: `partition.py`, then `entities.py` and `queue.py`.
 """

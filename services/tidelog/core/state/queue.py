@@ -13,6 +13,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from tidelog.core.state.entities import HeapEntry, Job, QueueSettings
+from tidelog.core.state.timers import MIN_STALE
 from tidelog.core.state.turns import DueJobs, Turns, first_due
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
@@ -23,8 +24,6 @@ from tidelog_events.states import SCHEDULED
 
 ORDER_FIELDS: Final = frozenset({"due_time", "priority", "paused"})
 """The fields that decide where a Scheduled job is in the claim order. Call `reorder` after one changes."""
-_MIN_STALE: Final = 64
-"""A heap with fewer stale entries is not rebuilt."""
 
 
 @dataclass(slots=True)
@@ -167,7 +166,7 @@ class Queue:
     def count_stale(self) -> None:
         """Count a stale entry, after a Scheduled job has ended or changed without being claimed."""
         self._stale += 1
-        if self._stale > _MIN_STALE and self._stale * 2 > self.heap_size:
+        if self._stale > MIN_STALE and self._stale * 2 > self.heap_size:
             for priority, ready in self._ready.items():
                 # An entry occurs twice if its job was rescheduled to the same time.
                 ready[:] = dict.fromkeys(entry for entry in ready if self._is_current(priority, entry))

@@ -9,7 +9,7 @@ from tidelog_events.instants import Instant
 
 K = TypeVar("K", bound=Any)
 
-_MIN_STALE: Final = 64
+MIN_STALE: Final = 64
 """A heap with fewer stale entries is not rebuilt."""
 
 
@@ -29,7 +29,7 @@ class Timers(Generic[K]):
         elif self._due.get(key) != due:
             self._due[key] = due
             heappush(self._heap, (due, key))
-            if len(self._heap) > 2 * len(self._due) + _MIN_STALE:
+            if len(self._heap) > 2 * len(self._due) + MIN_STALE:
                 self._heap = [(due, key) for key, due in self._due.items()]
                 heapify(self._heap)
 

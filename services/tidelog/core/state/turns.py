@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 
 from tidelog.core.state.entities import Job, QueueSettings, Table
 from tidelog.core.state.limits import TokenBucket
-from tidelog.core.state.timers import Timers
+from tidelog.core.state.timers import MIN_STALE, Timers
 from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.specs import PRIORITY_STEP
@@ -33,8 +33,6 @@ _Turn: TypeAlias = tuple[int, Sequence, int, Sequence, str]
 
 _NO_KEY: Final = ""
 """The lane of the jobs without a key. No key is empty."""
-_MIN_STALE: Final = 64
-"""A heap with fewer stale entries is not rebuilt."""
 _MAX_IDLE_KEYS: Final = 10_000
 """For how many keys without a lane a queue remembers the last turn. It forgets all with its last lane."""
 
@@ -199,7 +197,7 @@ class Turns:
         key = job.concurrency_key or _NO_KEY
         lane = self._changed[key] = self._lanes[key]
         heappush(lane.due, (job.due_time - job.priority * PRIORITY_STEP, job.enqueue_sequence, job.job_id))
-        if len(lane.due) > 2 * lane.jobs + _MIN_STALE:
+        if len(lane.due) > 2 * lane.jobs + MIN_STALE:
             lane.due = sorted({entry for entry in lane.due if first_due([entry], self._jobs)})
 
     def reconsider(self) -> None:
@@ -255,7 +253,7 @@ class Turns:
         for key, lane in lanes.items():
             self._place(key, lane, now)
         lanes.clear()
-        if len(self._heap) > 2 * len(self._lanes) + _MIN_STALE:
+        if len(self._heap) > 2 * len(self._lanes) + MIN_STALE:
             self._heap[:] = [lane.turn for lane in self._lanes.values() if lane.turn is not None]
             heapify(self._heap)
 

@@ -1,5 +1,5 @@
 """Owns: the single writer of each partition, which reads commands, decides them, and commits.
-May use: `core`, `log` and `inspection`.
+May use: `core`, `log`, `inspection`, `metrics` and `util`.
 Start at: `engine.py`, then `processor.py`.
 """
 

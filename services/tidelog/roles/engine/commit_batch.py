@@ -17,7 +17,7 @@ from tidelog_events.bounds import cut_text
 from tidelog_events.codec import arrays_of, encode_command, encode_reply
 from tidelog_events.commands import Cancel, Command
 from tidelog_events.identity import ClientId, JobId, Partition, ScheduleId, partition_of
-from tidelog_events.replies import Hello, Reply, Result
+from tidelog_events.replies import EnqueueReply, Hello, InvalidReply, Reply, Result, SignalReply, StepReply
 from tidelog_events.states import JobState
 from tidelog_events.transitions import Enqueued, JobEvent, Transition
 from tidelog_events.wire import encode
@@ -54,6 +54,8 @@ _REFUSED: Final = frozenset(
     }
 )
 """The results that mean a command was refused. Results that mean "already done" are not among them."""
+
+_WithMessage: TypeAlias = InvalidReply | EnqueueReply | SignalReply | StepReply
 
 MESSAGE = ("message", b"1")
 """The header of a message between partitions. Forwarded commands in `links` do not have it."""
@@ -228,7 +230,7 @@ class CommitBatch:
     def _reject_refused(
         self, reply: Reply, command: Command | None, source: tuple[Command, Record] | None
     ) -> None:
-        message = getattr(reply, "message", None)
+        message = reply.message if isinstance(reply, _WithMessage) else None
         reason = f"{reply.result.value}: {message}" if message else reply.result.value
         if source is not None and (command is None or command is source[0]):
             self.reject(source[1], reason)

@@ -42,17 +42,17 @@ def _single(record: Record, value: bytes | None, index: int | None) -> Record:
 def _completed(command: Enqueue, record: Record, now: Instant) -> Enqueue:
     """Complete an enqueue from its record: with the record's time, and a valid `traceparent` header."""
     if command.expires_in is not None:
-        command = command.written_at(_written_at(record, now))
+        command = command.written_at(min(record_time(record) or now, now))  # not from the future
     parent = (dict(record.headers).get("traceparent") or b"").decode("latin-1")
     if command.trace_context is None and TRACEPARENT.fullmatch(parent):
         command = replace(command, trace_context=parent)
     return command
 
 
-def _written_at(record: Record, now: Instant) -> Instant:
-    """When a record was written. `now` if its producer has set no time, or one in the future."""
+def record_time(record: Record) -> Instant | None:
+    """When a record was written, from which an `expires_in` counts. None if its producer set no time."""
     millis = record.written_at
-    return now if millis is None or millis <= 0 else Instant(min(millis * 1_000, now))
+    return None if millis is None or millis <= 0 else Instant(millis * 1_000)
 
 
 class Intake:

@@ -187,7 +187,7 @@ class Store:
                 try:
                     return cls(path)
                 except Exception as reason:
-                    if "/LOCK:" in str(reason):
+                    if _is_locked(reason):
                         raise
                     shutil.rmtree(path, ignore_errors=True)
                     create_folder(path)
@@ -389,7 +389,7 @@ class Store:
             raise self._failure(error) from None
 
     def _failure(self, error: Exception) -> StoreFailed:
-        self._is_disposable = self._is_disposable or "corruption" in str(error).lower()
+        self._is_disposable = self._is_disposable or _is_corrupt(error)
         return StoreFailed(f"The store in {self._folder} failed: {error}")
 
     def _get(self, key: bytes) -> bytes | None:
@@ -521,6 +521,17 @@ def is_usable(checkpoint: StoreCheckpoint, wanted: StoreCheckpoint) -> bool:
         and checkpoint.offset <= wanted.offset
         and abs(wanted.saved_at - checkpoint.saved_at) < MAX_AGE
     )
+
+
+# rocksdict raises a plain `Exception` for every error, so only RocksDB's status string tells them apart.
+
+
+def _is_locked(error: Exception) -> bool:
+    return "/LOCK:" in str(error)
+
+
+def _is_corrupt(error: Exception) -> bool:
+    return "corruption" in str(error).lower()
 
 
 def _open_database(folder: Path) -> Rdict:

@@ -1,5 +1,5 @@
 """Owns: the projector, which writes the log's events to Postgres; the rebuild; the outbox's relay.
-May use: `tidelog_projections`, `inspection`, `core` and `log`.
+May use: `tidelog_projections`, `inspection`, `core`, `log`, `metrics` and `util`.
 Start at: `projector.py`.
 """
 

@@ -11,16 +11,13 @@ from tidelog.handler.tracebacks import redact_error
 from tidelog.util.redaction import Redact
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from opentelemetry.trace import Tracer
 
     from tidelog.handler.context import JobContext
+    from tidelog.roles.worker.registry import CallNext, Middleware
 
-    CallNext = Callable[[], Awaitable[object]]
 
-
-def tracing_middleware(redact: Redact) -> tuple[Callable[[JobContext[Any], CallNext], Awaitable[None]], ...]:
+def tracing_middleware(redact: Redact) -> tuple[Middleware, ...]:
     """Middleware that makes a span of each attempt. Empty if no tracer would record it."""
     tracer = current_tracer()
     return () if tracer is None else (partial(_trace_attempt, tracer, redact),)
