@@ -81,7 +81,7 @@ async def base():
     async with Harness(app, raise_failures=True) as h:
         await h.advance(24 * 3600)
         assert [job.state async for job in h.client.jobs()] == ["Succeeded"]
-    for module in ("engine.store", "log.postgres.log", "projector"):
+    for module in ("roles.engine.store", "log.postgres.log", "roles.projector"):
         import_module(f"tidelog.{module}")
 
 

@@ -101,7 +101,10 @@ class _Run(logging.Handler):
             "tidelog.roles.engine.store:_SLICE": setup.store_slice,
             "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
             "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
-            **{f"tidelog.core.{name}:_MIN_STALE": setup.min_stale for name in ("queue", "timers", "turns")},
+            **{
+                f"tidelog.core.state.{name}:MIN_STALE": setup.min_stale
+                for name in ("queue", "timers", "turns")
+            },
         }
         with (
             simulated_machine(scheduler, installation.disks, installation.rng, constants),
