@@ -22,7 +22,7 @@ from tidelog.handler.waits import wait_in
 from tidelog.retry import BY_POLICY, NextDue, is_last
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver_port import StopReason
-from tidelog.roles.worker.execution import HandlerExecutor, Run
+from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
 from tidelog.roles.worker.outcomes import job_fields, log_failure, logger
 from tidelog.roles.worker.registry import UnroutableJob
 from tidelog.util.formatting import escape
@@ -67,7 +67,7 @@ class Endings:
             return self._return(grant, str(error), outlook)
         return self.unroutable(grant, UnroutableJob(str(error)))
 
-    def returned(self, run: Run, value: object) -> Outcome:
+    def returned(self, run: HandlerRun, value: object) -> Outcome:
         """The outcome of a handler that returned. It counts even if the handler was asked to stop."""
         tags = run.context.added_tags
         try:
@@ -90,7 +90,7 @@ class Endings:
             log_failure(run.grant, outcome.error, due=None)
         return outcome
 
-    def raised(self, run: Run, error: BaseException) -> Outcome | None:
+    def raised(self, run: HandlerRun, error: BaseException) -> Outcome | None:
         """The outcome of a handler that raised."""
         if error is (missing_key := run.context._missing_key):  # noqa: SLF001
             return self.without_key(run.grant, missing_key)
@@ -166,7 +166,7 @@ def _quarantined(grant: Grant, reason: str) -> Outcome:
     return outcomes.unroutable(grant, reason)
 
 
-def stopped_outcome(run: Run, error: BaseException | None = None) -> Outcome | None:
+def stopped_outcome(run: HandlerRun, error: BaseException | None = None) -> Outcome | None:
     """The outcome of a handler that stopped because it was asked to. `error` has its traceback."""
     match run.stop:
         case StopReason.CANCELLED:

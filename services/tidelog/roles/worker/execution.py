@@ -65,7 +65,7 @@ class HandlerExecutor:
 
 
 @dataclass(slots=True, eq=False)
-class Run:
+class HandlerRun:
     """One attempt. `lock` guards `has_begun` and `stop`, since a stop may come while the handler starts.
 
     `redact` is for logs and for the `error` of a failure, which are never encrypted.

@@ -43,7 +43,7 @@ from tidelog.roles.worker.driver_port import (
 )
 from tidelog.roles.worker.encrypted import AttemptCipher, EncryptedAttemptLog, erased, refuse_envelopes
 from tidelog.roles.worker.endings import Endings, stopped_outcome
-from tidelog.roles.worker.execution import HandlerExecutor, Run
+from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
 from tidelog.roles.worker.step_host import WorkerStepHost
@@ -105,7 +105,7 @@ class Runner:
         self._endings = Endings(registry.redact, self._executor, quarantine_after)
         self._metrics = metrics
         self._warned: set[Hashable] = set()
-        self._runs: dict[LeaseKey, Run] = {}
+        self._runs: dict[LeaseKey, HandlerRun] = {}
 
     def perform(self, action: Action) -> None:
         """Do what the driver decided."""
@@ -141,7 +141,7 @@ class Runner:
         )
         redact, now = self._registry.redact, self._executor.now
         log = AttemptLog(redact, now) if cipher is None else EncryptedAttemptLog(redact, now, cipher)
-        run = self._runs[key] = Run(key, grant, definition, context, self._redact, log, cipher)
+        run = self._runs[key] = HandlerRun(key, grant, definition, context, self._redact, log, cipher)
         if not (definition.signature.is_async or self._middleware or cipher):
             self._executor.submit(grant, lambda: self._run_in_thread(run))
         elif not self._calls.call_soon(lambda: self._run_on_loop(run)):
@@ -197,7 +197,7 @@ class Runner:
         )
         return Steps(grant, host, cipher)
 
-    def _begin(self, run: Run) -> bool:
+    def _begin(self, run: HandlerRun) -> bool:
         """Returns whether the handler may start. If a stop came first, the attempt has already ended."""
         with run.lock:
             if run.stop is not None:
@@ -210,7 +210,7 @@ class Runner:
         self._on_event(Began(run.key, run.definition.timeout, run.log))
         return True
 
-    def _end(self, run: Run, outcome: Outcome | None) -> None:
+    def _end(self, run: HandlerRun, outcome: Outcome | None) -> None:
         if self._runs.pop(run.key, None) is not None:
             if isinstance(outcome, Failure):
                 outcomes.add_log(outcome, run.log)
@@ -219,7 +219,7 @@ class Runner:
             _debug(run.grant, f"ended: {'nothing to report' if outcome is None else outcome.TYPE}")
             self._on_event(Ended(run.key, outcome))
 
-    def _run_on_loop(self, run: Run) -> None:
+    def _run_on_loop(self, run: HandlerRun) -> None:
         if run.cipher is not None and run.stop is None:
             work = self._decrypt_and_run(run, run.cipher)
         elif self._begin(run):
@@ -229,7 +229,7 @@ class Runner:
         run.task = self._executor.create_task(run.grant, self._loop, work)
         run.task.add_done_callback(lambda task: self._task_done(run, task))
 
-    async def _decrypt_and_run(self, run: Run, cipher: AttemptCipher) -> None:
+    async def _decrypt_and_run(self, run: HandlerRun, cipher: AttemptCipher) -> None:
         """The attempt begins once it has its keys, so that a slow key store cannot make it time out."""
         try:
             await cipher.decrypt_grant()
@@ -241,7 +241,7 @@ class Runner:
             if self._begin(run):
                 await self._run_as_task(run)
 
-    async def _run_as_task(self, run: Run) -> None:
+    async def _run_as_task(self, run: HandlerRun) -> None:
         _enter(run)
         if uses_django():
             with around_async_handler:
@@ -250,16 +250,16 @@ class Runner:
             outcome = await self._async_outcome(run)
         self._end(run, outcome)
 
-    def _task_done(self, run: Run, task: asyncio.Task[None]) -> None:
+    def _task_done(self, run: HandlerRun, task: asyncio.Task[None]) -> None:
         if task.cancelled():  # it was cancelled before it entered its coroutine
             self._end(run, stopped_outcome(run))
 
-    def _run_in_thread(self, run: Run) -> None:
+    def _run_in_thread(self, run: HandlerRun) -> None:
         if self._begin(run):
             _enter(run)
             self._end(run, self._outcome(run))
 
-    async def _async_outcome(self, run: Run) -> Outcome | None:
+    async def _async_outcome(self, run: HandlerRun) -> Outcome | None:
         try:
             arguments = _arguments(run)
             try:
@@ -278,7 +278,7 @@ class Runner:
         except BaseException as error:  # noqa: BLE001  any exception of a handler is an outcome
             return self._endings.raised(run, error)
 
-    def _outcome(self, run: Run) -> Outcome | None:
+    def _outcome(self, run: HandlerRun) -> Outcome | None:
         try:
             try:
                 value = _call(run.definition, _arguments(run), self._registry.thread_hooks)
@@ -291,7 +291,7 @@ class Runner:
         except BaseException as error:  # noqa: BLE001  any exception of a handler is an outcome
             return self._endings.raised(run, error)
 
-    async def _call_through_middleware(self, run: Run, arguments: dict[str, object]) -> object:
+    async def _call_through_middleware(self, run: HandlerRun, arguments: dict[str, object]) -> object:
         """Returns what the handler returned, or None if it was not called or its exception was caught."""
         result: object = None
 
@@ -316,7 +316,7 @@ class Runner:
             call_next = wrap(middleware, call_next)
         return await call_next()
 
-    async def _call_in_thread(self, run: Run, arguments: dict[str, object]) -> object:
+    async def _call_in_thread(self, run: HandlerRun, arguments: dict[str, object]) -> object:
         """Call a plain function with the context variables of the middleware, and wait until it has ended."""
         context = copy_context()
         ended = asyncio.Event()
@@ -354,13 +354,13 @@ def _debug(grant: Grant, what: str) -> None:
         )
 
 
-def _enter(run: Run) -> None:
+def _enter(run: HandlerRun) -> None:
     """Set the context variables of an attempt."""
     run.log.capture()
     attempt_refusal.set(run.context._refuse_value)  # noqa: SLF001
 
 
-def _cancel(run: Run) -> None:
+def _cancel(run: HandlerRun) -> None:
     if run.task is not None:
         run.task.cancel()
 
@@ -376,7 +376,7 @@ def _call(
     return value
 
 
-def _arguments(run: Run) -> dict[str, object]:
+def _arguments(run: HandlerRun) -> dict[str, object]:
     """The arguments for the handler, by name. Raises `UnroutableJob` if the payload does not fit."""
     signature = run.definition.signature
     if run.cipher is None:
