@@ -140,3 +140,8 @@ _EXCEPTION: Final = re.compile(r"[\w.<>]+(?=: |$)")
 def exception_class(error: str) -> str | None:
     """The class with which the error of an exception begins. None for other errors."""
     return found[0] if (found := _EXCEPTION.match(error)) else None
+
+
+def is_signal_timeout(cause: str | None) -> bool:
+    """Whether a terminal cause is the error of a `SignalTimeout` that the handler did not catch."""
+    return exception_class(cause or "") == "tidelog.SignalTimeout"

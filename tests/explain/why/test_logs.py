@@ -12,7 +12,7 @@ from tidelog.admin.check import deploy
 from tidelog.explain.whatif import process
 from tidelog.explain.whatif.answer import what_if
 from tidelog.explain.whatif.question import Question, parse_changes
-from tidelog.explain.why import ask_timeline, past
+from tidelog.explain.why import ask_timeline, asking
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord
 from tidelog.log.topics import Topics
@@ -36,7 +36,7 @@ async def ask_about_a_moved_log(session, monkeypatch, story, job_ids):
 
     Almost without a lead-in, pauses, limits, running jobs and their keys have to come from the tables.
     """
-    monkeypatch.setattr(past, "LEAD_IN", 1)
+    monkeypatch.setattr(asking, "LEAD_IN", 1)
     monkeypatch.setattr("tidelog.inspection.spans._PROBE_RECORDS", 20)
     log, topics, projection = session.log, session.local.topics, session.projection
     writer = await log.writer("story")

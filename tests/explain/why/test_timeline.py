@@ -7,7 +7,7 @@ import asyncio
 from tests.explain.why.story import QUEUE, START, Story
 
 from tidelog import App, Retry
-from tidelog.explain.why import TimeKind, past
+from tidelog.explain.why import TimeKind, asking
 from tidelog.explain.why.accounting import Span, account
 from tidelog.testing import Harness
 from tidelog_projections.read.queue_past import QueuePast
@@ -33,12 +33,12 @@ async def test_rates_under_a_backlog_and_gaps(session, monkeypatch):
     await session.run(await client.enqueue("work", queue="mail"))
     await client.enqueue("work", queue="mail")
     job_id = await client.enqueue("work", queue="mail")
-    monkeypatch.setattr(past, "LEAD_IN", 0)
+    monkeypatch.setattr(asking, "LEAD_IN", 0)
     assert [part.kind for part in (await client.timeline(job_id)).before] == ["rate"]
 
     await client.cancel(job_id)
     whole = await client.timeline(job_id)
-    monkeypatch.setattr(past, "MAX_RECORDS", 1)
+    monkeypatch.setattr(asking, "MAX_RECORDS", 1)
     cut = await client.timeline(job_id)
     assert (cut.gap, cut.before[-1].kind, cut.end) == ("bound", "unknown", whole.end)
     assert "Reading has stopped at its bound" in cut.sentence
@@ -59,7 +59,7 @@ async def test_the_key_of_a_purged_job_is_missed(session, monkeypatch):
     job_id = await client.enqueue("work", queue="mail", concurrency_key="a")
     await session.report(holder, "Success")
     await session.run(job_id)
-    monkeypatch.setattr(past, "LEAD_IN", 0)
+    monkeypatch.setattr(asking, "LEAD_IN", 0)
     known = await client.timeline(job_id)
     assert known.before[0].phrase == f"behind the limit of its key 'a' (held by {holder.job_id})"
     await client.purge(holder.job_id)

@@ -4,8 +4,7 @@ Start at: `asking.py`, then `reasons.py`.
 """
 
 from tidelog.explain.why.answer import Reason, ReasonCode, Why
-from tidelog.explain.why.asking import ask_why
-from tidelog.explain.why.past import ask_timeline
+from tidelog.explain.why.asking import ask_timeline, ask_why
 from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
 
 __all__ = ["Reason", "ReasonCode", "TimeKind", "TimePart", "Timeline", "Why", "ask_timeline", "ask_why"]

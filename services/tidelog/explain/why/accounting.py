@@ -297,6 +297,10 @@ class _Books:
                 self._rate = full_bucket(event)
             case events.KeyRateLimitSet():
                 self._key_rate = full_bucket(event)
+            case events.FairnessSet():
+                pass  # it only changes which other jobs run first, and their leases show that
+            case _:
+                raise NotImplementedError(f"the timeline does not know the effect of {event.TYPE}")
 
     def _begin_lease(self, job_id: JobId, *, has_key: bool | None) -> None:
         self._running[job_id] = [tally.microseconds for tally in self._held]

@@ -1,23 +1,35 @@
-"""Collects what is needed to explain a job: one snapshot of Postgres, and the newest records of the log."""
+"""Reads from Postgres and the log what is needed to explain a job: why it waits, and where its time went."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Final, Protocol
 
+from tidelog.explain.why.accounting import Span, account
 from tidelog.explain.why.answer import Why
 from tidelog.explain.why.reasons import EngineState, Evidence, explain
+from tidelog.explain.why.timeline import MAX_RECORDS, MAX_SECONDS, Timeline
 from tidelog.inspection.active_workers import active_workers
 from tidelog.inspection.lag import HasPositions, projection_lags, wait_until_fresh
+from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
 from tidelog.log.port import LogError, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
-from tidelog_events.identity import JobId, partition_of, queue_of
+from tidelog_events.identity import JobId, Sequence, partition_of, queue_of
+from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
+from tidelog_projections.read.queue_past import JobExtent, job_extent, queue_past
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log
     from tidelog.log.topics import Topics
+    from tidelog_projections.projection import Projection
     from tidelog_projections.read.diagnostics import JobDiagnostics
+
+LEAD_IN: Final = 5_000
+"""How many offsets earlier the reading begins. Their events show the tokens of rate limits, and the pauses
+that workers asked for, which Postgres does not keep."""
 
 
 class HasDiagnostics(HasPositions, Protocol):
@@ -82,3 +94,56 @@ async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineS
             if group.members and not group.is_stable:
                 return EngineState.REBALANCING
     return EngineState.ABSENT
+
+
+async def ask_timeline(
+    log: Log, topics: Topics, projection: Projection, job_id: JobId, *, clock: Clock = wall_clock
+) -> Timeline | None:
+    """Where the time of a job went. None if there is no such job, not even in the archive.
+
+    Raises:
+        LogUnavailable, UnknownTopic: the log does not answer, or has no topics.
+        ProjectionUnavailable: Postgres does not answer.
+    """
+    now = clock()
+    await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
+    extent = await projection.read(job_extent, job_id)
+    if extent is None:
+        return None
+    job, span = extent.job, Span(extent.job, extent.due)
+    sequence, at = await _fill_span(log, TopicPartition(topics.transitions, job.partition), extent, span)
+    wanted = span.unknown_keys if job.concurrency_key else set()
+    until = span.events[-1].at if span.events else at
+    past = await projection.read(queue_past, job, sequence, at, until, wanted)
+    return await asyncio.to_thread(account, span, past, now)
+
+
+async def _fill_span(
+    log: Log, source: TopicPartition, extent: JobExtent, span: Span
+) -> tuple[Sequence, Instant]:
+    """Fill the span, and set its gap. Returns the sequence and time of the first event that was read."""
+    sequence, since = extent.job.enqueue_sequence, extent.due or extent.job.enqueued_at
+    first: Position | None = None
+    try:
+        async with asyncio.timeout(MAX_SECONDS):
+            [begin] = await offsets_at(log, source, [since])
+            offsets = range(begin - LEAD_IN, await log.end_offset(source))
+            async with aclosing(
+                read_span(log, source, offsets, of_queue(span.job.queue), MAX_RECORDS)
+            ) as parts:
+                async for part in parts:
+                    if first is None and part.first.sequence > sequence and part.first.at >= since:
+                        break
+                    first = first or part.first
+                    for event in part.events:
+                        span.add(event)
+                        if event.sequence == extent.last:
+                            return first.sequence, first.at
+                    if part.records == MAX_RECORDS:
+                        span.gap = "bound"
+    except TimeoutError:
+        span.gap = "bound"
+    if first is None:
+        span.gap = span.gap or "retention"
+        return sequence, since
+    return first.sequence, first.at

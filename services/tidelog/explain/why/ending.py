@@ -7,7 +7,7 @@ from typing import Final
 from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.util.formatting import at, optional, when
 from tidelog.util.shell import plain, suggest
-from tidelog_events.causes import CancelCause, CancelKind, exception_class, is_erasure
+from tidelog_events.causes import CancelCause, CancelKind, is_erasure, is_signal_timeout
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
@@ -77,10 +77,7 @@ def _next_step(diagnostics: JobDiagnostics, job: JobRecord) -> str:
     if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
         return f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
     next_step = ""
-    if (
-        diagnostics.timed_out is not None
-        and exception_class(job.terminal_cause or "") == "tidelog.SignalTimeout"
-    ):
+    if diagnostics.timed_out is not None and is_signal_timeout(job.terminal_cause):
         # A plain requeue would keep the recorded timeout.
         command = suggest("requeue", job.job_id, from_step=diagnostics.timed_out)
         next_step = f" To wait for the signal again: {command}."
