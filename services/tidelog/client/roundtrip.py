@@ -37,6 +37,10 @@ class Loss(NamedTuple):
 
     path: str
     reason: str
+    is_secret: bool = False
+
+
+_SECRET: Final = Loss("", NOT_ENCRYPTED, is_secret=True)
 
 
 def difference(sent: Any, received: Any) -> Loss | None:
@@ -44,7 +48,7 @@ def difference(sent: Any, received: Any) -> Loss | None:
     if type(sent) in _SCALARS and type(received) is type(sent) and sent == received:
         return None
     if isinstance(sent, _SECRETS):
-        return None if _equal(sent, received) else Loss("", NOT_ENCRYPTED)
+        return None if _equal(sent, received) else _SECRET
     if isinstance(sent, Iterator):
         return Loss("", "is an iterator, which can be read only once. Declare it as a list")
     if (fields := _fields(sent)) is not None:
@@ -112,7 +116,7 @@ def _other_type(sent: object, received: object) -> Loss:
 def omission(value: Any, dumped: Any) -> Loss | None:
     """The first place where the JSON of an output lacks something. Its readers get JSON, not the types."""
     if isinstance(value, _SECRETS):
-        return Loss("", NOT_ENCRYPTED) if value.get_secret_value() and dumped == str(value) else None
+        return _SECRET if value.get_secret_value() and dumped == str(value) else None
     if isinstance(value, float):
         return Loss("", _NOT_FINITE) if dumped is None else None
     if isinstance(value, time):
@@ -208,4 +212,4 @@ def _is_array(value: object) -> bool:
 
 
 def _first(losses: Iterable[tuple[str, Loss | None]]) -> Loss | None:
-    return next((Loss(step + loss.path, loss.reason) for step, loss in losses if loss is not None), None)
+    return next((loss._replace(path=part + loss.path) for part, loss in losses if loss is not None), None)

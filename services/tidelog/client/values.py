@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
-from tidelog.client.roundtrip import NOT_ENCRYPTED, Loss, difference, first_error, is_json, omission
+from tidelog.client.roundtrip import Loss, difference, first_error, is_json, omission
 from tidelog_events.jsontext import JsonBytes, NotStorable, from_python, loads
 
 P = ParamSpec("P")
@@ -22,7 +22,7 @@ NO_HINT: Final = inspect.Signature.empty
 _MASKED: Final = (
     "is a secret, which a step or a signal cannot hold. Use its name or id, and look it up where it is needed"
 )
-"""Takes the place of `NOT_ENCRYPTED`, since this is so with encryption, too."""
+"""Steps and signals cannot hold secrets, even with encryption."""
 
 
 class UnfitValue(ValueError):
@@ -99,7 +99,7 @@ class ValueType:
 
 
 def _unfit(loss: Loss) -> UnfitValue:
-    reason = _MASKED if loss.reason == NOT_ENCRYPTED else loss.reason
+    reason = _MASKED if loss.is_secret else loss.reason
     return UnfitValue(f"at {loss.path} {reason}" if loss.path else reason)
 
 

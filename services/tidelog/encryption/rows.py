@@ -85,13 +85,14 @@ async def decrypt(cipher: Cipher | None, row: T, job: object = None) -> tuple[T,
         value = getattr(row, name)
         if value is None or (envelope := Envelope.parse(value)) is None:
             continue
-        owner = job or row
+        owner: Any = job or row
         try:
             if cipher is None:
                 raise Undecryptable(without_encryption(envelope))  # noqa: TRY301
             text = (await cipher.key_of(envelope)).decrypt(envelope, _place(row, field, owner))
         except Undecryptable as error:
-            owner_id = getattr(owner, "job_id", None) or getattr(owner, "schedule_id", "")
+            is_schedule = isinstance(owner, ScheduleRecord | events.ScheduleEvent)
+            owner_id = owner.schedule_id if is_schedule else owner.job_id
             errors[name] = type(error)(f"The {field} of {owner_id} cannot be read: {error}")
         else:
             changes[name] = text.decode(errors="replace") if isinstance(value, str) else JsonBytes(text)

@@ -24,7 +24,15 @@ from pydantic import (
 )
 from pydantic_core import PydanticUndefined
 
-from tidelog.client.roundtrip import NOT_ENCRYPTED, difference, first_error, is_json, kind_of_error, omission
+from tidelog.client.roundtrip import (
+    NOT_ENCRYPTED,
+    Loss,
+    difference,
+    first_error,
+    is_json,
+    kind_of_error,
+    omission,
+)
 from tidelog.handler.context import JobContext
 from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
 from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
@@ -101,7 +109,8 @@ class HandlerSignature:
         self._signature = inspect.Signature(arguments)
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
         self._model = _model(arguments, hints, what, is_encrypted=is_encrypted)
-        self._result = _result_model(hints.get("return", Any), what, self._reason(NOT_ENCRYPTED))
+        self._if_secret = _MASKED if is_encrypted else NOT_ENCRYPTED
+        self._result = _result_model(hints.get("return", Any), what, self._if_secret)
         checks = {field: check_of(schema) for field, schema in _field_schemas(self._model).items()}
         self._checks = {field: check for field, check in checks.items() if check}
 
@@ -179,8 +188,8 @@ class HandlerSignature:
             return self._model.model_validate(arguments, strict=False)
         return self._model.model_validate_json(payload)
 
-    def _reason(self, reason: str) -> str:
-        return _MASKED if self._is_encrypted and reason == NOT_ENCRYPTED else reason
+    def _reason(self, loss: Loss) -> str:
+        return self._if_secret if loss.is_secret else loss.reason
 
     def _check_arrival(self, sent: Mapping[str, object], dumped: Mapping[str, Any], payload: bytes) -> None:
         """Read the payload as a worker will. Raises `InvalidArguments` unless that gives what was sent."""
@@ -202,7 +211,7 @@ class HandlerSignature:
         except Exception as error:  # noqa: BLE001  validators and `__eq__` are the application's
             raise self._unreadable(sent, dumped, self._names[field], error) from None
         if loss is not None:
-            raise self._refusal(self._names[field], loss.reason, loss.path)
+            raise self._refusal(self._names[field], self._reason(loss), loss.path)
 
     def _unreadable(
         self, sent: Mapping[str, object], dumped: Mapping[str, Any], name: str, error: Exception
@@ -210,7 +219,7 @@ class HandlerSignature:
         for field, value in sent.items():  # asterisks or nulls are the cause, if there are any
             loss = omission(value, dumped.get(self._names[field]))
             if loss is not None:
-                return self._refusal(self._names[field], loss.reason, loss.path)
+                return self._refusal(self._names[field], self._reason(loss), loss.path)
         detail = type(error).__name__
         if isinstance(error, ValidationError):
             detail, place = first_error(error), error.errors()[0]["loc"]
@@ -222,7 +231,7 @@ class HandlerSignature:
         )
 
     def _refusal(self, name: str, reason: str, path: str = "") -> InvalidArguments:
-        return InvalidArguments(f"The argument {name + path!r} of {self._what} {self._reason(reason)}.")
+        return InvalidArguments(f"The argument {name + path!r} of {self._what} {reason}.")
 
     def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Mapping[str, object]:
         """The arguments by name. Raises `TypeError`, for an unknown one before a missing one."""
@@ -266,7 +275,7 @@ class HandlerSignature:
         except Exception as error:  # noqa: BLE001  serializers may be the application's
             raise OutputNotJson(f"the output of {self._what} is not valid JSON: {error}") from None
         if loss is not None:
-            raise OutputNotJson(f"the output{loss.path} of {self._what} {self._reason(loss.reason)}")
+            raise OutputNotJson(f"the output{loss.path} of {self._what} {self._reason(loss)}")
         return output
 
 
