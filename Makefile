@@ -108,9 +108,8 @@ docs: $(READY) ## Build the documentation site into build/site
 pictures: $(READY) ## Take the pictures of the dashboard for the documentation
 	@$(BIN)/python -m scripts.pictures
 
-schemas: $(READY) ## Generate docs/schemas, docs/reference, and the types of the synchronous client
+schemas: $(READY) ## Generate docs/schemas and docs/reference
 	@$(BIN)/python -m tidelog_events.schemas docs/schemas
-	@$(BIN)/python -m scripts.sync_client
 	@$(BIN)/python -m scripts.kafka_acls
 	@$(MAKE) reference
 

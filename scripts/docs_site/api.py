@@ -84,12 +84,15 @@ def _class(cls: type, name: str, level: int, hidden: set[str]) -> Iterator[str]:
     if is_data or "\nArgs:\n" in docstring:
         yield _signature(cls, name)
     yield _docstring(cls)
-    members = dict(_members(cls))
+    members, of_client = dict(_members(cls)), dict(_members(tidelog.Client)).values()
     if unknown := hidden - members.keys():
         raise ValueError(f"{name} has no member {sorted(unknown)}, which its page hides")
     for member_name, member in members.items():
         if member_name not in hidden:
             yield f"{'#' * (level + 1)} `{name}.{member_name}`\n"
+            if getattr(member, "__wrapped__", None) in of_client:
+                yield f"As [`Client.{member.__name__}`](python.md#client{member.__name__}).\n"
+                continue
             if callable(member):
                 yield _signature(member, member_name)
             yield _docstring(member)

@@ -335,6 +335,11 @@ class App:
         )
 
 
+def known_settings(app: App) -> Settings | None:
+    """The settings that an application was given or has read. Unlike `App.settings`, this reads none."""
+    return app._settings  # noqa: SLF001
+
+
 def _no_log() -> NoReturn:
     raise RuntimeError("this client sends no commands")
 

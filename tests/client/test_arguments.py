@@ -95,7 +95,7 @@ def parameters_of(name):
 
 
 def test_all_methods_with_a_command_id_are_listed():
-    methods = [name for name, _ in inspect.getmembers(Client, inspect.iscoroutinefunction)]
+    methods = [name for name, _ in inspect.getmembers(Client, inspect.iscoroutinefunction) if name[0] != "_"]
     assert {name for name in methods if "command_id" in parameters_of(name)} <= {call[0] for call in CALLS}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import socket
 import sys
 import threading
@@ -15,11 +16,14 @@ from unittest import mock
 
 import pytest
 
+import tidelog
 from tidelog import (
     App,
+    BulkResult,
     Client,
     ClientBlocked,
     JobContext,
+    JobList,
     JobRecord,
     NotCancellable,
     Retry,
@@ -27,9 +31,10 @@ from tidelog import (
     SyncClient,
 )
 from tidelog.client.blocking import Blocking
+from tidelog.client.sync import SyncBatch, SyncJobList
 from tidelog.client.waiting import GRACE_SECONDS, wait_in_thread
 from tidelog.log.port import LogUnavailable
-from tidelog.testing import Harness, HarnessError
+from tidelog.testing import Harness, HarnessError, SyncHarness
 
 app = App()
 
@@ -144,6 +149,47 @@ def test_async_results_become_synchronous() -> None:
                 break
             raise LookupError
         assert batch.size == 100
+
+
+@pytest.mark.parametrize(
+    ("cls", "sync"), [(Client, SyncClient), (tidelog.Batch, SyncBatch), (JobList, SyncJobList)]
+)
+def test_each_method_exists_without_await_and_keeps_its_parameters_and_docstring(
+    cls: type, sync: type
+) -> None:
+    for name in {name for name in dir(cls) if not name.startswith("_")} - {"open", "using"}:
+        assert hasattr(sync, name), f"add {name} to {sync.__name__}"
+        original, member = getattr(cls, name), getattr(sync, name)
+        assert member.__doc__ == original.__doc__
+        if not isinstance(original, property):
+            assert not inspect.iscoroutinefunction(member)
+            assert inspect.signature(member).parameters == inspect.signature(original).parameters
+            assert inspect.signature(member).return_annotation not in ("Batch", "JobList")
+            assert "Async" not in inspect.signature(member).return_annotation
+
+
+def test_wrong_arguments_are_refused_before_the_client_connects() -> None:
+    timeouts: list[float] = []
+
+    def connect(timeout: float) -> Client:
+        timeouts.append(timeout)
+        raise LogUnavailable("no log")
+
+    client = SyncClient(connect, lambda: None)
+    with pytest.raises(TypeError, match="job_id"):
+        client.cancel()  # type: ignore[call-arg]
+    with pytest.raises(LogUnavailable):
+        client.wait("default/one", 2)
+    assert timeouts == [2]
+
+
+def test_results_with_async_methods_have_types_without_await() -> None:
+    client = app.sync_client()
+    with SyncHarness(app):
+        with client.batch("report") as batch:
+            member = assert_type(batch.enqueue(double.job(1)), str)
+        assert [assert_type(job, JobRecord).job_id for job in client.members(batch.job_id)] == [member]
+        assert assert_type(client.jobs(member_of=batch.job_id).cancel(), BulkResult).done == 1
 
 
 def test_a_mock_has_the_methods_of_the_client() -> None:

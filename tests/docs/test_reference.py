@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from scripts import sync_client
 from scripts.docs_site import state_diagram
 from scripts.docs_site.pages import FOLDER, PAGES, generate
 from scripts.docs_site.tables import relations
@@ -54,10 +53,6 @@ async def test_tables_page_matches_postgres(postgres_dsn: str) -> None:
         for column, row in zip(relation.columns, actual, strict=True):
             types = {"timestamptz": "timestamp with time zone", "text[]": "ARRAY", "bigint[]": "ARRAY"}
             assert types.get(column.type, column.type) == row["data_type"]
-
-
-def test_the_synchronous_client_is_up_to_date() -> None:
-    assert sync_client.FILE.read_text(encoding="utf-8") == sync_client.generate(), "run `make schemas`"
 
 
 def test_state_diagram_shows_exactly_the_legal_steps() -> None:

@@ -12,7 +12,6 @@ from libcst.metadata import MetadataWrapper, PositionProvider
 from mutmut.mutation.mutators import mutation_operators
 
 PACKAGES = ("core", "roles/engine", "roles/worker", "client")
-GENERATED = Path("services/tidelog/client/sync.py")
 
 
 @dataclass(frozen=True)
@@ -35,8 +34,7 @@ class Mutant:
 
 
 def sources() -> list[Path]:
-    files = (file for package in PACKAGES for file in Path("services/tidelog", package).rglob("*.py"))
-    return sorted(file for file in files if file != GENERATED)
+    return sorted(file for package in PACKAGES for file in Path("services/tidelog", package).rglob("*.py"))
 
 
 def draw(seed: int, count: int) -> tuple[list[Mutant], int]:

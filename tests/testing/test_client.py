@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tidelog import App, NewJob, WaitTimeout
-from tidelog.testing import Harness
+from tidelog import App, Client, NewJob, WaitTimeout
+from tidelog.testing import Harness, SyncHarness
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -34,6 +35,40 @@ async def wait(seconds: float) -> str:
 @app.job("wait-in-thread", queue="waiting")
 def wait_in_thread(seconds: float) -> str:
     return asyncio.run(wait(seconds))
+
+
+NOT_FORWARDED = {
+    "open": "a constructor",
+    "using": "a constructor",
+    "client_id": "describes a connection, and a harness has none",
+    "pending": "describes a connection",
+    "is_closed": "describes a connection",
+    "why": "asks for engines and workers in a real log",
+    "jobs": "the harness has a simpler one, which returns a list of records",
+    "schedules": "the harness has one without `await`",
+}
+
+
+@pytest.mark.parametrize("name", sorted({name for name in dir(Client) if name[0] != "_"} - {*NOT_FORWARDED}))
+def test_both_harnesses_have_each_method_of_the_client(name: str) -> None:
+    assert hasattr(Harness, name), f"add {name} to testing/harness.py"
+    original, blocking = getattr(Client, name), getattr(SyncHarness(app), name)
+    assert inspect.unwrap(getattr(Harness, name)) is original
+    assert inspect.iscoroutinefunction(getattr(Harness, name)) == inspect.iscoroutinefunction(original)
+    assert (blocking.__doc__, inspect.iscoroutinefunction(blocking)) == (original.__doc__, False)
+
+
+async def test_a_harness_has_the_methods_that_return_async_objects() -> None:
+    async with Harness(app) as h:
+        async with h.batch(slow.job(0)) as batch:
+            member = await batch.enqueue(slow.job(5))
+        assert (await h.wait(batch.job_id)).state == "Succeeded"
+        assert [job.job_id async for job in h.members(batch.job_id)] == [member]
+    with SyncHarness(app) as sync:
+        with sync.batch(slow.job(0)) as blocking:
+            member = blocking.enqueue(slow.job(5))
+        assert sync.wait(blocking.job_id).state == "Succeeded"
+        assert [job.job_id for job in sync.members(blocking.job_id)] == [member]
 
 
 async def test_enqueueing_a_failed_job_again_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,35 +1,17 @@
-"""Calls the methods of `Client` without `await`. `make schemas` generates `SyncClient` on top of this."""
+"""Calls async methods without `await`, for `SyncClient` and `SyncHarness`."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, TypeAlias
 
-from tidelog.client.client import Client
 from tidelog.client.errors import DEFAULT_TIMEOUT
 
 Wait: TypeAlias = Callable[[Awaitable[Any], float], Any]
 """Waits for an awaitable that has this timeout, and returns its result."""
-
-
-class BlockingClient:
-    """The part of `SyncClient` that is not generated."""
-
-    def __init__(self, client: Callable[[float], Client], close: Callable[[], None]) -> None:
-        self._client = client
-        self._close = close
-
-    def close(self) -> None:
-        """Close the connections before the process ends. The next call opens new ones."""
-        self._close()
-
-    def _call(self, method: Callable[..., object], /, *args: Any, **options: Any) -> Any:
-        timeout = _timeout_of(options, DEFAULT_TIMEOUT)
-        client = self._client(timeout)
-        return _call(partial(method, client), args, options, client.wait_in_thread, timeout)
 
 
 class Blocking:
@@ -70,12 +52,12 @@ def _blocking(value: object, wait: Wait, timeout: float) -> Any:
         return _blocking(wait(value, timeout), wait, timeout)
     if inspect.isroutine(value):
         return wraps(value)(
-            lambda *args, **options: _call(value, args, options, wait, _timeout_of(options, timeout))
+            lambda *args, **options: call_and_wait(value, args, options, wait, timeout_of(options, timeout))
         )
     return Blocking(value, wait, timeout) if _is_async(type(value)) else value
 
 
-def _call(
+def call_and_wait(
     method: Callable[..., object], args: Iterable[Any], options: Mapping[str, Any], wait: Wait, timeout: float
 ) -> Any:
     """Call a method, and wait for its result.
@@ -87,7 +69,7 @@ def _call(
     return _blocking(method(*args, **options), wait, timeout)
 
 
-def _timeout_of(options: Mapping[str, Any], default: float) -> float:
+def timeout_of(options: Mapping[str, Any], default: float) -> float:
     """The timeout of a call in seconds. An invalid one is left for the method to refuse."""
     timeout = options.get("timeout")
     if isinstance(timeout, timedelta):

@@ -11,7 +11,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 
 from tidelog.client.methods.enqueueing import EnqueueMethods
-from tidelog.client.methods.forwarding import ForwardingMethods
 from tidelog.client.methods.job_control import JobMethods
 from tidelog.client.methods.queue_control import QueueMethods
 from tidelog.client.methods.reading import ReadMethods
@@ -32,14 +31,7 @@ from tidelog_events.identity import ClientId, JobId
 
 
 class Client(
-    EnqueueMethods,
-    JobMethods,
-    SignalMethods,
-    QueueMethods,
-    ForwardingMethods,
-    ScheduleMethods,
-    ReadMethods,
-    WorkflowMethods,
+    EnqueueMethods, JobMethods, SignalMethods, QueueMethods, ScheduleMethods, ReadMethods, WorkflowMethods
 ):
     """Enqueues and controls jobs, and reads them back. `App.client()` opens one.
 

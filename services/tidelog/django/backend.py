@@ -24,6 +24,8 @@ from tidelog.client.building.ids import now
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.invalid import InvalidCommand
+from tidelog.client.methods.base import guarded_client
+from tidelog.client.sync import without_await
 from tidelog.django.configuration import is_in_databases, is_testing, outbox_aliases
 from tidelog.django.discovery import import_job_modules
 from tidelog.django.project import project_app
@@ -245,14 +247,14 @@ def _send(job: NewJob) -> Transaction:
 def _read(wanted: ResultId | str) -> tuple[JobRecord | None, list[HistoryStep]]:
     async def read(client: Client) -> tuple[JobRecord | None, list[HistoryStep]]:
         if isinstance(wanted, ResultId) and wanted.has_unknown_queue:
-            model = await client._reads.model()  # noqa: SLF001
+            model = await client.reads.model()
             for queue in await model.read(queues.listed) if isinstance(model, Projection) else ():
                 abbreviate(queue)
         job_id = wanted.job_id if isinstance(wanted, ResultId) else wanted
-        job = await client._for_handler(raise_error).get(job_id)  # noqa: SLF001  views compute with it, too
+        job = await guarded_client(client, raise_error).get(job_id)  # views compute with its values too
         if job is None or not job.attempt:
             return job, []
-        history = await (await client._reads.model()).history(job.job_id)  # noqa: SLF001
+        history = await (await client.reads.model()).history(job.job_id)
         decrypted = [await decrypt(client.cipher, step, job) for step in history]
         return job, [replace(step, failure_detail=None) if errors else step for step, errors in decrypted]
 
@@ -262,13 +264,12 @@ def _read(wanted: ResultId | str) -> tuple[JobRecord | None, list[HistoryStep]]:
         return None, []
     client = app.sync_client()
     try:
-        found: tuple[JobRecord | None, list[HistoryStep]] = client._call(read)  # noqa: SLF001
+        return without_await(read)(client)
     except InvalidCommand:  # not an id
         return None, []
     finally:
         if lacks_harness:
             client.close()  # or the test database could not be dropped
-    return found
 
 
 def _on_its_way(parsed: ResultId) -> Any:

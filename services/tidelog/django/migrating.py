@@ -9,6 +9,7 @@ from typing import Any, TextIO
 from django.core.management import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from tidelog.app import known_settings
 from tidelog.django.configuration import (
     address_of,
     database_name,
@@ -34,7 +35,7 @@ def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = No
     settings = None
     try:
         # Not `App.settings`, which would keep the names that databases have before the tests rename them.
-        aliases, settings = outbox_aliases(), project_app()._settings or Settings()  # noqa: SLF001
+        aliases, settings = outbox_aliases(), known_settings(project_app()) or Settings()
         is_first = using == (aliases or [DEFAULT_DB_ALIAS])[0]
         is_installed = is_first and (not is_testing() or is_in_databases(settings))
         if is_installed:

@@ -22,7 +22,7 @@ class _Awaited:
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._blocking, name)
-        if iscoroutinefunction(getattr(self._blocking._target, name)):  # noqa: SLF001
+        if iscoroutinefunction(getattr(value, "__wrapped__", None)):
             return sync_to_async(lambda *args, **options: value(*args, **options))
         return _Awaited(value) if isinstance(value, Blocking) else value
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Type
 
 from typing_extensions import TypeVar
 
+from tidelog.client.methods.base import guarded_client
 from tidelog.encryption import DataKeyErased, KeyStoreUnavailable, Undecryptable
 from tidelog.encryption.rows import raise_error
 from tidelog.handler.failure import MAX_SCANNED_CHARS
@@ -173,7 +174,7 @@ class JobContext(Generic[StateT_co]):
 
         It gives no envelopes: reading a value that cannot be decrypted raises, as for `dependency_output`.
         """
-        return self._client._for_handler(self._refuse_value)  # noqa: SLF001
+        return guarded_client(self._client, self._refuse_value)
 
     @cached_property
     def sync_client(self) -> SyncClient:

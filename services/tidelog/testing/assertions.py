@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
+from typing import Any, TypeVar
 
 from tidelog.client.building.checking import check_job_id
 from tidelog.encryption.cipher import Cipher
-from tidelog.testing.encryption import readable_now
+from tidelog.encryption.rows import readable
 from tidelog.testing.engine import Ledger
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import Json, loads
@@ -18,6 +19,8 @@ from tidelog_events.transitions import DeadLettered, Enqueued, JobTransition, Re
 
 _MAX_LINES = 20
 _MAX_CHARS = 200
+
+T = TypeVar("T")
 
 
 class Assertions(ABC):
@@ -93,7 +96,7 @@ class Assertions(ABC):
             raise AssertionError(
                 f"Expected {job_id} to be {expected}; it is {record.state}.\n{self._history(record)}"
             )
-        return readable_now(self._cipher, record)
+        return _readable_now(self._cipher, record)
 
     def assert_output(self, job_id: str, output: Json) -> JobRecord:
         """Assert that a job succeeded with this output, and return the job."""
@@ -114,13 +117,13 @@ class Assertions(ABC):
             for event in self._ledger.enqueued()
             if wire_name in (None, event.wire_name)
             and queue in (None, event.queue)
-            and (payload is None or _contains(loads(readable_now(self._cipher, event).payload), payload))
+            and (payload is None or _contains(loads(_readable_now(self._cipher, event).payload), payload))
         ]
 
     def _all_enqueued(self, wire_name: str | None) -> str:
         # Jobs with the wire name come first, since the list is truncated and a schedule may have added many.
         events = sorted(self._ledger.enqueued(), key=lambda event: event.wire_name != wire_name)
-        lines = [_line(readable_now(self._cipher, event)) for event in events]
+        lines = [_line(_readable_now(self._cipher, event)) for event in events]
         return _list("What was enqueued:", lines) if lines else "Nothing was enqueued."
 
     def _history(self, record: JobRecord) -> str:
@@ -173,3 +176,18 @@ def _list(headline: str, lines: Iterable[str]) -> str:
 
 def _truncated(text: str) -> str:
     return text if len(text) <= _MAX_CHARS else f"{text[:_MAX_CHARS]}…"
+
+
+def _readable_now(cipher: Cipher | None, row: T) -> T:
+    """`readable` without `await`."""
+    return without_waiting(readable(cipher, row))
+
+
+def without_waiting(decrypting: Coroutine[Any, Any, T]) -> T:
+    """The result of a decryption. A store in memory never waits."""
+    try:
+        while True:
+            decrypting.send(None)
+    except StopIteration as ended:
+        result: T = ended.value
+        return result

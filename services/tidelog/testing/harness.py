@@ -6,29 +6,34 @@ from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import wraps
+from inspect import iscoroutinefunction
 from math import inf
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, overload
 
-from tidelog.app import App
+from pydantic import ValidationError
+from pydantic_settings import BaseSettings
+
+from tidelog.app import App, known_settings
 from tidelog.client.building.checking import check_job_id
 from tidelog.client.building.ids import ids_from, push_source, remove_source
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
 from tidelog.client.sending.encrypting import encrypted_schedule
+from tidelog.client.sync import ForJedi
 from tidelog.handler.schedules import actor_of
 from tidelog.log.topics import DEFAULT_PARTITIONS
 from tidelog.outbox import recorders
 from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.settings import Duration, Settings
 from tidelog.testing.assertions import Assertions
 from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised
 from tidelog.testing.observers import ObserverFailure
-from tidelog.testing.settings import remember_of
 from tidelog.testing.simulation import Simulation
 from tidelog.util.transactions import follow
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import queue_name
-from tidelog_events.instants import from_datetime, from_seconds, later, to_datetime
+from tidelog_events.instants import Micros, from_datetime, from_seconds, later, to_datetime
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.spellings import in_seconds, parse_state
@@ -42,17 +47,21 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _of_client(
-    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Harness, P], Coroutine[Any, Any, T]]:
-    """Make a method of the client one of the harness. It also works if the harness is not open."""
+@overload
+def _of_client(method: ForJedi) -> ForJedi: ...
+@overload
+def _of_client(method: Callable[Concatenate[Client, P], T]) -> Callable[Concatenate[Harness, P], T]: ...
+def _of_client(method: Any) -> Any:
+    """Turn a method of the client into one of the harness. An async one works even if that is not open."""
 
-    @wraps(method)
-    async def call(self: Harness, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: Harness, /, *args: Any, **kwargs: Any) -> Any:
+        return method(self.client, *args, **kwargs)
+
+    async def call_async(self: Harness, /, *args: Any, **kwargs: Any) -> Any:
         with ids_from(self._simulation.ids):
             return await method(self.client, *args, **kwargs)
 
-    return call
+    return wraps(method)(call_async if iscoroutinefunction(method) else call)
 
 
 class Harness(Assertions):
@@ -65,9 +74,9 @@ class Harness(Assertions):
     While the harness is open (`async with Harness(app) as h`), `app.client()` returns `h.client`, and
     `app.sync_client()` uses it.
 
-    These methods are those of `Client`: `enqueue`, `enqueue_many`, `send`, `send_many`, `cancel`, `requeue`,
-    `revive`, `pause` (`pause_queue`), `resume` (`resume_queue`), `limit` (`set_concurrency_limit`),
-    `put_schedule`, `remove_schedule`, `trigger_schedule`, and those for workflows.
+    It has the methods of `Client`, except for `why`, which needs a real installation. Its `jobs` and
+    `schedules` are simpler; use `h.client` for the originals. `pause`, `resume`, `limit`, `limit_keys` and
+    `limit_rate` are short names for the methods that control a queue.
 
     With encryption, data keys are kept in memory. `job`, `jobs`, `history` and `transitions` have envelopes,
     which differ between runs. The assertions and `client` decrypt.
@@ -129,7 +138,7 @@ class Harness(Assertions):
             app.observers,
             start=from_datetime(start),
             partitions=partitions,
-            remember=remember_of(app),
+            remember=_remember_of(app),
             settings=worker or WorkerSettings(),
             lifespan=lambda: app.lifespan(app) if state is None else nullcontext(state),
             raise_failures=raise_failures,
@@ -255,34 +264,47 @@ class Harness(Assertions):
         return self._simulation.client
 
     enqueue = _of_client(Client.enqueue)
-    enqueue_many = _of_client(Client.enqueue_many)
     send = _of_client(Client.send)
     send_many = _of_client(Client.send_many)
+    enqueue_many = _of_client(Client.enqueue_many)
+    batch = _of_client(Client.batch)
+    continue_batch = _of_client(Client.continue_batch)
+    members = _of_client(Client.members)
+    close_batch = _of_client(Client.close_batch)
     cancel = _of_client(Client.cancel)
     requeue = _of_client(Client.requeue)
     rerun = _of_client(Client.rerun)
     revive = _of_client(Client.revive)
+    pause_job = _of_client(Client.pause_job)
+    resume_job = _of_client(Client.resume_job)
+    reschedule = _of_client(Client.reschedule)
+    skip = _of_client(Client.skip)
+    purge = _of_client(Client.purge)
+    erase = _of_client(Client.erase)
+    signal = _of_client(Client.signal)
+    signal_job = _of_client(Client.signal_job)
+    pause_queue = pause = _of_client(Client.pause_queue)
+    resume_queue = resume = _of_client(Client.resume_queue)
+    set_concurrency_limit = limit = _of_client(Client.set_concurrency_limit)
+    set_key_limit = limit_keys = _of_client(Client.set_key_limit)
+    set_rate_limit = limit_rate = _of_client(Client.set_rate_limit)
+    set_fairness = _of_client(Client.set_fairness)
+    execute = _of_client(Client.execute)
+    execute_enqueues = _of_client(Client.execute_enqueues)
+    put_schedule = _of_client(Client.put_schedule)
+    remove_schedule = _of_client(Client.remove_schedule)
+    pause_schedule = _of_client(Client.pause_schedule)
+    resume_schedule = _of_client(Client.resume_schedule)
+    trigger_schedule = _of_client(Client.trigger_schedule)
+    get = _of_client(Client.get)
+    steps = _of_client(Client.steps)
+    wait = _of_client(Client.wait)
+    timeline = _of_client(Client.timeline)
+    schedule = _of_client(Client.schedule)
     start_workflow = _of_client(Client.start_workflow)
     workflow = _of_client(Client.workflow)
     cancel_workflow = _of_client(Client.cancel_workflow)
     repair_workflow = _of_client(Client.repair_workflow)
-    pause_job = _of_client(Client.pause_job)
-    resume_job = _of_client(Client.resume_job)
-    reschedule = _of_client(Client.reschedule)
-    purge = _of_client(Client.purge)
-    close_batch = _of_client(Client.close_batch)
-    signal = _of_client(Client.signal)
-    signal_job = _of_client(Client.signal_job)
-    steps = _of_client(Client.steps)
-    timeline = _of_client(Client.timeline)
-    pause = _of_client(Client.pause_queue)
-    resume = _of_client(Client.resume_queue)
-    limit = _of_client(Client.set_concurrency_limit)
-    limit_keys = _of_client(Client.set_key_limit)
-    limit_rate = _of_client(Client.set_rate_limit)
-    put_schedule = _of_client(Client.put_schedule)
-    remove_schedule = _of_client(Client.remove_schedule)
-    trigger_schedule = _of_client(Client.trigger_schedule)
 
     def _put_schedules(self) -> None:
         for schedule in self._app.schedules:
@@ -344,3 +366,23 @@ def _finite_seconds(span: float | timedelta) -> float:
     if seconds == inf:
         raise ValueError("the time must be finite")
     return seconds
+
+
+class _RememberOnly(BaseSettings):
+    """Tests often run where other settings are wrong, such as the path of a certificate."""
+
+    model_config = Settings.model_config
+
+    remember: Duration = Settings.model_fields["remember"].default
+
+    @classmethod
+    def settings_customise_sources(cls, *arguments: Any, **sources: Any) -> Any:
+        return Settings.settings_customise_sources(*arguments, **sources)
+
+
+def _remember_of(app: App) -> Micros:
+    """`TIDELOG_REMEMBER` of an application. Raises `SettingsError` if it is wrong."""
+    try:
+        return from_seconds((known_settings(app) or _RememberOnly()).remember)
+    except ValidationError:
+        return from_seconds(Settings().remember)  # raises the error that names the variable

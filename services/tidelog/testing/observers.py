@@ -12,7 +12,7 @@ from tidelog.encryption.cipher import Cipher
 from tidelog.encryption.rows import for_observer
 from tidelog.observer.context import ObserverContext, decrypting
 from tidelog.observer.definition import ObserverDefinition
-from tidelog.testing.encryption import without_waiting
+from tidelog.testing.assertions import without_waiting
 from tidelog.testing.engine import Ledger
 from tidelog.testing.handlers import VirtualExecutor
 from tidelog.testing.virtual_time import VirtualAttempt, VirtualTimers

@@ -1,24 +1,31 @@
-"""What all methods of a client share."""
+"""What all methods of a client share, and the two methods that send any command."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Self, TypeAlias, TypeVar
+from datetime import timedelta
+from typing import Any, TypeAlias, TypeVar
 
+from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.reading import Reads
 from tidelog.client.sending.dispatcher import Dispatcher
+from tidelog.client.sending.encrypting import encrypted_command
 from tidelog.encryption import KeyStoreUnavailable
 from tidelog.encryption.data_keys import DataKeys
 from tidelog.encryption.rows import Refuse, attempt_refusal, decrypt, guarded, readable
 from tidelog.explain.why import Timeline, Why
+from tidelog_events.commands import Command, Enqueue, RecordStep, SignalJob, TriggerSchedule
 from tidelog_events.identity import JobId, Partition, ScheduleId, queue_of
 from tidelog_events.record import JobRecord
+from tidelog_events.replies import Reply
 from tidelog_events.schedule_record import ScheduleView
+from tidelog_events.spellings import in_seconds
 from tidelog_events.wire import plain
 
 RowT = TypeVar("RowT", JobRecord, ScheduleView)
 R = TypeVar("R")
 T = TypeVar("T")
+ClientT = TypeVar("ClientT", bound="ClientBase")
 Explain: TypeAlias = Callable[[JobId], Awaitable[Why]]
 AskTimeline: TypeAlias = Callable[[JobId], Awaitable[Timeline | None]]
 
@@ -39,22 +46,44 @@ class ClientBase:
         wait_in_thread: Callable[[Awaitable[Any], float], Any],
     ) -> None:
         self._dispatcher = dispatcher
-        self._reads = reads
         self._key_store = key_store
         self._explain = explain
         self._timeline = timeline
         self._refuse: Refuse | None = None
+        self.reads = reads
+        """The port through which it reads."""
         self.cipher = dispatcher.cipher
         """The keys of the application. None without encryption."""
         self.wait_in_thread = wait_in_thread
         """Waits for a call of this client with that timeout, in a thread without an event loop."""
 
-    def _for_handler(self, refuse: Refuse) -> Self:
-        """The same client, whose reads are guarded even in a thread without the context of the attempt."""
-        client = object.__new__(type(self))
-        client.__dict__ = self.__dict__  # only the slot is its own, so a test's patch of one applies to both
-        client._refuse = refuse
-        return client
+    async def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
+        """Send any command, and return the reply of the engine, also if that rejects it.
+
+        For programs that pass on the commands of others. An `Enqueue` must have a `job_id`. With
+        encryption, its payload is encrypted with the current key, unless it is an envelope already.
+        """
+        timeout = in_seconds(timeout)
+        if self.cipher is not None:
+            command = encrypted_command(self.cipher.current, command)
+        is_safe = isinstance(command, Enqueue | TriggerSchedule | RecordStep | SignalJob)
+        return await self._dispatcher.execute(command, f"the command {command.TYPE}", timeout, repeat=is_safe)
+
+    async def execute_enqueues(
+        self, commands: list[Enqueue], *, timeout: float | timedelta = DEFAULT_TIMEOUT
+    ) -> list[Reply]:
+        """Send several enqueues, all or none, and return the replies in the same order.
+
+        As `execute`, with the bounds of `enqueue_many(atomic=True)`. Each must also have a `command_id`.
+
+        Raises:
+            BatchTooLarge: nothing was sent.
+            OutcomeUnknown: the log has all of them or none. It is safe to repeat the call.
+        """
+        timeout = in_seconds(timeout)
+        if self.cipher is not None:
+            commands = [encrypted_command(self.cipher.current, command) for command in commands]
+        return await self._dispatcher.execute_all("enqueue", commands, timeout, atomic=True)
 
     async def _readable(self, row: RowT) -> RowT:
         """A row as the application gets it: decrypted, as far as it has the keys."""
@@ -73,3 +102,11 @@ class ClientBase:
 
     def _partition_of(self, job_or_schedule_id: JobId | ScheduleId) -> Partition:
         return self._dispatcher.partition(queue_of(job_or_schedule_id))
+
+
+def guarded_client(client: ClientT, refuse: Refuse) -> ClientT:
+    """A view of a client whose reads are guarded, even in a thread without the context of an attempt."""
+    view = object.__new__(type(client))
+    view.__dict__ = client.__dict__  # only the slot is its own, so a test's patch of one applies to both
+    view._refuse = refuse
+    return view

@@ -196,7 +196,7 @@ class EnqueueMethods(ClientBase):
         needed = NO_SEQUENCE if sequence is None else EventSequence(sequence)
         after = NO_SEQUENCE
         while True:
-            model = await self._reads.current(self._partition_of(known), timeout, needed)
+            model = await self.reads.current(self._partition_of(known), timeout, needed)
             batch = await model.job(known)
             if batch is None or not (page := await model.members(batch, after=after)):
                 return

@@ -12,9 +12,20 @@ from tidelog.client.methods.base import ClientBase
 from tidelog.client.rerun import checked_copy, enqueue_copy
 from tidelog.client.sending.many import OnDuplicate, check_on_duplicate
 from tidelog.encryption.cipher import erase
-from tidelog_events.commands import Cancel, PauseJob, Purge, Requeue, Reschedule, ResumeJob, Revive, Skip
+from tidelog_events.commands import (
+    Cancel,
+    JobCommand,
+    PauseJob,
+    Purge,
+    Requeue,
+    Reschedule,
+    ResumeJob,
+    Revive,
+    Skip,
+)
 from tidelog_events.instants import format_instant
-from tidelog_events.replies import Result
+from tidelog_events.jsontext import Json
+from tidelog_events.replies import Reply, Result
 from tidelog_events.spellings import in_seconds
 
 CancelResult: TypeAlias = Literal[Result.CANCELLED_IMMEDIATELY, Result.CANCELLATION_REQUESTED]
@@ -49,16 +60,8 @@ class JobMethods(ClientBase):
             NotCancellable: the job has already ended or does not exist.
             JobChanged: the job has another version than `if_version`.
         """
-        timeout = in_seconds(timeout)
-        reply = await self._dispatcher.control(
-            Cancel,
-            job_id,
-            timeout,
-            *get_args(CancelResult),
-            actor=actor,
-            command_id=command_id,
-            if_version=if_version,
-        )
+        accepted = get_args(CancelResult)
+        reply = await self._control(Cancel, job_id, if_version, actor, command_id, timeout, *accepted)
         return cast("CancelResult", reply.result)
 
     async def requeue(
@@ -81,17 +84,16 @@ class JobMethods(ClientBase):
             NotRequeueable: the job is in another state, does not exist, or has no such step.
             JobChanged: as for `cancel`.
         """
-        timeout = in_seconds(timeout)
-        await self._dispatcher.control(
+        await self._control(
             Requeue,
             job_id,
+            if_version,
+            actor,
+            command_id,
             timeout,
             Result.REQUEUED,
             from_step=from_step,
             fresh=fresh,
-            actor=actor,
-            command_id=command_id,
-            if_version=if_version,
         )
 
     async def rerun(
@@ -126,7 +128,7 @@ class JobMethods(ClientBase):
         timeout = in_seconds(timeout)
         check_on_duplicate(on_duplicate)
         known = check_job_id(job_id)
-        model = await self._reads.current(self._partition_of(known), timeout)
+        model = await self.reads.current(self._partition_of(known), timeout)
         if (job := await model.job(known)) is None:
             raise InvalidCommand("job_id", f"{known} does not exist, or was purged")
         copy = await checked_copy(job, self._key_store, self.cipher, actor=actor, generation=generation)
@@ -154,10 +156,7 @@ class JobMethods(ClientBase):
                 `unique_key` is taken, or the job, a parent or a failed member does not exist.
             JobChanged: as for `cancel`.
         """
-        timeout = in_seconds(timeout)
-        await self._dispatcher.control(
-            Revive, job_id, timeout, Result.REVIVED, actor=actor, command_id=command_id, if_version=if_version
-        )
+        await self._control(Revive, job_id, if_version, actor, command_id, timeout, Result.REVIVED)
 
     async def pause_job(
         self,
@@ -174,16 +173,7 @@ class JobMethods(ClientBase):
             NotPausable: the job is running, has ended or does not exist.
             JobChanged: as for `cancel`.
         """
-        timeout = in_seconds(timeout)
-        await self._dispatcher.control(
-            PauseJob,
-            job_id,
-            timeout,
-            Result.PAUSED,
-            actor=actor,
-            command_id=command_id,
-            if_version=if_version,
-        )
+        await self._control(PauseJob, job_id, if_version, actor, command_id, timeout, Result.PAUSED)
 
     async def resume_job(
         self,
@@ -200,16 +190,7 @@ class JobMethods(ClientBase):
             NotPaused: the job is not paused or does not exist.
             JobChanged: as for `cancel`.
         """
-        timeout = in_seconds(timeout)
-        await self._dispatcher.control(
-            ResumeJob,
-            job_id,
-            timeout,
-            Result.RESUMED,
-            actor=actor,
-            command_id=command_id,
-            if_version=if_version,
-        )
+        await self._control(ResumeJob, job_id, if_version, actor, command_id, timeout, Result.RESUMED)
 
     async def reschedule(
         self,
@@ -229,17 +210,10 @@ class JobMethods(ClientBase):
                 deadline.
             JobChanged: as for `cancel`.
         """
-        timeout = in_seconds(timeout)
-        due_time = due_instant(delay, due)
-        await self._dispatcher.control(
-            Reschedule,
-            job_id,
-            timeout,
-            Result.RESCHEDULED,
-            actor=actor,
-            command_id=command_id,
-            due_time=None if due_time is None else format_instant(due_time),
-            if_version=if_version,
+        instant = due_instant(delay, due)
+        due_time = None if instant is None else format_instant(instant)
+        await self._control(
+            Reschedule, job_id, if_version, actor, command_id, timeout, Result.RESCHEDULED, due_time=due_time
         )
 
     async def skip(
@@ -259,10 +233,7 @@ class JobMethods(ClientBase):
             NotSkippable: the job does not stop its order key, or does not exist.
             JobChanged: as for `cancel`.
         """
-        timeout = in_seconds(timeout)
-        await self._dispatcher.control(
-            Skip, job_id, timeout, Result.SKIPPED, actor=actor, command_id=command_id, if_version=if_version
-        )
+        await self._control(Skip, job_id, if_version, actor, command_id, timeout, Result.SKIPPED)
 
     async def purge(
         self,
@@ -283,10 +254,7 @@ class JobMethods(ClientBase):
             NotPurgeable: the job has not ended or does not exist.
             JobChanged: as for `cancel`.
         """
-        timeout = in_seconds(timeout)
-        await self._dispatcher.control(
-            Purge, job_id, timeout, Result.PURGED, actor=actor, command_id=command_id, if_version=if_version
-        )
+        await self._control(Purge, job_id, if_version, actor, command_id, timeout, Result.PURGED)
 
     async def erase(
         self, data_key: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -308,3 +276,17 @@ class JobMethods(ClientBase):
         return await erase(
             self._key_store, self.cipher, check_data_key(data_key), check_actor(actor), in_seconds(timeout)
         )
+
+    async def _control(
+        self,
+        cls: type[JobCommand],
+        job_id: str,
+        if_version: int | None,
+        actor: str | None,
+        command_id: str | None,
+        timeout: float | timedelta,
+        *accepted: Result,
+        **fields: Json,
+    ) -> Reply:
+        fields |= {"if_version": if_version, "actor": actor, "command_id": command_id}
+        return await self._dispatcher.control(cls, job_id, in_seconds(timeout), *accepted, **fields)

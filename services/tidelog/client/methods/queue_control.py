@@ -8,6 +8,7 @@ from tidelog.client.building.checking import check_command
 from tidelog.client.errors import DEFAULT_TIMEOUT
 from tidelog.client.methods.base import ClientBase
 from tidelog_events.commands import (
+    Command,
     PauseQueue,
     ResumeQueue,
     SetConcurrencyLimit,
@@ -16,6 +17,7 @@ from tidelog_events.commands import (
     SetKeyRateLimit,
     SetRateLimit,
 )
+from tidelog_events.jsontext import Json
 from tidelog_events.replies import Result
 from tidelog_events.spellings import in_seconds
 
@@ -37,11 +39,9 @@ class QueueMethods(ClientBase):
         With a `duration`, the pause ends by itself after so many seconds, unless the queue is paused for
         longer or without an end.
         """
-        timeout = in_seconds(timeout)
-        command = check_command(
-            PauseQueue, actor=actor, command_id=command_id, queue=queue, duration_seconds=in_seconds(duration)
+        await self._set(
+            PauseQueue, "pause", queue, actor, command_id, timeout, duration_seconds=in_seconds(duration)
         )
-        await self._dispatcher.expect(command, f"pause of {queue}", timeout, Result.OK)
 
     async def resume_queue(
         self,
@@ -52,9 +52,7 @@ class QueueMethods(ClientBase):
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Start jobs from a paused queue again. Takes the arguments of `cancel`."""
-        timeout = in_seconds(timeout)
-        command = check_command(ResumeQueue, actor=actor, command_id=command_id, queue=queue)
-        await self._dispatcher.expect(command, f"resume of {queue}", timeout, Result.OK)
+        await self._set(ResumeQueue, "resume", queue, actor, command_id, timeout)
 
     async def set_concurrency_limit(
         self,
@@ -66,11 +64,7 @@ class QueueMethods(ClientBase):
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs of a queue run at once, over all workers. None removes the limit."""
-        timeout = in_seconds(timeout)
-        command = check_command(
-            SetConcurrencyLimit, actor=actor, command_id=command_id, queue=queue, limit=limit
-        )
-        await self._dispatcher.expect(command, f"limit of {queue}", timeout, Result.OK)
+        await self._set(SetConcurrencyLimit, "limit", queue, actor, command_id, timeout, limit=limit)
 
     async def set_key_limit(
         self,
@@ -82,9 +76,7 @@ class QueueMethods(ClientBase):
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
         """Limit how many jobs with the same `concurrency_key` run at once. None removes the limit."""
-        timeout = in_seconds(timeout)
-        command = check_command(SetKeyLimit, actor=actor, command_id=command_id, queue=queue, limit=limit)
-        await self._dispatcher.expect(command, f"key limit of {queue}", timeout, Result.OK)
+        await self._set(SetKeyLimit, "key limit", queue, actor, command_id, timeout, limit=limit)
 
     async def set_rate_limit(
         self,
@@ -104,17 +96,17 @@ class QueueMethods(ClientBase):
         With `per_key`, this sets or removes a second limit, for the jobs of each `concurrency_key`.
         """
         per = in_seconds(per)
-        timeout = in_seconds(timeout)
-        command = check_command(
+        await self._set(
             SetKeyRateLimit if per_key else SetRateLimit,
-            actor=actor,
-            command_id=command_id,
-            queue=queue,
+            "rate limit",
+            queue,
+            actor,
+            command_id,
+            timeout,
             limit=limit,
             window_seconds=per,
             burst=burst,
         )
-        await self._dispatcher.expect(command, f"rate limit of {queue}", timeout, Result.OK)
 
     async def set_fairness(
         self,
@@ -129,6 +121,17 @@ class QueueMethods(ClientBase):
 
         With False, jobs start in the order of their due times and priorities again.
         """
-        timeout = in_seconds(timeout)
-        command = check_command(SetFairness, actor=actor, command_id=command_id, queue=queue, fair=fair)
-        await self._dispatcher.expect(command, f"fairness of {queue}", timeout, Result.OK)
+        await self._set(SetFairness, "fairness", queue, actor, command_id, timeout, fair=fair)
+
+    async def _set(
+        self,
+        cls: type[Command],
+        what: str,
+        queue: str,
+        actor: str | None,
+        command_id: str | None,
+        timeout: float | timedelta,
+        **fields: Json,
+    ) -> None:
+        command = check_command(cls, actor=actor, command_id=command_id, queue=queue, **fields)
+        await self._dispatcher.expect(command, f"{what} of {queue}", in_seconds(timeout), Result.OK)

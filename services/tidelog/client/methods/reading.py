@@ -33,14 +33,14 @@ class ReadMethods(ClientBase):
         """
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
-        record = await (await self._reads.current(self._partition_of(known), timeout)).job(known)
+        record = await (await self.reads.current(self._partition_of(known), timeout)).job(known)
         return None if record is None else await self._readable(record)
 
     async def steps(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> list[JobStep]:
         """Read the steps, sleeps and signals of a job, as `get` reads a job, in the order of recording."""
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
-        model = await self._reads.current(self._partition_of(known), timeout)
+        model = await self.reads.current(self._partition_of(known), timeout)
         found = await model.steps(known)
         if not any(Envelope.parse(step.value) for step in found):
             return [_job_step(step) for step in found]
@@ -57,8 +57,8 @@ class ReadMethods(ClientBase):
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
         # Without catching up, a job that this client has just requeued would still look ended.
-        left = await self._reads.catch_up(self._partition_of(known), timeout)
-        model = await self._reads.model()
+        left = await self.reads.catch_up(self._partition_of(known), timeout)
+        model = await self.reads.model()
         if (ended := await model.wait_terminal(known, timeout=left)) is not None:
             return await self._readable(ended)
         record = await model.job(known)
@@ -107,7 +107,7 @@ class ReadMethods(ClientBase):
             InvalidCommand: the name of the queue or a tag is malformed.
             ValueError: a state does not exist, or a time has no time zone.
         """
-        return JobList(wanted or read_filters(**filters), self._dispatcher, self._reads, self._key_store)
+        return JobList(wanted or read_filters(**filters), self._dispatcher, self.reads, self._key_store)
 
     async def schedule(
         self, schedule_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -115,7 +115,7 @@ class ReadMethods(ClientBase):
         """Read a schedule from Postgres, as `get` reads a job."""
         timeout = in_seconds(timeout)
         known = check_schedule_id(schedule_id)
-        view = await (await self._reads.current(self._partition_of(known), timeout)).schedule(known)
+        view = await (await self.reads.current(self._partition_of(known), timeout)).schedule(known)
         return None if view is None else await self._readable(view)
 
     async def schedules(
@@ -124,7 +124,7 @@ class ReadMethods(ClientBase):
         """Read the schedules of one queue or of all, ordered by id, as `get` reads a job."""
         timeout = in_seconds(timeout)
         known = None if queue is None else check_queue(queue)
-        model = await self._reads.current(
+        model = await self.reads.current(
             None if known is None else self._dispatcher.partition(known), timeout
         )
         return [await self._readable(view) for view in await model.schedules(known)]

@@ -9,7 +9,7 @@ from tidelog.client.building.schedule import Schedule
 from tidelog.client.errors import DEFAULT_TIMEOUT, ScheduleNotFound, unexpected_reply
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.encrypting import encrypted_schedule
-from tidelog_events.commands import PauseSchedule, RemoveSchedule, ResumeSchedule, TriggerSchedule
+from tidelog_events.commands import Command, PauseSchedule, RemoveSchedule, ResumeSchedule, TriggerSchedule
 from tidelog_events.replies import Result, TriggerReply
 from tidelog_events.spellings import in_seconds
 
@@ -48,9 +48,7 @@ class ScheduleMethods(ClientBase):
         Raises:
             ScheduleNotFound: the schedule does not exist.
         """
-        timeout = in_seconds(timeout)
-        command = check_command(RemoveSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
-        await self._dispatcher.expect(command, f"removal of schedule {schedule_id}", timeout, Result.OK)
+        await self._change(RemoveSchedule, "removal", schedule_id, actor, command_id, timeout)
 
     async def pause_schedule(
         self,
@@ -67,9 +65,7 @@ class ScheduleMethods(ClientBase):
         Raises:
             ScheduleNotFound: the schedule does not exist.
         """
-        timeout = in_seconds(timeout)
-        command = check_command(PauseSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
-        await self._dispatcher.expect(command, f"pause of schedule {schedule_id}", timeout, Result.OK)
+        await self._change(PauseSchedule, "pause", schedule_id, actor, command_id, timeout)
 
     async def resume_schedule(
         self,
@@ -84,9 +80,7 @@ class ScheduleMethods(ClientBase):
         Raises:
             ScheduleNotFound: the schedule does not exist.
         """
-        timeout = in_seconds(timeout)
-        command = check_command(ResumeSchedule, actor=actor, command_id=command_id, schedule_id=schedule_id)
-        await self._dispatcher.expect(command, f"resume of schedule {schedule_id}", timeout, Result.OK)
+        await self._change(ResumeSchedule, "resume", schedule_id, actor, command_id, timeout)
 
     async def trigger_schedule(
         self,
@@ -112,3 +106,16 @@ class ScheduleMethods(ClientBase):
         if isinstance(reply, TriggerReply) and reply.job_id is not None:
             return reply.job_id
         raise unexpected_reply(reply, what)
+
+    async def _change(
+        self,
+        cls: type[Command],
+        what: str,
+        schedule_id: str,
+        actor: str | None,
+        command_id: str | None,
+        timeout: float | timedelta,
+    ) -> None:
+        timeout = in_seconds(timeout)
+        command = check_command(cls, actor=actor, command_id=command_id, schedule_id=schedule_id)
+        await self._dispatcher.expect(command, f"{what} of schedule {schedule_id}", timeout, Result.OK)

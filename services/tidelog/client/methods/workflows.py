@@ -41,7 +41,7 @@ class WorkflowMethods(ClientBase):
     ) -> WorkflowRecord | None:
         """Read a workflow from Postgres, as `get` reads a job. None if it has no jobs, or all were purged."""
         timeout = in_seconds(timeout)
-        return await (await self._reads.current(None, timeout)).workflow(workflow_id)
+        return await (await self.reads.current(None, timeout)).workflow(workflow_id)
 
     async def cancel_workflow(
         self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -54,7 +54,7 @@ class WorkflowMethods(ClientBase):
         timeout = in_seconds(timeout)
         cancelled: list[str] = []
         while True:  # a job that succeeds in the meantime may start others
-            live = await (await self._reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES)
+            live = await (await self.reads.current(None, timeout)).workflow_jobs(workflow_id, LIVE_STATES)
             jobs = [job for job in reversed(live) if not job.cancel_requested]
             if not jobs:
                 return cancelled
@@ -73,7 +73,7 @@ class WorkflowMethods(ClientBase):
             ReplyTimeout: it is safe to repeat the call.
         """
         timeout = in_seconds(timeout)
-        model = await self._reads.current(None, timeout)
+        model = await self.reads.current(None, timeout)
         ended = await model.workflow_jobs(workflow_id, REQUEUEABLE_STATES | {JobState.CANCELLED})
         cancelled = [
             (job, CancelCause.parse(job.terminal_cause).kind)
