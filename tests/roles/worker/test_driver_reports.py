@@ -17,8 +17,10 @@ from tidelog.roles.worker.reports import Reports
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
 from tidelog_events.commands import CancelledOutcome, Failure, Report, ReturnedOutcome, Success, Unroutable
 from tidelog_events.identity import CommandId, JobId
+from tidelog_events.instants import Instant
 from tidelog_events.jsontext import dumps
 from tidelog_events.replies import RowResult
+from tidelog_events.steps import NamedWait, WaitKind, WaitSpec
 from tidelog_events.wire import encode
 
 
@@ -156,6 +158,7 @@ def test_the_rows_of_an_invalid_report_are_reported_alone_and_then_as_failures(c
 
 WIDE = "\x01" * 2_000
 """Each of these characters takes six bytes as JSON."""
+SLEEPS = tuple(NamedWait(kind=WaitKind.SLEEP, name=str(number), until=Instant(0)) for number in range(200))
 
 
 @pytest.mark.parametrize(
@@ -167,6 +170,7 @@ WIDE = "\x01" * 2_000
         (Failure, {"error": WIDE, "failure_detail": WIDE, "add_tags": (WIDE,), "cursor": dumps(WIDE)}),
         (Unroutable, {"reason": WIDE, "cursor": dumps(WIDE)}),
         (ReturnedOutcome, {"reason": WIDE, "cursor": dumps(WIDE)}),
+        (ReturnedOutcome, {"wait": WaitSpec(kind=WaitKind.SLEEP, name="first", others=SLEEPS)}),
         (CancelledOutcome, {}),
     ],
     ids=lambda each: getattr(each, "TYPE", ""),

@@ -33,7 +33,7 @@ from tidelog_events.identity import queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Grant
-from tidelog_events.wire import NO_TAGS, Tag, Tags
+from tidelog_events.wire import NO_TAGS, Tag, Tags, encode
 
 logger: Final = logging.getLogger("tidelog.worker")
 
@@ -201,8 +201,8 @@ def max_size(row: Outcome) -> int:
         case Unroutable():
             return _FRAME_BYTES + _BYTES_PER_CHAR * len(row.reason) + len(row.cursor or b"")
         case ReturnedOutcome():
-            chars = len(row.reason or "") + (0 if row.wait is None else len(row.wait.name or ""))
-            return _FRAME_BYTES + _BYTES_PER_CHAR * chars + len(row.cursor or b"")
+            size = len(encode(row.wait)) + len(row.cursor or b"")
+            return _FRAME_BYTES + _BYTES_PER_CHAR * len(row.reason or "") + size
         case CancelledOutcome():
             return _FRAME_BYTES
         case _:
