@@ -504,7 +504,7 @@ async def test_a_long_workflow_is_drawn_only_where_it_is(projection, browser):
     page = (await browser.get("/workflows/w")).text
     assert re.findall(r"<title>(\d+): ", page) == [str(step) for step in range(298, 398)]
     assert page.partition("<main")[2].count("<path") == 99
-    assert "These are the steps 299 to 498 of 2,000." in page
+    assert "These are the jobs 299 to 498 of 2,000." in page
     assert len(page) < 120_000
 
 

@@ -34,7 +34,7 @@ def window(
 
 def test_bars_stand_on_each_other_and_quiet_minutes_are_columns_too() -> None:
     windows = [window(0, enqueued=8, succeeded=5, failed=3, dead_lettered=1), window(2, enqueued=10)]
-    chart = activity_chart(windows, since=Instant(0), step=60, count=4)
+    chart = activity_chart(windows, since=Instant(0), seconds=60, count=4)
     assert chart.columns[0].bars == [
         ("succeeded", 50.0, 50.0),
         ("retried", 30.0, 20.0),
@@ -48,7 +48,7 @@ def test_bars_stand_on_each_other_and_quiet_minutes_are_columns_too() -> None:
 def test_the_scale_is_round_and_changes_in_one_column_share_a_flag():
     tops = {0: 2, 3: 4, 10: 10, 11: 20, 57: 60, 137: 200, 801: 1_000}
     for highest, top in tops.items():
-        chart = activity_chart([window(0, enqueued=highest)], since=Instant(0), step=60, count=4)
+        chart = activity_chart([window(0, enqueued=highest)], since=Instant(0), seconds=60, count=4)
         assert chart.top == top
     changes = [SimpleNamespace(at=seconds * SECOND) for seconds in (-1, 60, 119, 180)]
     assert chart.flags(changes) == [(35.0, changes[1:3]), (85.0, changes[3:])]

@@ -38,14 +38,14 @@ async def test_the_front_page_names_dead_letters_and_offers_remedies(postgres_ds
     async with browse(monitor) as browser:
         monkeypatch.setattr(monitor.state.connections, "problems", lambda: problems)
         page = (await browser.get("/")).text
-        assert ("All is well" in page, "<strong>3 jobs failed for good" in page) == (False, True)
+        assert ("All is well" in page, "<strong>3 dead-lettered jobs</strong>" in page) == (False, True)
         assert dict(re.findall(r"<dt>([^<]+)</dt><dd>(?:<a[^>]+>)?(\d+)<", page)) == {
             "Running": "1",
             "Due": "2",
             "Oldest due for": "10",
             "Succeeded, last hour": "0",
             "Retrying": "1",
-            "Failed for good": "3",
+            "Failures": "3",
         }
         for address in ("/", "/failures"):
             assert re.findall(r"<summary>(Often|Newest)", (await browser.get(address)).text) == [

@@ -168,12 +168,14 @@ class DoctorView:
         return cls(health=worst(findings), findings=findings)
 
 
-def history_view(job_id: str, steps: Sequence[HistoryStep], requests: Sequence[ControlRequest]) -> WireObject:
-    """The steps of a job and the requests to stop it, as plain JSON values."""
+def history_view(
+    job_id: str, transitions: Sequence[HistoryStep], requests: Sequence[ControlRequest]
+) -> WireObject:
+    """The transitions of a job and the requests to stop it, as plain JSON values."""
     cancel_requests = [request._asdict() for request in requests]
     return cast(
         "WireObject",
-        loads(encode({"job_id": job_id, "transitions": steps, "cancel_requests": cancel_requests})),
+        loads(encode({"job_id": job_id, "transitions": transitions, "cancel_requests": cancel_requests})),
     )
 
 

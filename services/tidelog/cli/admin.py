@@ -50,7 +50,7 @@ async def init(
         bool,
         typer.Option(
             "--finalize",
-            help="As the last step of an upgrade from 0.2.0: compress the log in Postgres, and refuse "
+            help="At the end of an upgrade from 0.2.0: compress the log in Postgres, and refuse "
             "processes of that release from now on. Fails while one is running.",
         ),
     ] = False,

@@ -221,12 +221,12 @@ async def _change_all(
         await catch_up(settings, projection, wanted.queue)
         expected = await projection.read(count, wanted)
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
-    step = "Counting" if options["dry_run"] else name.capitalize()
+    label = "Counting" if options["dry_run"] else name.capitalize()
     async with open_client(settings, reads=True, encryption=encryption) as client:
         with ProgressBar("jobs") as bar:
-            bar.show(step, 0, total)
+            bar.show(label, 0, total)
             result: BulkResult = await getattr(client.jobs(**filters), name)(
-                limit=limit, on_progress=lambda result: bar.show(step, result.matched, total), **options
+                limit=limit, on_progress=lambda result: bar.show(label, result.matched, total), **options
             )
     return result
 

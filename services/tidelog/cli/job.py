@@ -175,7 +175,7 @@ async def history(
 ) -> None:
     """Show what happened to a job.
 
-    Prints the last 64 steps, or with --from-log all events.
+    Prints the last 64 transitions, or with --from-log all events.
     """
     from tidelog.client.building.checking import check_job_id
 
@@ -193,11 +193,11 @@ async def _history_from_postgres(settings: Settings, job_id: JobId, *, as_json: 
 
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(job_id))
-        steps = await projection.history(job_id)
-        if not steps and await projection.job(job_id) is None:
+        transitions = await projection.history(job_id)
+        if not transitions and await projection.job(job_id) is None:
             raise job_not_found(job_id)
-        view = history_view(job_id, steps, await projection.cancel_requests(job_id))
-    if not steps:
+        view = history_view(job_id, transitions, await projection.cancel_requests(job_id))
+    if not transitions:
         print_message(
             f"tidelog: there is no history of {job_id}, because TIDELOG_HISTORY={settings.history}."
         )

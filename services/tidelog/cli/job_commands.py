@@ -197,7 +197,7 @@ async def jobs(
     until: UntilOption = None,
     arguments: Annotated[
         str | None,
-        typer.Option(metavar="TEXT", help="Search the arguments for a text or NAME=VALUE, unless encrypted."),
+        typer.Option(metavar="TEXT", help="Search the arguments for words or NAME=VALUE, unless encrypted."),
     ] = None,
     archived: Annotated[
         bool,
@@ -280,7 +280,7 @@ def _row(job: JobRecord | JobSummary, cause: str | None) -> list[str]:
 async def revive(
     job_id: JobIdArgument, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
 ) -> None:
-    """Make a job wait again that was cancelled because a parent, or a member of its batch, failed."""
+    """Make a job wait again that was cancelled by the failure of a parent, or of a member of its batch."""
     async with open_client(read_settings()) as client:
         await client.revive(job_id, actor=actor, timeout=timeout)
     print_result("Revived", {"job_id": job_id}, as_json=as_json)
@@ -289,7 +289,7 @@ async def revive(
 async def skip(
     job_id: JobIdArgument, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
 ) -> None:
-    """Let the later jobs with the same order key run, although this one has failed for good."""
+    """Let the later jobs with the same order key run, although this one is dead-lettered or quarantined."""
     async with open_client(read_settings()) as client:
         await client.skip(job_id, actor=actor, timeout=timeout)
     print_result("Skipped", {"job_id": job_id}, as_json=as_json)

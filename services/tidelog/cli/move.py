@@ -102,16 +102,16 @@ async def _create_topics(source: MovingLog, target: Log, settings: Settings) -> 
 
 
 class _Reporter:
-    """Shows the progress in a bar. Without a terminal, prints a line for each step, and every ten seconds."""
+    """Shows the progress in a bar. Without a terminal, prints a line per phase and every ten seconds."""
 
     def __init__(self, bar: ProgressBar) -> None:
         self._bar = bar
-        self._step = ""
+        self._phase = ""
         self._printed_at = 0.0
 
     def __call__(self, now: MoveProgress) -> None:
         if self._bar.is_visible:
-            self._bar.show(now.step, now.copied, now.total)
-        elif now.step != self._step or time.monotonic() - self._printed_at > _PRINT_SECONDS:
-            self._step, self._printed_at = now.step, time.monotonic()
-            print_message(f"{now.step} … {now.copied} of {now.total} events copied")
+            self._bar.show(now.phase, now.copied, now.total)
+        elif now.phase != self._phase or time.monotonic() - self._printed_at > _PRINT_SECONDS:
+            self._phase, self._printed_at = now.phase, time.monotonic()
+            print_message(f"{now.phase} … {now.copied} of {now.total} events copied")

@@ -29,11 +29,11 @@ class ProgressBar:
         self._bar: Progress | None = None
         self.is_visible = sys.stderr.isatty() and json_handler() is None
 
-    def show(self, step: str, done: int, total: int | None) -> None:
+    def show(self, label: str, done: int, total: int | None) -> None:
         """Update the bar. `total` is None if it is not known."""
         if self.is_visible:
             bar = self._bar = self._bar or self._create()
-            bar.update(bar.task_ids[0], description=step, completed=done, total=total)
+            bar.update(bar.task_ids[0], description=label, completed=done, total=total)
             bar.start()  # only the first call has an effect
 
     def _create(self) -> Progress:

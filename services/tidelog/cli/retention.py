@@ -29,15 +29,15 @@ async def retention(
         ),
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Also if that deletes events that were not processed yet.")
+        bool, typer.Option("--force", help="Even if that deletes events that were not processed yet.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show or set how long the log keeps events and the dead letters of observers.
 
-    They have the payloads, outputs and errors of jobs, also of purged ones. Older records are deleted for
-    good. Jobs that have not been purged stay whole. Once a log in Postgres has deleted events, it cannot move
-    to Kafka.
+    They have the payloads, outputs and errors of jobs, even of purged ones. Older records are deleted
+    permanently. Jobs that have not been purged stay whole. Once a log in Postgres has deleted events, it
+    cannot move to Kafka.
     """
     from tidelog.log.port import Cleanup
     from tidelog.settings import read_log_retention

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _MAX_ROWS: Final = 30
 _MAX_LANES: Final = 12
-"""In a larger workflow, steps of the same type that wait for the same steps share a row."""
+"""In a larger workflow, jobs of the same type that wait for the same jobs share a row."""
 _COLUMNS: Final = 80
 _SYMBOLS: Final = {
     JobState.DEAD_LETTERED: "✗",
@@ -48,14 +48,13 @@ async def workflow(
     ],
     actor: ActorOption,
     repair: Annotated[
-        bool,
-        typer.Option("--repair", help="Run what has failed again, and what was cancelled because of it."),
+        bool, typer.Option("--repair", help="Requeue its failures, and revive the jobs that they cancelled.")
     ] = False,
     cancel: Annotated[bool, typer.Option("--cancel", help="Cancel all jobs that have not ended.")] = False,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the steps of a workflow as a graph, repair it or cancel it."""
+    """Show the jobs of a workflow as a graph, repair it or cancel it."""
     if repair and cancel:
         raise UsageError("Use either --repair or --cancel.")
     settings = read_settings()
@@ -83,9 +82,9 @@ async def workflow(
 
 
 def draw(workflow: WorkflowRecord) -> list[str]:
-    """The lines that show a workflow: its counts, and then each step below those that it waits for."""
-    steps = workflow.steps
-    rows = workflow.groups(merge_similar=len(steps) > _MAX_ROWS)
+    """The lines that show a workflow: its counts, and then each job below those that it waits for."""
+    size = len(workflow.steps)
+    rows = workflow.groups(merge_similar=size > _MAX_ROWS)
     graph = _graph(rows)
     if max(len(lanes) for _, lanes in graph) > 2 * _MAX_LANES:
         rows = workflow.groups(merge_similar=True)
@@ -97,7 +96,7 @@ def draw(workflow: WorkflowRecord) -> list[str]:
     for row, lanes in graph:
         line = f"{lanes:{width}}  {row.name:{names}}  {_status(row)}"
         lines.append(line if len(line) <= _COLUMNS else f"{line[: _COLUMNS - 1]}…")
-    hidden = sum(workflow.counts.values()) - len(steps)
+    hidden = sum(workflow.counts.values()) - size
     return [*lines, f"… and {hidden} more jobs"] if hidden > 0 else lines
 
 
@@ -157,7 +156,7 @@ def _symbol(row: StepGroup) -> str:
 
 
 def _status(row: StepGroup) -> str:
-    """The states of the jobs, and why one has failed."""
+    """The states of the jobs, and why one was dead-lettered or quarantined."""
     states = Counter(job.state for job in row.jobs)
     text = ", ".join(
         f"{states[state]} {state}" if len(states) > 1 else state for state in _SYMBOLS if state in states

@@ -95,7 +95,7 @@ async def build_report(about: str) -> str:
 
 @app.job("import-file", queue="imports", retry=Retry(max_attempts=2, delays=[60]))
 async def import_file(name: str) -> str:
-    """A step of the nightly import."""
+    """Import a file. The nightly workflow consists of such jobs."""
     return name
 
 

@@ -227,7 +227,7 @@ class Connections:
     def problems(self) -> list[Finding] | None:
         """What is wrong now, the worst first, without waiting. None: not known yet.
 
-        Jobs that failed for good are left out: they may stay for weeks.
+        Dead-lettered and quarantined jobs are left out: they may stay for weeks.
         """
         findings = self._findings.newest()
         if findings is None:

@@ -362,6 +362,6 @@ def test_failed_jobs_are_a_warning() -> None:
     depths = LATE.depths | {JobState.DEAD_LETTERED: 12, JobState.QUARANTINED: 1}
     failed = replace(LATE, due=JobCount(0), oldest_due=None, depths=depths)
     finding = judge_failures([failed])
-    message = "failed jobs: billing (12 dead-lettered, 1 quarantined)"
+    message = "jobs wait for a requeue: billing (12 dead-lettered, 1 quarantined)"
     assert (finding.health, finding.message) == (Health.WARNING, message)
     assert "`tidelog jobs --state DeadLettered`" in (finding.advice or "")

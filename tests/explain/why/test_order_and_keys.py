@@ -29,7 +29,7 @@ async def test_a_job_waits_for_its_turn_until_the_stopped_key_is_skipped(session
     assert stopped.details["first"] == {"job_id": first, "state": "DeadLettered"}
     assert (stopped.code, await session.codes(first)) == ("order_stopped", ["ended", "order_stopped"])
     assert stopped.sentence.endswith(f"`tidelog skip {first}`.")
-    finding = f"queue bank: order keys are stopped by a failed job: 'a 7' by {first} (2 waiting)"
+    finding = f"queue bank: order keys are stopped by a failure: 'a 7' by {first} (2 waiting)"
     assert await messages(session) == [finding]
     await session.client.wait(
         await session.client.enqueue("w", queue="bank", order_key="a 7", expires_in=0.01)

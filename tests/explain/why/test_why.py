@@ -111,7 +111,7 @@ async def test_handlers_that_hang_are_named(session: Session) -> None:
     assert first.details["handlers"] == [{"wire_name": "work", "attempts": 1}]
 
     hangs, failed = problems(await session.local.examine("queues", "failures"))
-    assert failed.message == "failed jobs: stuck (1 dead-lettered)"
+    assert failed.message == "jobs wait for a requeue: stuck (1 dead-lettered)"
     assert hangs.message.startswith(
         "queue stuck: the handler of work did not stop after its timeout in 1 attempt in the last hour"
     )

@@ -135,7 +135,7 @@ def _summarise(findings: list[Finding], what: str) -> list[Finding]:
 def judge_failing(
     recent: Collection[Activity], usual: Collection[Activity], failing: Mapping[str, FailureReason]
 ) -> list[Finding]:
-    """Find job types with failed jobs that fail much more often than on the day before."""
+    """Find job types whose attempts fail much more often than on the day before."""
     before = count_failures(usual)
     findings = []
     for wire_name, failed in count_failures(recent).most_common():
@@ -188,7 +188,7 @@ def judge_rates(loads: Collection[QueueLoad], recent: Collection[Activity]) -> l
 
 
 async def check_failures(context: CheckContext) -> list[Finding]:
-    """Look for jobs that failed for good. Returns nothing without Postgres."""
+    """Look for dead-lettered and quarantined jobs. Returns nothing without Postgres."""
     return [] if context.postgres is None else [judge_failures(context.postgres.queues)]
 
 
@@ -196,12 +196,12 @@ def judge_failures(loads: Collection[QueueLoad]) -> Finding:
     """Jobs that do not run again unless somebody requeues them."""
     failed = list(filter(None, map(_failed, loads)))
     if not failed:
-        return Finding(FAILURES, Health.OK, "no failed jobs")
+        return Finding(FAILURES, Health.OK, "no dead-lettered or quarantined jobs")
     state = next(state for state in _FAILED if any(load.depths[state] for load in loads))
     return Finding(
         FAILURES,
         Health.WARNING,
-        f"failed jobs: {first_few(failed)}",
+        f"jobs wait for a requeue: {first_few(failed)}",
         f"List them: {suggest('jobs', state=state.value)}. To see what one of them needs: `tidelog why ID`.",
     )
 
@@ -239,7 +239,7 @@ def judge_batches(batches: Sequence[IdleBatch], now: Instant) -> list[Finding]:
 
 
 def judge_stopped_keys(keys: Sequence[StoppedKey]) -> list[Finding]:
-    """Order keys whose first job has failed for good: one finding for each queue."""
+    """Report order keys whose first job is dead-lettered or quarantined, in one finding for each queue."""
     by_queue: dict[QueueName, list[StoppedKey]] = {}
     for key in keys:
         by_queue.setdefault(key.queue, []).append(key)
@@ -260,7 +260,7 @@ def judge_stopped_keys(keys: Sequence[StoppedKey]) -> list[Finding]:
             Finding(
                 QUEUES,
                 Health.WARNING,
-                f"queue {queue}: order keys are stopped by a failed job: {first_few(named)}",
+                f"queue {queue}: order keys are stopped by a failure: {first_few(named)}",
                 f"{lead} continue without the job: {suggest('skip', first)}.",
                 queue=queue,
                 title=f"{plural(len(stopped), 'order key')} stopped in {queue}",

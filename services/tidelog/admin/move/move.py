@@ -42,7 +42,7 @@ _COMMIT_SECONDS: Final = 10.0
 class MoveProgress:
     """The progress of a move: what it does now, and how many events are copied."""
 
-    step: str = "Copying events"
+    phase: str = "Copying events"
     copied: int = 0
     total: int = 0
 
@@ -63,7 +63,7 @@ async def move_log(
         source: the old log.
         target: the new one, with all topics except the one for replies.
         topics: the names of the installation's topics.
-        progress: called after each batch and at each step.
+        progress: called after each batch and at the start of each phase.
         pause_seconds: after a crash, engines on the old log continue after this time.
 
     Raises:
@@ -136,8 +136,8 @@ class _Move:
             finally:
                 await self._source.resume(engines)  # has no effect after the move
 
-    def _begin(self, step: str) -> None:
-        self._progress.step = step
+    def _begin(self, phase: str) -> None:
+        self._progress.phase = phase
         self._report(self._progress)
 
     async def _check_unused(self) -> None:
@@ -183,7 +183,7 @@ class _Move:
                 await asyncio.sleep(self._pause_seconds / 5)
                 try:
                     await self._source.stay_paused(engines, seconds=self._pause_seconds)
-                except LogError as error:  # the last step fails if the pause was over
+                except LogError as error:  # the switch fails if the pause was over
                     logger.warning("Could not extend the pause of the engines: %s", error)
 
         extending = asyncio.create_task(extend(), name="tidelog move pause")

@@ -64,7 +64,7 @@ class Restore:
         source, old: the log and the topics to read.
         target, new: the log and the topics to create.
         partitions: the number that the installation was created with.
-        progress: called with the name of each step.
+        progress: called with the name of each phase.
     """
 
     source: Log

@@ -127,7 +127,7 @@ def job_filter(
     schedule_id: str | None = None,
     worker_id: str | None = None,
     failure_group: str | None = None,
-    retrying: Annotated[bool, Query(description="Jobs that failed and get another attempt.")] = False,
+    retrying: Annotated[bool, Query(description="Only jobs that wait for another attempt.")] = False,
     since: Annotated[
         Time, Query(description="Jobs that are due, were started or ended at this time or later.")
     ] = None,
@@ -305,7 +305,7 @@ async def list_failures(
     queue: QueueFilter = None,
     limit: Limit = DEFAULT_PAGE,
 ) -> Response:
-    """Failed jobs in groups: those of one type that failed for the same reason."""
+    """Failures in groups. The jobs of a group have the same type, and failed for the same reason."""
     projection = await connections_of(request).projection()
     found = await projection.read(failures.groups, state, queue=_queue(queue), limit=limit)
     return json_response(Failures(_visible(request, found)))
@@ -395,7 +395,7 @@ async def list_schedules(
     limit: Limit = DEFAULT_PAGE,
     after: After = None,
 ) -> Response:
-    """Schedules with their last runs: first those that are broken or whose last job failed, then by id."""
+    """Schedules with their last runs, by id. Broken ones and those whose last run is a failure come first."""
     projection = await connections_of(request).projection()
     filters = ScheduleFilter(queue=_queue(queue), search=search)
     return _page_response(request, await projection.read(schedules.page, filters, limit=limit, after=after))
@@ -437,7 +437,7 @@ class Repaired:
 async def repair_workflow(
     workflow_id: str, request: Request, access: Access = permitted(Scope.REQUEUE)
 ) -> Response:
-    """Continue a workflow where it broke: run what failed again, and what was cancelled because of it."""
+    """Requeue a workflow's dead-lettered and quarantined jobs, and revive the jobs that they cancelled."""
     client = await connections_of(request).client()
     return json_response(Repaired(*await client.repair_workflow(workflow_id, actor=access.actor)))
 
@@ -445,7 +445,7 @@ async def repair_workflow(
 # After the two above, because an id may contain slashes.
 @V1.get("/workflows/{workflow_id:tidelog_text}", operation_id="workflow", responses=returns(WorkflowRecord))
 async def workflow(workflow_id: str, request: Request, _access: Viewer) -> Response:
-    """The steps of a workflow, and how many jobs are in each state."""
+    """The jobs of a workflow, and how many are in each state."""
     found = await (await connections_of(request).client()).workflow(workflow_id)
     if found is None:
         raise Problem(404, f"There are no jobs of a workflow {workflow_id}.")

@@ -70,7 +70,7 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
 
 @describes(HistoryStep)
 class StepView:
-    """A step in the history of a job: a row of `job_transitions` (contract section 10)."""
+    """A transition in the history of a job: a row of `job_transitions` (contract section 10)."""
 
 
 @describes(ControlRequest)
@@ -80,7 +80,7 @@ class CancelRequestView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
-    """The newest 64 steps of a job, and the newest 64 requests to stop it."""
+    """The newest 64 transitions of a job, and the newest 64 requests to stop it."""
 
     job_id: str
     transitions: list[StepView]
@@ -92,12 +92,12 @@ async def history(queue: Queue, key: Key, request: Request, access: Viewer) -> R
     """What happened to a job. Failure details need the scope `sensitive`."""
     job_id = check_job_id(f"{queue}/{key}")
     projection = await connections_of(request).projection()
-    steps = await projection.history(job_id)
-    if not steps and await projection.job(job_id) is None:
+    found = await projection.history(job_id)
+    if not found and await projection.job(job_id) is None:
         raise _no_job(job_id)
-    view = history_view(job_id, steps, await projection.cancel_requests(job_id))
+    view = history_view(job_id, found, await projection.cancel_requests(job_id))
     return json_response(
-        {**view, "transitions": [visible(access, step, queue) for step in view["transitions"]]}
+        {**view, "transitions": [visible(access, each, queue) for each in view["transitions"]]}
     )
 
 

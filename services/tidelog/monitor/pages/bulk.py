@@ -20,7 +20,7 @@ from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, narrow
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
-from tidelog.monitor.pages.job_list import arguments_of, filters_in_words, read_tab, selected
+from tidelog.monitor.pages.job_list import TABS, arguments_of, filters_in_words, read_tab, selected
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.security.access import Scope
@@ -101,7 +101,7 @@ def _filters(page: Page, bulk: BulkAction) -> JobFilter:
 async def _in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
     """The filters, with the tab if it is one of them."""
     tab = read_tab(page.request.query_params)
-    found = {} if tab is JobTab.ALL else {"tab": ("list", [tab.value])}
+    found = {} if tab is JobTab.ALL else {"tab": ("list", [TABS[tab].lower()])}
     return found | await filters_in_words(page)
 
 

@@ -97,7 +97,7 @@ async def job(page: Page) -> Variables:
         "envelope_of": Envelope.parse,
         "erased": erased,
         "json_markup": json_markup,
-        "steps": projection.history(job_id),
+        "transitions": projection.history(job_id),
         "cancel_requests": projection.cancel_requests(job_id),
         "attempts": partial(attempts, now=now),
         "marks": partial(marks, now=now),

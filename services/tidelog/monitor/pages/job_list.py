@@ -46,6 +46,12 @@ FILTERS: Final = {
 }
 """The filters in the address, as the API has them, and what users call them."""
 
+TABS: Final = {tab: tab.value.capitalize() for tab in JobTab} | {
+    JobTab.WAITING: "Waiting for others",
+    JobTab.FAILED: "Failures",
+}
+"""The label of each tab. The failures are the dead-lettered and the quarantined jobs."""
+
 
 def read_filter(query: QueryParams) -> JobFilter:
     """The jobs that the query of an address selects. Raises `Problem`."""
@@ -131,7 +137,7 @@ async def list_jobs(page: Page) -> Variables:
     return {
         "now": now,
         "tab": tab,
-        "tabs": list(JobTab),
+        "tabs": TABS,
         "counts": {} if search else projection.read(_counts, filters, tab, now),
         "filters": words,
         "search": search,

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _MAX_QUEUES: Final = 500
 _COLUMNS: Final = 60
 _MINUTE: Final = 60
-_STEPS: Final = {"hour": _MINUTE, "6 hours": 360, "24 hours": 1_440}
+_COLUMN_SECONDS: Final = {"hour": _MINUTE, "6 hours": 360, "24 hours": 1_440}
 """The seconds of each column, by the period that the chart shows."""
 
 
@@ -44,34 +44,34 @@ class Chart(NamedTuple):
     longest_wait: float | None
 
 
-def _step(page: Page) -> int:
-    return _STEPS.get(page.request.query_params.get("last", ""), _MINUTE)
+def _column_seconds(page: Page) -> int:
+    return _COLUMN_SECONDS.get(page.request.query_params.get("last", ""), _MINUTE)
 
 
 def chart_start(page: Page, now: Instant) -> Instant:
     """When the first column of the page's chart begins."""
-    step = _step(page) * SECOND
-    return Instant(now - now % step - (_COLUMNS - 1) * step)
+    column = _column_seconds(page) * SECOND
+    return Instant(now - now % column - (_COLUMNS - 1) * column)
 
 
 async def chart_of(page: Page, now: Instant, queue: QueueName | None = None) -> Chart:
     """What happened in the last hour, or in the period of the query parameter `last`."""
     shown = page.request.query_params.get("last", "")
-    step, since = _step(page), chart_start(page, now)
+    seconds, since = _column_seconds(page), chart_start(page, now)
     projection = await page.connections.projection()
     windows = await projection.read(
         statistics.activity,
         since=since,
         until=now,
-        step=step,
+        step=seconds,
         queue=queue,
-        histograms=step == _MINUTE,  # those of a day take long
+        histograms=seconds == _MINUTE,  # reading them for a whole day is slow
     )
-    drawn = activity_chart(windows, since=since, step=step, count=_COLUMNS)
+    drawn = activity_chart(windows, since=since, seconds=seconds, count=_COLUMNS)
     waits = Histogram(map(sum, zip(*(window.wait for window in windows if window.wait), strict=True)))
     return Chart(
-        shown=shown if shown in _STEPS else "hour",
-        choices=list(_STEPS),
+        shown=shown if shown in _COLUMN_SECONDS else "hour",
+        choices=list(_COLUMN_SECONDS),
         drawn=drawn,
         queue=queue,
         longest_wait=waits.percentile(1) if waits and not waits[-1] else None,

@@ -16,12 +16,12 @@ from tidelog_events.workflow_record import StepGroup
 from tidelog_projections.tables import workflows
 
 _MAX_NODES: Final = 60
-"""In a larger workflow, similar steps are drawn as one."""
+"""In a larger workflow, similar jobs are drawn as one."""
 _MAX_DRAWN: Final = 100
 """If there are still more nodes, only a part is drawn."""
 _MAX_ROWS: Final = 200
 _BEFORE: Final = 2
-"""A part begins this many steps before the first one that has not succeeded."""
+"""A part begins this many jobs before the first one that has not succeeded."""
 _STATES: Final = (
     JobState.DEAD_LETTERED,
     JobState.QUARANTINED,
@@ -50,14 +50,14 @@ async def workflow(page: Page) -> Variables:
     if found is None:
         raise Problem(404, f"No job has the workflow id {workflow_id}, or all have been deleted.")
     groups = found.groups(merge_similar=len(found.steps) > _MAX_NODES)
-    steps = list(found.steps.items())
+    named_jobs = list(found.steps.items())
     first_node = _start_of_part([_state_of(group) for group in groups], _MAX_DRAWN)
-    first_row = _start_of_part([job.state for _, job in steps], _MAX_ROWS)
+    first_row = _start_of_part([job.state for _, job in named_jobs], _MAX_ROWS)
     return {
         "workflow": found,
         "graph": draw(part_of(groups, first_node, _MAX_DRAWN)),
         "is_whole": len(groups) <= _MAX_DRAWN,
-        "rows": steps[first_row : first_row + _MAX_ROWS],
+        "rows": named_jobs[first_row : first_row + _MAX_ROWS],
         "first_row": first_row,
         "size": (WIDTH, HEIGHT),
         "state_of": _state_of,
@@ -66,7 +66,7 @@ async def workflow(page: Page) -> Variables:
 
 
 def _start_of_part(states: list[JobState], size: int) -> int:
-    """Where to begin to show `size` steps, so that they include the place where the workflow is."""
+    """The index of the first of `size` jobs to show, so that they include the first unfinished one."""
     current = next(
         (number for number, state in enumerate(states) if state is not JobState.SUCCEEDED), len(states)
     )
@@ -88,7 +88,7 @@ def _workflow_id(page: Page) -> str:
 
 @action("/workflow-actions/repair", scope=Scope.REQUEUE)
 async def repair(page: Page) -> Response:
-    """Run what has failed again, and what was cancelled because of it."""
+    """Requeue the dead-lettered and quarantined jobs, and revive the jobs that they cancelled."""
     client = await page.connections.client()
     done = await client.repair_workflow(_workflow_id(page), actor=page.visit.access.actor)
     return page.back(

@@ -24,11 +24,11 @@ _HEIGHT: Final = 100.0
 
 @dataclass(frozen=True, slots=True)
 class Outcomes:
-    """How attempts ended in some time.
+    """How many jobs were enqueued in a period, and how attempts ended.
 
     Attributes:
-        retried: failed, but the job gets another attempt.
-        failed: the jobs failed for good.
+        retried: the attempt failed, but the job gets another one.
+        failed: the job was dead-lettered or quarantined.
     """
 
     enqueued: int = 0
@@ -79,17 +79,17 @@ class ActivityChart:
         ]
 
 
-def activity_chart(windows: Iterable[Activity], *, since: Instant, step: int, count: int) -> ActivityChart:
+def activity_chart(windows: Iterable[Activity], *, since: Instant, seconds: int, count: int) -> ActivityChart:
     """Draw what `statistics.activity` has read.
 
     Args:
         windows: without those in which nothing happened.
         since: when the first column begins.
-        step: the seconds of each column.
+        seconds: the period of each column.
         count: the number of columns.
     """
     found = {window.start: _outcomes(window) for window in windows}
-    starts = [Instant(since + number * step * SECOND) for number in range(count)]
+    starts = [Instant(since + number * seconds * SECOND) for number in range(count)]
     outcomes = [found.get(start, Outcomes()) for start in starts]
     top = _round_up(max(max(each.ended, each.enqueued) for each in outcomes))
     width = _WIDTH / count
@@ -101,7 +101,7 @@ def activity_chart(windows: Iterable[Activity], *, since: Instant, step: int, co
             y -= height
             if height:
                 bars.append((kind, y, height))
-        end = Instant(start + step * SECOND)
+        end = Instant(start + seconds * SECOND)
         columns.append(Column(start, end, number * width, width * 0.8, each, bars))
     points = (
         f"{(number + 0.4) * width:.1f},{_HEIGHT * (1 - each.enqueued / top):.1f}"
@@ -160,22 +160,22 @@ class AttemptBars:
         return end is not None and end.type == "returned" and not end.error and (end.due_time or 0) > end.at
 
 
-def _axis(steps: Sequence[HistoryStep], now: Instant) -> tuple[Instant, int]:
+def _axis(history: Sequence[HistoryStep], now: Instant) -> tuple[Instant, int]:
     """The beginning and the length of a job's life."""
-    return steps[0].at, max((steps[-1].at if steps[-1].state.is_terminal else now) - steps[0].at, 1)
+    return history[0].at, max((history[-1].at if history[-1].state.is_terminal else now) - history[0].at, 1)
 
 
-def marks(steps: Sequence[HistoryStep], times: Iterable[Instant], now: Instant) -> list[float]:
+def marks(history: Sequence[HistoryStep], times: Iterable[Instant], now: Instant) -> list[float]:
     """The positions of times on the axis of `attempts`, except for those before its history."""
-    begin, length = _axis(steps, now)
+    begin, length = _axis(history, now)
     return [min(_WIDTH * (at - begin) / length, _WIDTH) for at in times if at >= begin]
 
 
-def attempts(steps: Sequence[HistoryStep], now: Instant) -> list[AttemptBars]:
+def attempts(history: Sequence[HistoryStep], now: Instant) -> list[AttemptBars]:
     """The attempts in a job's history, and the wait for the next one."""
-    if not steps:
+    if not history:
         return []
-    (begin, length), is_over = _axis(steps, now), steps[-1].state.is_terminal
+    (begin, length), is_over = _axis(history, now), history[-1].state.is_terminal
 
     def bar(start: Instant, end: Instant, least: float = 0.0) -> tuple[float, float]:
         width = min(max(_WIDTH * (end - start) / length, least), _WIDTH)
@@ -183,25 +183,25 @@ def attempts(steps: Sequence[HistoryStep], now: Instant) -> list[AttemptBars]:
 
     found = []
     since = due = begin
-    for step, following in zip(steps, [*steps[1:], None], strict=True):
-        if step.state is JobState.LEASED:
-            due, end = min(due, step.at), now if following is None else following.at
+    for transition, following in zip(history, [*history[1:], None], strict=True):
+        if transition.state is JobState.LEASED:
+            due, end = min(due, transition.at), now if following is None else following.at
             found.append(
                 AttemptBars(
-                    number=step.attempt,
+                    number=transition.attempt,
                     outcome="running" if following is None else following.type,
                     delayed=bar(since, due),
-                    waited=bar(due, step.at),
-                    ran=bar(step.at, end, least=4.0),
+                    waited=bar(due, transition.at),
+                    ran=bar(transition.at, end, least=4.0),
                     due=due,
-                    start=step.at,
+                    start=transition.at,
                     end=end,
-                    worker_id=step.worker_id,
+                    worker_id=transition.worker_id,
                     ended_by=following,
                 )
             )
-        since, due = step.at, max(step.at, step.due_time or step.at)
-    if not is_over and steps[-1].state is not JobState.LEASED:
+        since, due = transition.at, max(transition.at, transition.due_time or transition.at)
+    if not is_over and history[-1].state is not JobState.LEASED:
         delayed, waited = bar(since, min(due, now)), bar(min(due, now), now)
         found.append(AttemptBars(None, "waiting", delayed, waited, (0.0, 0.0), due, now, now, None, None))
     return found

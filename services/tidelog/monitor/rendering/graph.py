@@ -1,4 +1,4 @@
-"""Places the steps of a workflow: from left to right, with few crossing lines. Pure."""
+"""Lays out the jobs of a workflow from left to right, with few crossing lines. It does no I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SWEEPS: Final = 8
 
 @dataclass(slots=True)
 class Node:
-    """A group of steps. `x` and `y` are its upper left corner."""
+    """A group of jobs. `x` and `y` are its upper left corner."""
 
     group: StepGroup
     x: float

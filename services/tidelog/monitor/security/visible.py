@@ -26,7 +26,7 @@ def may_view(access: Access, job_id: str) -> bool:
 
 
 def visible(access: Access, document: WireObject, queue: str) -> WireObject:
-    """A job, a schedule, an event or a step in a history, without what the user may not see.
+    """A job, a schedule, an event, a transition or a step, without what the user may not see.
 
     Instead of a hidden value there is null, and `hidden` has its size in bytes of JSON.
     """
@@ -52,7 +52,7 @@ def visible(access: Access, document: WireObject, queue: str) -> WireObject:
 
 
 def _errors(access: Access, document: WireObject, queue: str) -> WireObject:
-    """The errors and the progress of a job, an event or a step, as the user may see them."""
+    """The errors and the progress of a job, an event or a transition, as the user may see them."""
     if "job_id" not in document:
         return {}
     shown: WireObject = {
