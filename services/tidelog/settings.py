@@ -34,6 +34,7 @@ from pydantic_settings import (
 
 from tidelog.core.state.retention import Retention
 from tidelog.log.kafka.options import (
+    KAFKA_SCHEME,
     SESSION_SECONDS,
     Compression,
     KafkaOptions,
@@ -72,9 +73,8 @@ _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 _TOPIC_PREFIX: Final = re.compile(r"[A-Za-z0-9._-]{1,100}", re.ASCII)
 _PATH: Final = re.compile(r"(/[A-Za-z0-9._~-]+)+", re.ASCII)
 _FUNCTION: Final = re.compile(r"[\w.]+:[\w.]+")
-_KAFKA_SCHEME: Final = "kafka://"
 _POSTGRES_SCHEMES: Final = ("embedded:",)
-_LOG_SCHEMES: Final = (*_POSTGRES_SCHEMES, _KAFKA_SCHEME)
+_LOG_SCHEMES: Final = (*_POSTGRES_SCHEMES, KAFKA_SCHEME)
 _SQLITE_SCHEME: Final = "sqlite:"
 _MIN_LOG_RETENTION: Final = 3_600
 """Engines, projectors and observers need the events that were written while they were down."""
@@ -408,7 +408,7 @@ class Settings(BaseSettings):
     @property
     def kafka(self) -> KafkaOptions | None:
         """The options of the Kafka cluster; None for another log."""
-        if not self.log.startswith(_KAFKA_SCHEME):
+        if not self.log.startswith(KAFKA_SCHEME):
             return None
         return KafkaOptions(
             KafkaSecurity(
@@ -526,7 +526,7 @@ def _settings_error(wrong: Iterable[str]) -> SettingsError:
 
 def _check_kafka(settings: Settings) -> None:
     """Raise `SettingsError` for Kafka settings that contradict each other."""
-    if not settings.log.startswith(_KAFKA_SCHEME):
+    if not settings.log.startswith(KAFKA_SCHEME):
         return
     wrong: list[str] = []
     protocol, mechanism = settings.kafka_security_protocol, settings.kafka_sasl_mechanism
@@ -578,7 +578,7 @@ def _credential_fields(settings: Settings) -> tuple[str, ...]:
 
 def _warn_of_unused_kafka(settings: Settings) -> None:
     given = sorted(field for field in settings.model_fields_set if field.startswith("kafka_"))
-    if not settings.log.startswith(_KAFKA_SCHEME):
+    if not settings.log.startswith(KAFKA_SCHEME):
         _warn_of_unused(given, "the log is not Kafka")
         return
     protocol = settings.kafka_security_protocol

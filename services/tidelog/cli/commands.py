@@ -100,7 +100,9 @@ async def demo(
 
     Hashes them with jobs, kills a worker, and checks the results. Takes about 10 seconds.
     """
-    if log is not None and (incident or not log.startswith("kafka://")):
+    from tidelog.log.kafka.options import KAFKA_SCHEME
+
+    if log is not None and (incident or not log.startswith(KAFKA_SCHEME)):
         raise UsageError("--log takes an address such as kafka://localhost:9092, and excludes --incident.")
     if port is not None and not incident:
         raise UsageError("--port needs --incident: only that demonstration has a dashboard.")

@@ -1,14 +1,18 @@
-"""What commands share: the settings, addresses for messages, and the wait for current tables."""
+"""What commands share: the settings, addresses for messages, the wait for current tables, and `one_call`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
-from tidelog.cli.console import print_message
-from tidelog.runtime.connections import open_log
+from tidelog.cli.console import print_message, print_result
+from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, ScheduleIdArgument, TimeoutOption
+from tidelog.runtime.connections import open_client, open_log
 from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from tidelog.client import Client
     from tidelog.settings import Settings
     from tidelog_events.identity import QueueName
     from tidelog_projections.projection import Projection
@@ -51,3 +55,23 @@ async def catch_up(settings: Settings, projection: Projection, queue: QueueName 
             "`tidelog projector` runs."
         )
     return True
+
+
+def one_call(
+    subject: Literal["job_id", "schedule_id"],
+    method: Callable[[Client], Callable[..., Awaitable[object]]],
+    result: str,
+    description: str,
+) -> Callable[..., Coroutine[None, None, None]]:
+    """Make a command that passes its only argument, an id, to a method of the client, and prints `result`."""
+
+    async def command(
+        target: str, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
+    ) -> None:
+        async with open_client(read_settings()) as client:
+            await method(client)(target, actor=actor, timeout=timeout)
+        print_result(result, {subject: target}, as_json=as_json)
+
+    command.__doc__ = description
+    command.__annotations__["target"] = JobIdArgument if subject == "job_id" else ScheduleIdArgument
+    return command

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.common import catch_up, one_call, read_settings
 from tidelog.cli.console import (
     format_tags,
     format_time,
@@ -277,22 +277,18 @@ def _row(job: JobRecord | JobSummary, cause: str | None) -> list[str]:
     ]
 
 
-async def revive(
-    job_id: JobIdArgument, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
-) -> None:
-    """Make a job wait again that was cancelled by the failure of a parent, or of a member of its batch."""
-    async with open_client(read_settings()) as client:
-        await client.revive(job_id, actor=actor, timeout=timeout)
-    print_result("Revived", {"job_id": job_id}, as_json=as_json)
-
-
-async def skip(
-    job_id: JobIdArgument, actor: ActorOption, timeout: TimeoutOption = 10.0, as_json: JsonOption = False
-) -> None:
-    """Let the later jobs with the same order key run, although this one is dead-lettered or quarantined."""
-    async with open_client(read_settings()) as client:
-        await client.skip(job_id, actor=actor, timeout=timeout)
-    print_result("Skipped", {"job_id": job_id}, as_json=as_json)
+revive = one_call(
+    "job_id",
+    lambda client: client.revive,
+    "Revived",
+    "Make a job wait again that was cancelled by the failure of a parent, or of a member of its batch.",
+)
+skip = one_call(
+    "job_id",
+    lambda client: client.skip,
+    "Skipped",
+    "Let the later jobs with the same order key run, although this one is dead-lettered or quarantined.",
+)
 
 
 async def reschedule(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
     from tidelog.log.postgres.moving import MovingLog
     from tidelog.settings import Settings
 
-_KAFKA: Final = "kafka://"
 _PRINT_SECONDS: Final = 10.0
 
 
@@ -47,13 +45,14 @@ async def move_log(
     from tidelog.admin.move import forward_commands
     from tidelog.admin.move import move_log as move
     from tidelog.log.address import open_log
+    from tidelog.log.kafka.options import KAFKA_SCHEME
     from tidelog.log.postgres.moving import MovingLog
     from tidelog.settings import Settings
 
-    if not address.startswith(_KAFKA):
-        raise UsageError(f"The new log must be on Kafka: {_KAFKA}host:port, not {address}.")
+    if not address.startswith(KAFKA_SCHEME):
+        raise UsageError(f"The new log must be on Kafka: {KAFKA_SCHEME}host:port, not {address}.")
     settings = read_settings()
-    old = settings.postgres if settings.log.startswith(_KAFKA) else settings.log
+    old = settings.postgres if settings.log.startswith(KAFKA_SCHEME) else settings.log
     new = Settings(log=address)
     async with (
         await MovingLog.open(old, create=False) as source,
@@ -87,18 +86,15 @@ async def move_log(
 
 
 async def _create_topics(source: MovingLog, target: Log, settings: Settings) -> None:
-    """Create all topics except the one for replies. Engines on the new log wait for that one."""
+    """Check the topics that the new log has already, and create the others except `replies`."""
+    from tidelog.admin.move.copying import create_for_copy
+
     topics = settings.topics
     specs = topics.specs(await source.partitions(topics.commands), await source.partitions(topics.replies))
     existing = await target.describe_topics([spec.name for spec in specs])
     for difference in await check_topics(target, settings, specs, existing):
         print_message(f"tidelog: {difference}. For the consequences, run `tidelog doctor --only topics`.")
-    kept = await source.describe_topics(topics.history)
-    specs = [
-        replace(spec, retention_seconds=kept[spec.name].retention_seconds) if spec.name in kept else spec
-        for spec in specs
-    ]
-    await target.create_topics([spec for spec in specs if spec.name != topics.replies])
+    await create_for_copy(source, topics, target, topics, specs)
 
 
 class _Reporter:

@@ -28,6 +28,10 @@ if TYPE_CHECKING:
 
 _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 
+PerKeyOption = Annotated[
+    bool, typer.Option("--per-key", help="Limit the jobs with the same concurrency key instead.")
+]
+
 
 async def queues(as_json: JsonOption = False) -> None:
     """List queues with their settings and the number of jobs in each state."""
@@ -123,9 +127,7 @@ async def limit(
         str, typer.Argument(metavar="N|none", help="Maximum number of running jobs, or none for no limit.")
     ],
     actor: ActorOption,
-    per_key: Annotated[
-        bool, typer.Option("--per-key", help="Limit the jobs with the same concurrency key instead.")
-    ] = False,
+    per_key: PerKeyOption = False,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
@@ -161,9 +163,7 @@ async def rate(
     burst: Annotated[
         int | None, typer.Option(metavar="N", help="How many jobs may start at once. Default: the limit.")
     ] = None,
-    per_key: Annotated[
-        bool, typer.Option("--per-key", help="Limit the jobs with the same concurrency key instead.")
-    ] = False,
+    per_key: PerKeyOption = False,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
@@ -12,8 +12,6 @@ from tidelog.cli.exits import UsageError
 from tidelog.cli.progress import rebuild_with_bar
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog.util.shell import suggest
-
-_KAFKA: Final = "kafka://"
 
 
 async def restore(
@@ -45,14 +43,15 @@ async def restore(
     """
     from tidelog.admin.move.restore import Restore
     from tidelog.log.address import open_log as open_address
+    from tidelog.log.kafka.options import KAFKA_SCHEME
     from tidelog.log.topics import Topics
     from tidelog_events.errors import TidelogError
     from tidelog_events.instants import format_instant
 
     settings = read_settings()
     address = address or settings.log
-    if not (address.startswith(_KAFKA) and settings.log.startswith(_KAFKA)):
-        raise UsageError(f"TIDELOG_LOG and --from must be on Kafka: {_KAFKA}host:port.")
+    if not (address.startswith(KAFKA_SCHEME) and settings.log.startswith(KAFKA_SCHEME)):
+        raise UsageError(f"TIDELOG_LOG and --from must be on Kafka: {KAFKA_SCHEME}host:port.")
     async with (
         await open_address(address, kafka=settings.kafka) as source,
         open_log(settings) as target,

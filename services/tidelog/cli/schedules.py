@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidelog.cli.common import catch_up, read_settings
-from tidelog.cli.console import format_time, print_json, print_line, print_record, print_result, print_table
+from tidelog.cli.common import catch_up, one_call, read_settings
+from tidelog.cli.console import format_time, print_json, print_line, print_record, print_table
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.options import ActorOption, JsonOption, ScheduleIdArgument, TimeoutOption, parse_queue
 from tidelog.runtime.connections import open_client, open_projection
@@ -127,37 +127,21 @@ async def trigger(
         print_line(job_id)
 
 
-async def pause_schedule(
-    schedule_id: ScheduleIdArgument,
-    actor: ActorOption,
-    timeout: TimeoutOption = 10.0,
-    as_json: JsonOption = False,
-) -> None:
-    """Skip the ticks of a schedule until it is resumed. It can still be triggered."""
-    async with open_client(read_settings()) as client:
-        await client.pause_schedule(schedule_id, actor=actor, timeout=timeout)
-    print_result("Ok", {"schedule_id": schedule_id}, as_json=as_json)
-
-
-async def resume_schedule(
-    schedule_id: ScheduleIdArgument,
-    actor: ActorOption,
-    timeout: TimeoutOption = 10.0,
-    as_json: JsonOption = False,
-) -> None:
-    """Resume a paused schedule. The skipped ticks are not made up for."""
-    async with open_client(read_settings()) as client:
-        await client.resume_schedule(schedule_id, actor=actor, timeout=timeout)
-    print_result("Ok", {"schedule_id": schedule_id}, as_json=as_json)
-
-
-async def unschedule(
-    schedule_id: ScheduleIdArgument,
-    actor: ActorOption,
-    timeout: TimeoutOption = 10.0,
-    as_json: JsonOption = False,
-) -> None:
-    """Delete a schedule. Jobs that it has enqueued remain."""
-    async with open_client(read_settings()) as client:
-        await client.remove_schedule(schedule_id, actor=actor, timeout=timeout)
-    print_result("Ok", {"schedule_id": schedule_id}, as_json=as_json)
+pause_schedule = one_call(
+    "schedule_id",
+    lambda client: client.pause_schedule,
+    "Ok",
+    "Skip the ticks of a schedule until it is resumed. It can still be triggered.",
+)
+resume_schedule = one_call(
+    "schedule_id",
+    lambda client: client.resume_schedule,
+    "Ok",
+    "Resume a paused schedule. The skipped ticks are not made up for.",
+)
+unschedule = one_call(
+    "schedule_id",
+    lambda client: client.remove_schedule,
+    "Ok",
+    "Delete a schedule. Jobs that it has enqueued remain.",
+)

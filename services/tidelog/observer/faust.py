@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 import faust
 from faust.auth import OAuthCredentials, SASLCredentials, SSLCredentials
 from faust.serializers.codecs import Codec
 
-from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaSecurity
+from tidelog.log.kafka.options import DEFAULT_REPLICATION, KAFKA_SCHEME, KafkaSecurity
 from tidelog.log.kafka.tokens import tokens_for
 from tidelog.observer.faust_transport import CountingConsumer, CountingTransport
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from tidelog_events.transitions import Transition
 
 logger = logging.getLogger(__name__)
-
-_SCHEME: Final = "kafka://"
 
 
 class NeedsKafka(TidelogError):
@@ -97,7 +95,7 @@ def faust_app(settings: Settings, id: str, **options: object) -> faust.App:  # n
         raise NeedsKafka(
             f"Faust can only read from Kafka, and the log is {settings.log}. Set TIDELOG_LOG=kafka://host:port"
         )
-    brokers = [f"{_SCHEME}{address}" for address in settings.log.removeprefix(_SCHEME).split(",")]
+    brokers = [f"{KAFKA_SCHEME}{address}" for address in settings.log.removeprefix(KAFKA_SCHEME).split(",")]
     defaults: dict[str, object] = {
         "broker": brokers,
         "broker_credentials": _credentials(kafka.security),

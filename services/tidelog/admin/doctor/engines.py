@@ -14,10 +14,9 @@ from tidelog.core.changelog import POSITION_KEY, restore
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.active_workers import are_parked
 from tidelog.inspection.lag import LOG_TIMEOUT
-from tidelog.inspection.origin import ids_by_topic
+from tidelog.inspection.origin import ids_by_topic, is_replaced
 from tidelog.log.port import GroupDescription, TopicPartition
 from tidelog.log.tail import newest_records
-from tidelog.log.watch import is_another
 from tidelog.util.clock import gather
 from tidelog.util.formatting import listed, plural
 from tidelog.util.shell import suggest
@@ -132,8 +131,10 @@ async def engine_progress(context: CheckContext, partitions: Collection[int]) ->
             if restored.positions is not None:
                 offsets = {commands: restored.positions.commands, links: restored.positions.links}
                 known = ids_by_topic(restored.positions.origin, topics)
-                for tp in offsets:
-                    if is_another(known.get(tp.topic), ids.get(tp.topic)):
+                for tp, offset in offsets.items():
+                    if ids and await is_replaced(
+                        log, tp, offset, known=known.get(tp.topic), found=ids.get(tp.topic)
+                    ):
                         offsets[tp] = await log.start_offset(tp)
                 found[partition] = EngineProgress(offsets, restored.state.now)
                 continue

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import aclosing
+from dataclasses import replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
@@ -18,7 +19,7 @@ from tidelog_events.identity import Partition
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tidelog.log.port import Producer
+    from tidelog.log.port import Producer, TopicSpec
     from tidelog.log.topics import Topics
 
 APPEND_SECONDS: Final = 15.0
@@ -28,6 +29,21 @@ _RECORD_OVERHEAD: Final = 100
 
 class MoveRefused(TidelogError):
     """The log cannot move. The engines continue on the old one."""
+
+
+async def create_for_copy(
+    source: Log, old: Topics, target: Log, new: Topics, specs: Iterable[TopicSpec]
+) -> None:
+    """Create all topics except `replies`, for which engines wait. The history keeps its retention."""
+    found = await source.describe_topics(old.history)
+    kept = {name: found[was] for was, name in zip(old.history, new.history, strict=True) if was in found}
+    await target.create_topics(
+        [
+            replace(spec, retention_seconds=kept[spec.name].retention_seconds) if spec.name in kept else spec
+            for spec in specs
+            if spec.name != new.replies
+        ]
+    )
 
 
 class PartitionCopy:

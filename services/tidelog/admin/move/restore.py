@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from tidelog.admin.move.copying import APPEND_SECONDS, chunks
+from tidelog.admin.move.copying import APPEND_SECONDS, chunks, create_for_copy
 from tidelog.admin.move.cut import Cut, RestoreRefused, find_cut, records_of, unread_input
 from tidelog.core.changelog import (
     POSITION_KEY,
@@ -26,7 +26,7 @@ from tidelog.inspection.lag import sequence_and_time
 from tidelog.inspection.origin import current_origin, ids_by_topic, is_replaced
 from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size, truncate
 from tidelog.log.scan import newest_values
-from tidelog.log.topics import DEFAULT_PARTITIONS, Topics
+from tidelog.log.topics import Topics
 from tidelog.log.watch import is_another
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.roles.engine.commit_batch import MESSAGE
@@ -94,20 +94,7 @@ class Restore:
             offsets = [each[partition] for each in committed.values() if partition in each]
             cuts.append(await find_cut(self.source, self.old, partition, offsets))
             await self._check_count(partition, cuts[partition])
-        kept = {
-            new: found[old]
-            for old, new in zip(self.old.history, self.new.history, strict=True)
-            if old in found
-        }
-        await self.target.create_topics(
-            [
-                replace(spec, retention_seconds=kept[spec.name].retention_seconds)
-                if spec.name in kept
-                else spec
-                for spec in self.new.specs(self.partitions)
-                if spec.name != self.new.replies
-            ]
-        )
+        await create_for_copy(self.source, self.old, self.target, self.new, self.new.specs(self.partitions))
         served = cuts[: self.partitions]
         for partition, cut in enumerate(served):
             self.progress(f"Copying the events of partition {partition}")
@@ -126,10 +113,10 @@ class Restore:
 
     async def create_replies(self) -> None:
         """Create `replies` unless it exists, with as many partitions as in the source. A mirror lacks it."""
-        found = await self.target.describe_topics([self.new.replies])
-        found = found or await self.source.describe_topics([self.old.replies])
-        count = next((topic.partitions for topic in found.values()), DEFAULT_PARTITIONS)
-        await self.target.create_topics(self.new.specs(self.partitions, count))
+        source = (await self.source.describe_topics([self.old.replies])).get(self.old.replies)
+        existing = {} if source is None else {self.new.replies: source}
+        existing |= await self.target.describe_topics([self.new.replies])
+        await self.target.create_topics(self.new.specs_beside(existing, self.partitions))
 
     async def _check_unused(self) -> None:
         old, new = self.old, self.new

@@ -21,7 +21,7 @@ from aiokafka.errors import (
 
 from tidelog.log.kafka.client import BrokerClient, Client, cancel_tasks, last_refusal, use_broker_client
 from tidelog.log.kafka.client_logs import limited_logs
-from tidelog.log.kafka.options import SESSION_SECONDS, Compression, KafkaSecurity
+from tidelog.log.kafka.options import KAFKA_SCHEME, SESSION_SECONDS, Compression, KafkaSecurity
 from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
@@ -75,7 +75,7 @@ class Connection:
     @property
     def address(self) -> str:
         """The log's address, as in `TIDELOG_LOG`."""
-        return f"kafka://{self.bootstrap}"
+        return f"{KAFKA_SCHEME}{self.bootstrap}"
 
     @property
     def codec(self) -> str | None:

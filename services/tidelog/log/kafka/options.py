@@ -9,6 +9,8 @@ from typing import Literal
 
 from tidelog.log.port import LogError
 
+KAFKA_SCHEME = "kafka://"
+
 DEFAULT_REPLICATION = 3
 """The default replication factor. Two brokers may fail without loss, and one without interruption."""
 
