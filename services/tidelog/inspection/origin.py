@@ -23,6 +23,11 @@ _MANUAL: Final = "(docs/how-to/restoring-kafka.md)"
 class ForeignState(TopicMismatch):
     """The engines' state was written for other topics, or is gone. Engines would lose or repeat jobs."""
 
+    def __init__(self, cause: str, advice: str) -> None:
+        super().__init__(f"{cause}. {advice}")
+        self.cause = cause
+        self.advice = advice
+
 
 async def current_origin(log: Log, topics: Topics, partitions: int) -> Origin | None:
     """The origin to store with new state. None if no other program can change the log's topics."""
@@ -101,8 +106,8 @@ def check_origin(saved: Origin | None, current: Origin, topics: Topics) -> None:
     if is_another(saved.state, current.state):
         raise ForeignState(
             f"{topics.state} is a copy of the topic that engines wrote, such as a mirror's, so its offsets"
-            " are not valid and engines do not run. Copy it to new topics with"
-            f" {suggest('restore', topics.prefix)} {_MANUAL}."
+            " are not valid and engines do not run",
+            f"Copy it to new topics with {suggest('restore', topics.prefix)} {_MANUAL}.",
         )
 
 
@@ -110,8 +115,9 @@ def partitions_added(topics: Topics, created: int, count: int) -> ForeignState:
     """The error for topics that have more partitions than the installation was created with."""
     return ForeignState(
         f"{topics.commands} has {count} partitions, but the installation was created with {created}, so"
-        f" engines do not run: queues would move away from their jobs. Keep TIDELOG_PARTITIONS={created},"
-        f" and copy all jobs to new topics with {suggest('restore', topics.prefix)} {_MANUAL}."
+        " engines do not run: queues would move away from their jobs",
+        f"Keep TIDELOG_PARTITIONS={created}, and copy all jobs to new topics with"
+        f" {suggest('restore', topics.prefix)} {_MANUAL}.",
     )
 
 
@@ -119,6 +125,7 @@ def state_lost(topics: Topics, partition: int) -> ForeignState:
     """The error for a partition with events, but without state."""
     return ForeignState(
         f"{topics.transitions}[{partition}] has events, but {topics.state}[{partition}] is empty: it was"
-        " deleted, or a copy is incomplete. Engines would forget all jobs and decide old commands again. Run"
-        f" `tidelog restore` from a mirror {_MANUAL}, or start without jobs under a new TIDELOG_PREFIX."
+        " deleted, or a copy is incomplete",
+        "Engines would forget all jobs and decide old commands again. Run `tidelog restore` from a mirror"
+        f" {_MANUAL}, or start without jobs under a new TIDELOG_PREFIX.",
     )

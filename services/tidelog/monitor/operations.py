@@ -96,8 +96,9 @@ def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> 
     """The command of a user. Raises `Problem` if they lack the scope, or `InvalidCommand`."""
     command = check_command(cls, **{**fields, "actor": access.actor})
     scope = OPERATIONS[cls].scope
-    # An enqueue tells whether its parents exist, so those count too.
-    queues = {*command.routing_keys(), *map(queue_of, getattr(command, "parents", ()))}
+    queues = set(command.routing_keys())
+    if isinstance(command, commands.Enqueue):  # its reply reveals whether the parents exist
+        queues.update(map(queue_of, command.parents))
     if not all(access.allows(scope, queue) for queue in queues):
         refuse(access, scope, sorted(queues)[:_MAX_NAMED])
     if isinstance(command, commands.Enqueue | commands.PutSchedule):

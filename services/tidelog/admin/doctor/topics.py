@@ -73,8 +73,8 @@ async def check_topics(context: CheckContext) -> list[Finding]:
             await check_origins(context.log, context.topics)
             await check_not_lost(context.log, context.topics)
         except ForeignState as error:
-            cause, _, advice = str(error).partition(". ")
-            return [Finding(TOPICS, Health.ERROR, cause, advice, title="engines cannot use the state")]
+            title = "engines cannot use the state"
+            return [Finding(TOPICS, Health.ERROR, error.cause, error.advice, title=title)]
     if is_readable and (grown := await _check_replies(context, found.get(context.topics.replies))):
         return [grown]
     replication = None

@@ -84,7 +84,7 @@ def _problem(
     entry: JobSummary | FutureRun, loads: Mapping[QueueName, QueueLoad], workers: ActiveWorkers
 ) -> str:
     """Why a job could not start even if its queue were idle. Empty if it could."""
-    if getattr(entry, "paused", False):
+    if isinstance(entry, JobSummary) and entry.paused:
         return "The job is paused"
     if entry.queue in loads and loads[entry.queue].settings.paused:
         return "The queue is paused"

@@ -18,14 +18,18 @@ from tidelog.admin.doctor.findings import Finding
 from tidelog.explain.why.ending import cancelled_because
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.util.redaction import DEFAULT_REDACTOR
+from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.specs import Progress
 from tidelog_events.states import JobState
+from tidelog_projections.tables.schedules import ScheduleSummary
 
 T = TypeVar("T")
 
 ERROR_FIELDS: Final = frozenset({"error", "last_error", "sample_error", "terminal_cause", "cause", "failing"})
 """The attributes of rows that have the text of an error."""
 
+_SCHEDULES: Final = (ScheduleRecord, ScheduleSummary)
+"""Their errors are written by Tidelog, so they have no secrets."""
 _HIDDEN: Final = "(hidden)"
 _TRY: Final = re.compile(r"(?:try \d+ of event [\d-]+ failed: )?")
 """What an observer puts before the error of the event that it retries."""
@@ -92,7 +96,7 @@ def _visible(access: Access, value: Any, queue: str | None) -> Any:
         field = getattr(value, name)
         if not isinstance(field, str):
             shown = _visible(access, field, queue)
-        elif name in ERROR_FIELDS and "cron" not in names:  # the error of a schedule is Tidelog's own
+        elif name in ERROR_FIELDS and not isinstance(value, _SCHEDULES):
             shown = visible_error(access, field, queue, state=getattr(value, "state", None))
         else:
             continue
