@@ -10,8 +10,7 @@ from tests.projections.story import Story, batch_of
 from tidelog.client.lists.payload_search import payload_test
 from tidelog.encryption.envelope import Key, Place
 from tidelog.monitor.app import monitor_app
-from tidelog.monitor.rendering.arguments import shorten
-from tidelog.monitor.rendering.json_markup import json_markup
+from tidelog.monitor.rendering.payloads import json_markup, shorten
 from tidelog.monitor.security.access import Access
 from tidelog.settings import Settings
 from tidelog_events.jsontext import loads

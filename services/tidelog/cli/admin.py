@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidelog.cli.common import catch_up, read_settings
+from tidelog.cli.compat import import_sqlite_log, rebuild_if_of_another_log
 from tidelog.cli.console import print_json, print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import JsonOption
@@ -97,7 +98,6 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
         LogNotMoved: the jobs are in Postgres, and `tidelog move-log` has to create the topics.
         LogError, ProjectionError: the log or Postgres cannot be used.
     """
-    from tidelog.cli.old_log import import_sqlite_log, rebuild_if_of_another_log
     from tidelog.util.private import protect_own_folder
     from tidelog_projections.postgres.embedded import embedded_folder
 

@@ -10,8 +10,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import Final, Generic, TypeVar
 
 from tidelog.admin.check.deploy import CheckTarget, check_deploy
-from tidelog.admin.check.report import Application
-from tidelog.admin.check.result import DeployCheck
+from tidelog.admin.check.report import Application, DeployCheck
 from tidelog.admin.doctor.engines import PartitionStatus, partition_statuses
 from tidelog.admin.doctor.examine import NAMES, Target, examine
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health

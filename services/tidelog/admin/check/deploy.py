@@ -11,8 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from tidelog.admin.check.decoding import Misfit
-from tidelog.admin.check.report import NO_ENCRYPTION, Application, CheckTally
-from tidelog.admin.check.result import DeployCheck
+from tidelog.admin.check.report import NO_ENCRYPTION, Application, CheckTally, DeployCheck
 from tidelog.admin.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.admin.check.shapes import JobShape, Shapes, example_of
 from tidelog.encryption.cipher import Cipher, place_of_step

@@ -1,15 +1,15 @@
-"""Checks jobs one by one, and sums up what was found and what could not be checked."""
+"""Checks jobs one by one, and sums up what was found. No string in the result comes from a job's values."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import msgspec
 
 from tidelog.admin.check.decoding import Decoder, Misfit
-from tidelog.admin.check.result import DeployCheck, DeployFinding
 from tidelog.admin.check.shapes import JobShape, StepShape, shape_of
 from tidelog.encryption import Encryption
 from tidelog.handler.schedules import ScheduleRegistry
@@ -21,6 +21,62 @@ from tidelog_events.steps import FAILURE_NAME, StepValue
 NO_ENCRYPTION: Final = Misfit("they are encrypted, and the application has no encryption")
 _MAX_SHAPES: Final = 500
 """For each job type."""
+
+
+@dataclass(slots=True)
+class DeployFinding:
+    """The jobs of a type that the application could not run, for one cause.
+
+    Attributes:
+        outcome: `quarantined`, `dead-lettered`, or `failed` if each attempt would fail.
+        waiting: how many of them have not ended.
+        schedules: the schedules that enqueue such jobs.
+        last_enqueued: the time of the newest such job in the sample of the log. Null if it has none.
+        message: all of this as a sentence.
+    """
+
+    wire_name: str
+    outcome: str
+    cause: str
+    queues: list[str] = field(default_factory=list)
+    waiting: int = 0
+    schedules: list[str] = field(default_factory=list)
+    last_enqueued: str | None = None
+    message: str = ""
+
+    def sentence(self) -> str:
+        """`412 waiting jobs of send-invoice (billing) would be quarantined: …`"""
+        subjects = [plural(self.waiting, "waiting job")] if self.waiting else []
+        if self.schedules:
+            subjects.append(f"scheduled jobs ({first_few(self.schedules)})")
+        if self.last_enqueued:
+            subjects.append(f"new jobs like the one of {self.last_enqueued[:10]}")
+        verb = "fail" if self.outcome == "failed" else f"be {self.outcome}"
+        place = f"{self.wire_name} in {first_few(self.queues)}"
+        return f"{place}: {' and '.join(subjects)} would {verb}: {self.cause}."
+
+
+@dataclass(frozen=True, slots=True)
+class DeployCheck:
+    """Whether an application can decode the jobs that it will get.
+
+    Attributes:
+        is_safe: whether there is no finding.
+        is_complete: false if reading stopped at a limit.
+        waiting, steps, schedules, sampled: how many jobs that have not ended, steps of theirs, schedules and
+            other jobs from the log were checked.
+        not_checked: sentences about what the check cannot tell.
+    """
+
+    is_safe: bool
+    is_complete: bool
+    summary: str
+    findings: list[DeployFinding]
+    not_checked: list[str]
+    waiting: int
+    steps: int
+    schedules: int
+    sampled: int
 
 
 class Application(Protocol):

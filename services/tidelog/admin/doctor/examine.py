@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
-from tidelog.admin.doctor import engines, growth, outbox, queues, readers, topics
+from tidelog.admin.doctor import engines, outbox, queues, readers, topics
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health, no_outboxes
 from tidelog.log.address import open_log
 from tidelog.log.kafka.options import KafkaReplication
@@ -55,7 +55,7 @@ async def check_workers(_: CheckContext) -> list[Finding]:
 
 _CHECKS: Final[Mapping[str, Callable[[CheckContext], Awaitable[list[Finding]]]]] = {
     topics.TOPICS: topics.check_topics,
-    growth.GROWTH: growth.check_growth,
+    topics.GROWTH: topics.check_growth,
     engines.OWNERS: engines.check_owners,
     readers.LAG: readers.check_lag,
     readers.PROJECTION: readers.check_projection,

@@ -1,4 +1,4 @@
-"""The topics: their settings and replicas, and the records that were rejected."""
+"""The topics: their settings and replicas, their growth, and the records that were rejected."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.origin import ForeignState, check_not_lost, check_origins
 from tidelog.log.kafka.options import WrongKafkaOptions
-from tidelog.log.port import Isolation, Record, TopicDescription, TopicPartition, TopicSpec
+from tidelog.log.port import Isolation, Log, Record, TopicDescription, TopicPartition, TopicSpec
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import PARTITIONS_ADVICE, TopicDifference, TopicSetting, compare_topic
-from tidelog.util.formatting import listed, plural
+from tidelog.util.clock import gather
+from tidelog.util.formatting import byte_size, listed, plural, seconds
 from tidelog.util.shell import suggest_words
+from tidelog_events.instants import SECOND
 from tidelog_projections.read.inspection import Inspection
 
 TOPICS: Final = "topics"
+GROWTH: Final = "growth"
 REJECTS: Final = "rejects"
 _MAX_COUNTED: Final = 1_000
 _READ_SECONDS: Final = 1.0
@@ -61,6 +64,8 @@ _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
         "Losing a broker may lose acknowledged records. Raise min.insync.replicas {place}.",
     ),
 }
+_DAY: Final = 86_400.0
+_DAYS_OF_MONTH: Final = 30
 
 
 async def check_topics(context: CheckContext) -> list[Finding]:
@@ -178,6 +183,44 @@ def _replicas(topic: TopicDescription) -> Iterator[Finding]:
             f"{topic.name}: max.message.bytes is too small for Tidelog's records",
             "Set it to 1048588, Kafka's default, or more.",
         )
+
+
+async def check_growth(context: CheckContext) -> list[Finding]:
+    """The size of `transitions`, and the part of it that is from the last day."""
+    log, topic = context.log, context.topics.transitions
+    tps = await context.partitions_of(topic)
+    retention = (await log.describe_topics([topic]))[topic].retention_seconds
+    sizes = await log.partition_bytes(topic)
+    if sizes is None:
+        return [Finding(GROWTH, Health.OK, f"{topic} keeps events {_kept(retention)}; its size is unknown")]
+    since = context.clock() / SECOND - _DAY
+    shares = await gather(_share_since(log, tp, since) for tp in tps)
+    recent = sum(size * share for size, share in zip(sizes, shares, strict=True))
+    return [judge_growth(topic, sum(sizes), recent, retention)]
+
+
+async def _share_since(log: Log, tp: TopicPartition, since: float) -> float:
+    """Which part of a partition was appended since then, if its records have the same size."""
+    start, first, end = await log.start_offset(tp), await log.offset_at(tp, since), await log.end_offset(tp)
+    return (end - first) / (end - start) if end > start else 0.0
+
+
+def judge_growth(topic: str, size: float, recent: float, retention: float | None) -> Finding:
+    """Only a report, since Tidelog does not know how large the disk is. `recent` is of the last day."""
+    message = (
+        f"{topic} has about {byte_size(size)}, {byte_size(recent)} of them from the last 24 h, and keeps "
+        f"events {_kept(retention)}"
+    )
+    if retention is not None:
+        steady = recent * max(retention / _DAY, 1)
+        return Finding(GROWTH, Health.OK, f"{message}: at this rate {byte_size(steady)} in all")
+    monthly = f"{message}: at this rate {byte_size(recent * _DAYS_OF_MONTH)} more each month"
+    return Finding(GROWTH, Health.OK, monthly, "To limit that: `tidelog retention 90d`.")
+
+
+def _kept(retention: float | None) -> str:
+    """`for 90 d`, `forever`."""
+    return "forever" if retention is None else f"for {seconds(retention)}"
 
 
 async def check_rejects(context: CheckContext) -> list[Finding]:

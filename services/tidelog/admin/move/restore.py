@@ -113,9 +113,9 @@ class Restore:
 
     async def create_replies(self) -> None:
         """Create `replies` unless it exists, with as many partitions as in the source. A mirror lacks it."""
-        source = (await self.source.describe_topics([self.old.replies])).get(self.old.replies)
-        existing = {} if source is None else {self.new.replies: source}
-        existing |= await self.target.describe_topics([self.new.replies])
+        found = await self.target.describe_topics([self.new.replies])
+        found = found or await self.source.describe_topics([self.old.replies])
+        existing = {self.new.replies: topic for topic in found.values()}
         await self.target.create_topics(self.new.specs_beside(existing, self.partitions))
 
     async def _check_unused(self) -> None:

@@ -1,9 +1,10 @@
-"""The commands of the contract as operations of the API. Most come from the table in `operations.py`."""
+"""The contract's commands as operations of the API, mostly from `operations.py`, and the erasure of keys."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,10 +14,12 @@ from typing import Annotated, Any, Final
 from fastapi import Query, Request
 from starlette.responses import Response
 
-from tidelog.client.building.checking import check_command
+from tidelog.client.building.checking import check_command, check_data_key
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import MAX_ATOMIC_JOBS, BatchTooLarge, CommandRefused, Duplicate, InvalidCommand
 from tidelog.client.rerun import MAX_GENERATION
+from tidelog.encryption import cipher
+from tidelog.encryption.envelope import MAX_DATA_KEY_CHARS
 from tidelog.log.port import RecordTooLarge
 from tidelog.monitor.api.bodies import json_body, json_text, parse, split_array
 from tidelog.monitor.api.common import (
@@ -44,6 +47,8 @@ from tidelog_events.fields import declared_fields
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.jsontext import Json
 from tidelog_events.replies import EnqueueReply, Reply, Result
+
+_erasure_logger = logging.getLogger("tidelog.monitor.api.erasure")
 
 _OURS: Final = frozenset({"type", "command_id", "reply_to", "actor"})
 """Fields that the monitor sets."""
@@ -342,3 +347,28 @@ async def change_queue(queue: Queue, request: Request, access: Access = permitte
         for cls, fields in changes
     ]
     return reply_response(replies[-1])
+
+
+@dataclass(frozen=True, slots=True)
+class Erased:
+    """The data key that was deleted."""
+
+    data_key: str
+
+
+@V1.post("/erase", operation_id="erase", responses=returns(Erased))
+async def erase(
+    request: Request,
+    data_key: Annotated[str, Query(min_length=1, max_length=MAX_DATA_KEY_CHARS)],
+    access: Access = permitted(Scope.ERASE),
+) -> Response:
+    """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone."""
+    connections = connections_of(request)
+    if not await cipher.erase(
+        connections.key_store, connections.cipher, check_data_key(data_key), access.actor
+    ):
+        raise Problem(
+            404, f"There is no data key {data_key!r}, or it is erased already. The erasure is recorded."
+        )
+    _erasure_logger.info("%s erased the data key %r.", access.actor, data_key)
+    return json_response(Erased(data_key))

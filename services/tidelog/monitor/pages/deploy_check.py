@@ -7,7 +7,7 @@ from typing import Final
 from fastapi import Request
 from starlette.responses import Response
 
-from tidelog.admin.check.result import DeployCheck
+from tidelog.admin.check.report import DeployCheck
 from tidelog.handler.signature import DefinitionError
 from tidelog.monitor.api.common import V1, Viewer, connections_of, json_response, returns
 from tidelog.monitor.connections import Connections

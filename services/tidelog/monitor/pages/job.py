@@ -16,8 +16,8 @@ from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.operations import prepare_rerun, submit
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.drawing import attempts, marks
-from tidelog.monitor.rendering.json_markup import json_markup
 from tidelog.monitor.rendering.page import Page, Variables, action, page
+from tidelog.monitor.rendering.payloads import json_markup
 from tidelog.monitor.security.access import Scope
 from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_view
 from tidelog.util.clock import wall_clock

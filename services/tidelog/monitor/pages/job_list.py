@@ -12,8 +12,8 @@ from tidelog.client.lists.payload_search import payload_test
 from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.operations import scope_of
 from tidelog.monitor.problems import Problem
-from tidelog.monitor.rendering.arguments import ShortArguments, shorten
 from tidelog.monitor.rendering.page import Page, Variables, page
+from tidelog.monitor.rendering.payloads import ShortArguments, shorten
 from tidelog.monitor.security.access import Scope
 from tidelog.monitor.security.error_texts import visible_error
 from tidelog.monitor.security.gate import require

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping
 
     from tidelog.inspection.active_workers import ActiveWorkers
-    from tidelog.monitor.rendering.arguments import ShortArguments
+    from tidelog.monitor.rendering.payloads import ShortArguments
     from tidelog_projections.postgres.connection import Connection
     from tidelog_projections.read.jobs import JobCount
     from tidelog_projections.read.queues import QueueLoad

@@ -1,9 +1,16 @@
-"""The arguments of jobs in lists. It shortens the text of a payload, so numbers stay as they were written."""
+"""Shows payloads: shortened in lists, indented and coloured on the page of a job.
+
+Both work on the JSON text, so numbers stay as they were written.
+"""
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Final, NamedTuple
+
+import msgspec
+from markupsafe import Markup
 
 from tidelog.client.lists.payload_search import unescape
 from tidelog.encryption.envelope import Envelope
@@ -12,6 +19,10 @@ from tidelog.util.formatting import escape
 _MAX_CHARS: Final = 160
 _TOKEN: Final = re.compile(r'"((?:[^"\\]|\\.)*+)"?(\s*:\s*)?|\s*(,)\s*|\s+')
 """A string or a name, which may be cut off; a comma; or blanks."""
+_MAX_BYTES: Final = 8_192
+"""A document that would be longer stays as it is: markup and indentation multiply its size."""
+_VALUE: Final = re.compile(r'("(?:[^"\\]|\\.)*+")(:)?|[-+.\w]+')
+"""A string, with a colon if it is a name; or a number, `true`, `false` or `null`."""
 
 
 class ShortArguments(NamedTuple):
@@ -38,3 +49,19 @@ def _short_token(token: re.Match[str]) -> str:
     if string is None:
         return ", " if comma else ""
     return f"{string}=" if colon else token[0]
+
+
+def json_markup(document: bytes) -> Markup:
+    """The content of a `<pre>` that shows a JSON document."""
+    with suppress(msgspec.DecodeError, RecursionError):  # half a character, or too many levels
+        if len(document) <= _MAX_BYTES and len(indented := msgspec.json.format(document)) <= _MAX_BYTES:
+            # Between the tokens are only brackets, commas and blanks.
+            return Markup(_VALUE.sub(_coloured, indented.decode()))  # noqa: S704
+    return Markup.escape(document.decode())
+
+
+def _coloured(token: re.Match[str]) -> str:
+    string, colon = token.groups()
+    if colon:
+        return Markup.escape(token[0])
+    return Markup('<span class="{}">{}</span>').format("string" if string else "literal", token[0])
