@@ -80,7 +80,8 @@ class QueueView:
 class ActivityView:
     """What happened to jobs within a window of time.
 
-    The last four are in seconds: how long jobs waited after they were due, and ran. null: none did.
+    The last four fields say how many seconds jobs waited after they were due, and ran. They are null if no
+    job did.
     """
 
     start: Time
@@ -157,7 +158,7 @@ class ObserverView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DoctorView:
-    """What `tidelog doctor` found. `health` is that of the worst finding."""
+    """What `tidelog doctor` found. The worst finding determines `health`."""
 
     health: Health
     findings: list[Finding]

@@ -35,7 +35,7 @@ class Initialised:
     """What `tidelog init` created and found, as it prints it with `--json`.
 
     Attributes:
-        log, postgres: their addresses.
+        log, postgres: the addresses of the log and of Postgres.
         weaker: settings of existing topics that are less safe than those of new ones, but work.
     """
 
@@ -140,7 +140,7 @@ async def create_outbox(settings: Settings, *, is_log_new: bool = False) -> None
 async def check_topics(
     log: Log, settings: Settings, specs: Sequence[TopicSpec], existing: Mapping[str, TopicDescription]
 ) -> list[str]:
-    """The weaker settings that still work. Raises `TopicMismatch` for those that do not."""
+    """List the topic settings that are less safe but work. Raises `TopicMismatch` for incompatible ones."""
     from tidelog.log.port import TopicMismatch
     from tidelog.log.topics import FIXED_SETTINGS, PARTITIONS_ADVICE, TopicSetting, compare_topic
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from tidelog.settings import Settings
 
 _SHOWN: Final = 10
-"""How many jobs are named that could not be changed."""
+"""The output names at most this many jobs that could not be changed."""
 _Action: TypeAlias = Literal["cancel", "requeue", "purge", "rerun"]
 _ONLY_FOR: Final = {"generation": "rerun", "app": "rerun", "from_step": "requeue", "fresh": "requeue"}
 """The options that only one of the commands has."""
@@ -71,7 +71,9 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         ] = False,
         snapshot: Annotated[
             str | None,
-            typer.Option(help="What --dry-run has printed. Then only the jobs that it counted are touched."),
+            typer.Option(
+                help="The snapshot that --dry-run printed. Only the jobs that it counted are touched."
+            ),
         ] = None,
         generation: Annotated[
             int | None,

@@ -12,7 +12,7 @@ from tidelog_events.errors import TidelogError
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
-    from tidelog.client import Client
+    from tidelog.client.client import Client
     from tidelog.settings import Settings
     from tidelog_events.identity import QueueName
     from tidelog_projections.projection import Projection

@@ -24,7 +24,7 @@ _CELL_CHARS: Final = 80
 
 
 def console(*, stderr: bool = False) -> Console:
-    """A console that prints texts as they are, without markup, emoji codes or highlighting."""
+    """A console that prints strings as they are, without markup, emoji codes or highlighting."""
     from rich.console import Console
 
     is_terminal = (sys.stderr if stderr else sys.stdout).isatty()
@@ -38,7 +38,9 @@ def print_message(message: str, *, level: int = logging.INFO) -> None:
     if handler is None:
         # Errors quote other people's text.
         print((indent_lines if level >= logging.WARNING else escape_lines)(message), file=sys.stderr)  # noqa: T201
-    elif level >= logging.ERROR and not logger.isEnabledFor(level):  # as in text, no error is left out
+    elif level >= logging.ERROR and not logger.isEnabledFor(
+        level
+    ):  # errors are always shown, as they are without JSON
         handler.handle(logging.LogRecord(logger.name, level, __file__, 0, message, (), None))
     else:
         logger.log(level, "%s", message)
@@ -101,17 +103,17 @@ def print_record(record: JobRecord | ScheduleRecord, more: Mapping[str, str] | N
 
 
 def format_time(instant: Instant | None) -> str:
-    """A time, or an empty text."""
+    """Format a time. None becomes an empty string."""
     from tidelog_events.instants import format_instant
 
     return "" if instant is None else format_instant(instant)
 
 
 def format_tags(tags: Iterable[Tag]) -> str:
-    """`urgent customer=42`."""
+    """Format tags as in `urgent customer=42`."""
     return " ".join(tag if isinstance(tag, str) else f"{tag[0]}={tag[1]}" for tag in tags)
 
 
 def truncate(text: str) -> str:
-    """Shorten a text so that it fits in a table."""
+    """Shorten a string so that it fits in a table."""
     return text if len(text) <= _CELL_CHARS else f"{text[: _CELL_CHARS - 1]}…"

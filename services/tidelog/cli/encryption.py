@@ -34,7 +34,7 @@ def settings_and_app(target: str | None) -> tuple[Settings, App | None]:
 
 
 def settings_and_encryption(target: str | None) -> tuple[Settings, Encryption | None]:
-    """Those of the application that `--app` names. Without it, there is no encryption."""
+    """The settings and the encryption of the application that `--app` names. Without one, no encryption."""
     app = None if target is None else load_app(target, needs_jobs=False)
     return (read_settings(), None) if app is None else (app.settings, app.encryption)
 
@@ -42,7 +42,7 @@ def settings_and_encryption(target: str | None) -> tuple[Settings, Encryption | 
 async def decrypted(
     found: JobDiagnostics, encryption: Encryption | None, settings: Settings
 ) -> tuple[JobDiagnostics, list[Undecryptable]]:
-    """A job that is decrypted as far as the application has the keys, and why the rest is not."""
+    """Decrypt a job as far as the application has the keys. Also returns the errors for the rest."""
     from tidelog.client.sending.encrypting import open_cipher
     from tidelog.encryption.rows import decrypt
 
@@ -93,8 +93,8 @@ async def erase(
 async def rewrap(target: AppArgument, as_json: JsonOption = False) -> None:
     """Wrap all data keys with the application's current key, so that they no longer need an older one.
 
-    Safe to repeat, also while jobs run. It changes nothing unless the current key decrypts what the
-    installation has stored under its id. Exits with 1 then, or if a data key cannot be unwrapped.
+    Safe to repeat, even while jobs run. If the current key cannot decrypt what the installation has stored
+    under its id, nothing changes. The exit code is 1 in that case, or if a data key cannot be unwrapped.
     """
     from tidelog.encryption.rotation import KeyNotProved, rewrap_all
 

@@ -1,7 +1,7 @@
 """Reads the files of `--env-file`.
 
 python-dotenv parses them. References are resolved here, because it resolves them for each file alone, lets
-the file win over the environment, and takes an unknown name for an empty string. Messages never quote a
+the file win over the environment, and treats an unknown name as an empty string. Messages never quote a
 line, which may have a secret.
 """
 
@@ -24,7 +24,7 @@ from tidelog.cli.console import print_message
 from tidelog_events.spellings import decode_text
 
 _ASSIGNMENT: Final = re.compile(r"\A(?:export\s++)?[\w.-]++\s*+[=:]|\w'?=|TIDELOG_")
-"""A line that was meant to set a variable, unlike the `set -a` of a file that shells read too."""
+"""Matches a line that was meant to set a variable, but not shell commands such as `set -a`."""
 _SETTING: Final = re.compile(r"(?i:TIDELOG_)|PG[A-Z]++\Z|DJANGO_SETTINGS_MODULE\Z")
 _ADDRESS: Final = re.compile(r"(?:postgres(?:ql)?|postgis|kafka)(?:\+\w++)?://")
 _USUAL_NAME: Final = re.compile(r"[A-Z_][A-Z0-9_]*")
@@ -99,7 +99,7 @@ class _Resolver:
             self._uses[each.name] |= {atom.name for atom in each.atoms or () if isinstance(atom, Variable)}
 
     def resolve(self, definition: _Definition) -> tuple[str | None, str | None]:
-        """Its value, and a message if an unknown name has left a gap in it."""
+        """The value of a definition, and a message if it refers to a variable that is not set."""
         if definition.atoms is None:
             return None, None
         if definition.number not in self._resolved:

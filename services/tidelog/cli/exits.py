@@ -110,7 +110,7 @@ def result_of(error: TidelogError) -> str | None:
 
 
 def missing_package(error: ModuleNotFoundError, extra: str) -> Exception:
-    """The error to raise if a package is not installed. One of ours is a bug."""
+    """The error to raise if a package is not installed. A missing module of Tidelog itself is a bug."""
     if error.name is None or error.name.partition(".")[0] == "tidelog":
         return error
     return UsageError(f"This command needs {error.name}, which is not installed. {install_hint(extra)}")

@@ -13,7 +13,7 @@ _ENV_FILE: Final = "--env-file"
 
 
 def _load_env_files(paths: list[Path] | None) -> None:
-    """Set the variables of these files that are not set yet, for Tidelog, the application and children."""
+    """Add the files' variables to the environment, where the application and child processes see them too."""
     if not paths:
         return
     from tidelog.cli.env_files import read_env_files
@@ -27,7 +27,7 @@ EnvFileOption: TypeAlias = Annotated[
         _ENV_FILE,
         metavar="FILE",
         callback=_load_env_files,
-        help="Read environment variables from this file, such as .env. Those that are set already win. "
+        help="Read environment variables from this file, such as .env. Variables that are set already win. "
         "Can be repeated, and may also follow the command.",
     ),
 ]
@@ -60,7 +60,7 @@ class RootGroup(TyperGroup):
         if command is not None:
             for each in (command, *getattr(command, "commands", {}).values()):
                 _hide_types_of_flags(each, ctx)
-            defaults = (ctx.default_map or {}).get(cmd_name, ())  # `manage.py tidelog` has some
+            defaults = (ctx.default_map or {}).get(cmd_name, ())  # `manage.py tidelog` supplies defaults
             for parameter in command.params:
                 if isinstance(parameter, TyperArgument) and parameter.name in defaults:
                     parameter.required = parameter.show_default = False

@@ -68,7 +68,7 @@ async def batch(
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Show how far a batch is: its members, and how they ended."""
+    """Show the progress of a batch: its members, and how they ended."""
     from tidelog.client.building.checking import check_job_id
     from tidelog_events.identity import queue_of
     from tidelog_events.wire import to_wire

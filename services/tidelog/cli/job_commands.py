@@ -58,7 +58,7 @@ _COLUMNS: Final = ("job", "wire name", "state", "attempt", "due", "cause", "tags
 
 
 DelayOption: TypeAlias = Annotated[
-    float | None, duration_option(help="Run the job after so long: 90, 5m, 1h30m.")
+    float | None, duration_option(help="Run the job after this delay: 90, 5m, 1h30m.")
 ]
 DueOption: TypeAlias = Annotated[
     str | None,
@@ -129,7 +129,7 @@ async def enqueue(
         str | None, typer.Option(metavar="KEY", help="Run after the earlier jobs of the queue with this key.")
     ] = None,
     expires_in: Annotated[
-        float | None, duration_option(help="Cancel the job if it has not started so long after it is due.")
+        float | None, duration_option(help="Cancel the job if it has not started this long after it is due.")
     ] = None,
     deadline: Annotated[
         str | None, typer.Option(metavar="TIME", help="Cancel the job if it has not started by this time.")

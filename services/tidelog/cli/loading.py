@@ -106,7 +106,7 @@ def note_unread_project(error: TidelogError) -> None:
 
 
 def ignore_django_project() -> None:
-    """In this process and its children. A demonstration would take the jobs in the project's outbox."""
+    """Hide the Django project from this process and its children, or a demo would take its outbox's jobs."""
     from tidelog.settings import use_project
 
     if _DJANGO_VARIABLE in os.environ:

@@ -1,8 +1,8 @@
 """Keeps the failures of a role visible, although the application may configure logging at any time.
 
 `dictConfig` and `fileConfig` disable all loggers that they do not name. Few who call them intend that, and
-some never see the call, as in Alembic's `env.py`. So Tidelog's loggers are exempt. Whatever else hides errors
-is the application's choice, which stays, but is reported.
+some never see the call, as in Alembic's `env.py`. So Tidelog's loggers are exempt. Any other setting that
+hides errors is the application's choice, so it is reported but not undone.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _is_ours(name: str) -> bool:
 
 @cache
 def _exempt_our_loggers() -> None:
-    """Wrap the private function that both share: an application may have imported the public ones already."""
+    """Wrap the private helper of `dictConfig` and `fileConfig`, which may have been imported already."""
     handle = vars(logging.config).get("_handle_existing_loggers")
     if handle is None:  # a later Python, where a test fails; roles must still start
         return
@@ -81,7 +81,7 @@ async def _watch() -> None:
 
 
 def _why_errors_are_hidden(ours: logging.Logger, handlers: list[logging.Handler]) -> str | None:
-    """None if they are logged, or if the application has silenced `ours` by its name."""
+    """The reason, or None if errors are logged or the application has silenced our logger on purpose."""
     is_silenced = not ours.propagate and not any(map(_takes_errors, ours.handlers))
     if is_silenced or ours.level > logging.ERROR:
         return None

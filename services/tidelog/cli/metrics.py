@@ -25,17 +25,18 @@ MetricsOption: TypeAlias = Annotated[
     typer.Option("--metrics", metavar="[HOST:]PORT", help="Serve metrics to Prometheus at this address."),
 ]
 MetricsFileOption: TypeAlias = Annotated[
-    Path | None, typer.Option(hidden=True, help="Count in files with this name, for the parent process.")
+    Path | None,
+    typer.Option(hidden=True, help="Write metrics to files with this name, for the parent process."),
 ]
 
 
 def serve_metrics(address: str | None, role: str, *, processes: Path | None = None) -> bool:
-    """Serve the metrics of this process until it ends. Returns whether anybody reads them.
+    """Serve the metrics of this process until it ends. Returns whether metrics are enabled.
 
     Args:
-        address: where to listen. None: nowhere.
+        address: where to listen. None disables the metrics.
         role: the name of the command.
-        processes: the folder in which child processes count.
+        processes: Prometheus's multiprocess directory, to which child processes write.
 
     Raises:
         UsageError: the address is malformed or in use, or a package is missing.
@@ -58,7 +59,7 @@ def serve_metrics(address: str | None, role: str, *, processes: Path | None = No
 
 
 def serve_metrics_of_up(address: str | None) -> bool:
-    """The same for `tidelog up`. If its default address is taken, only the monitor serves them."""
+    """Serve the metrics of `tidelog up`. If the default address is taken, only the monitor serves them."""
     if address == _OFF or (address is None and find_spec("prometheus_client") is None):
         return False
     try:
@@ -72,7 +73,7 @@ def serve_metrics_of_up(address: str | None) -> bool:
 
 @contextmanager
 def metrics_of_children(address: str | None, role: str) -> Iterator[Path | None]:
-    """Serve the metrics of child processes. Yields the folder in which they count, if there is an address."""
+    """Serve the metrics of child processes. Yields their multiprocess directory, or None if disabled."""
     if address is None:
         yield None
         return

@@ -32,7 +32,7 @@ async def move_log(
         float,
         duration_option(
             minimum=1.0,
-            help="End when the old log got no commands for so long. Use more than a third of the longest"
+            help="End when the old log got no commands for this long. Use more than a third of the longest"
             " --lease-seconds of your workers.",
         ),
     ] = 60.0,

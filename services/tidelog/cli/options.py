@@ -1,4 +1,4 @@
-"""Options and arguments that several commands share, and how their texts are parsed."""
+"""Options and arguments that several commands share, and how their values are parsed."""
 
 from __future__ import annotations
 
@@ -146,7 +146,9 @@ SinceOption: TypeAlias = Annotated[
 ]
 UntilOption: TypeAlias = Annotated[
     str | None,
-    typer.Option("--until", metavar="TIME", help="The same, before this time.", rich_help_panel="Filters"),
+    typer.Option(
+        "--until", metavar="TIME", help="Like --since, but before this time.", rich_help_panel="Filters"
+    ),
 ]
 LogLevelOption: TypeAlias = Annotated[
     LogLevel | None, typer.Option("--log-level", help="Lowest level to log to standard error.")
@@ -180,7 +182,7 @@ def parse_json(option: str, text: str) -> Json:
 
 
 def parse_time(option: str, text: str, *, ago: bool = False) -> datetime:
-    """A time with an offset, a date, or a duration with a unit: so long from now, or so long `ago`."""
+    """A time with an offset, a date, or a duration with a unit: that long from now, or that long `ago`."""
     from tidelog_events import spellings
     from tidelog_events.instants import Instant, NotAnInstant, from_seconds, to_datetime
 
@@ -248,7 +250,7 @@ def given_filters(
 
 
 def parse_retry(max_attempts: int | None, delays: str | None) -> Retry | None:
-    """The retry policy of `--max-attempts` and `--delays`; None without both."""
+    """The retry policy of `--max-attempts` and `--delays`. None if neither is given."""
     from tidelog.retry import Retry
     from tidelog_events.retry import DEFAULT_MAX_ATTEMPTS
 

@@ -60,7 +60,7 @@ class ProgressBar:
 
 
 async def rebuild_with_bar(log: Log, settings: Settings, projection: Projection) -> RebuildProgress:
-    """Rebuild the tables, and show how far that is."""
+    """Rebuild the tables, and show the progress."""
     from tidelog.roles.projector.rebuild import rebuild
 
     with ProgressBar("partitions") as bar:

@@ -89,7 +89,7 @@ async def pause(
     target: QueueOrJobArgument,
     actor: ActorOption,
     duration: Annotated[
-        float | None, duration_option("--for", help="Resume the queue after so long: 90, 5m, 1h30m.")
+        float | None, duration_option("--for", help="Resume the queue after this time: 90, 5m, 1h30m.")
     ] = None,
     timeout: TimeoutOption = 10.0,
     as_json: JsonOption = False,

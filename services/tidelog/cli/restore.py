@@ -76,7 +76,7 @@ async def restore(
         print_line(f"Observers that continue: {', '.join(report.observers) or 'none'}")
         try:
             await rebuild_with_bar(target, settings, projection)
-            # Not as `init`: an outbox for a temporary prefix would make `tidelog.enqueue` ambiguous.
+            # Unlike `init`, create no outbox: one for a temporary prefix makes `tidelog.enqueue` ambiguous.
             await work.create_replies()
         except TidelogError as error:
             error.add_note("The topics are restored. Finish with `tidelog rebuild` and `tidelog init`.")

@@ -149,7 +149,7 @@ async def worker(
     ] = None,
     max_jobs: Annotated[
         int | None,
-        typer.Option(min=1, help="Run so many attempts in a process, then exit with 5 to be restarted."),
+        typer.Option(min=1, help="Run this many attempts in a process, then exit with 5 to be restarted."),
     ] = None,
     max_memory: Annotated[
         int | None,

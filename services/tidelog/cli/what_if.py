@@ -24,7 +24,9 @@ async def what_if(
         str,
         typer.Option(metavar="TIME", help="Start of the period: 2026-01-31T09:00:00Z, or 1d for a day ago."),
     ] = "1h",
-    until: Annotated[str | None, typer.Option(metavar="TIME", help="Its end. Default: now.")] = None,
+    until: Annotated[
+        str | None, typer.Option(metavar="TIME", help="End of the period. Default: now.")
+    ] = None,
     slots: Annotated[
         int | None, typer.Option(metavar="N", help="How many of its jobs all workers together can run.")
     ] = None,
@@ -32,13 +34,14 @@ async def what_if(
         str | None, typer.Option(metavar="N|none", help="How many jobs may run at once.")
     ] = None,
     key_limit: Annotated[
-        str | None, typer.Option(metavar="N|none", help="The same, for each concurrency key.")
+        str | None, typer.Option(metavar="N|none", help="Like --limit, for each concurrency key.")
     ] = None,
     rate: Annotated[
         str | None, typer.Option(metavar="N/s|N/min|N/h|N/d|none", help="How many jobs may start.")
     ] = None,
     key_rate: Annotated[
-        str | None, typer.Option(metavar="N/s|N/min|N/h|N/d|none", help="The same, for each concurrency key.")
+        str | None,
+        typer.Option(metavar="N/s|N/min|N/h|N/d|none", help="Like --rate, for each concurrency key."),
     ] = None,
     fair: Annotated[
         bool | None, typer.Option("--fair/--no-fair", help="Whether the concurrency keys take turns.")

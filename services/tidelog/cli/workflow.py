@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _MAX_ROWS: Final = 30
 _MAX_LANES: Final = 12
-"""In a larger workflow, jobs of the same type that wait for the same jobs share a row."""
+"""Beyond either limit, jobs of the same type that wait for the same jobs share a row."""
 _COLUMNS: Final = 80
 _SYMBOLS: Final = {
     JobState.DEAD_LETTERED: "✗",
@@ -39,7 +39,7 @@ _CORNERS: Final = {
     (False, False, True): "┼",
     (False, False, False): "┴",
 }
-"""Where a lane meets the line to a row: whether it is the first one, the last one, and continues below."""
+"""The junction of a lane with a row's line, by whether the lane is first, is last, and continues below."""
 
 
 async def workflow(

@@ -16,7 +16,7 @@ Add its module to `pages/__init__.py`. It needs the scope `view` for the queue t
 or else for all queues. Other scopes are an argument of `@page`. To report an error, raise a `Problem`. Errors
 of Postgres and of the log need no handling.
 
-**A slow query** shall not keep the rest of the page away. So return the query without `await`, and put what
+**A slow query** must not hold up the rest of the page. So return the query without `await`, and put what
 shows its result into a `part` of the template. If the query took too long, the part says so:
 
 ```jinja

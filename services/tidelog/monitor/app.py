@@ -69,7 +69,7 @@ def monitor_app(
     It connects at the first request. The `lifespan` closes the connections.
 
     Args:
-        settings: by default from the environment and `tidelog.toml`.
+        settings: the installation's settings. By default they come from the environment and `tidelog.toml`.
         authorize: takes the request and returns an `Access`, such as `Access.of("ann", "view requeue")`, or
             None if nobody is signed in. May be async. Without it, or if it returns None, users sign in with a
             token. For scripts with a token of your application, pass `channel="api"` too: then they need no

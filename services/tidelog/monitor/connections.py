@@ -41,10 +41,10 @@ _logger = logging.getLogger(__name__)
 _RETRY_SECONDS: Final = 1.0
 """How long a request waits for a Postgres or a log that is not available."""
 _STATEMENT_SECONDS: Final = 2.0
-"""How long a query may take. All take less than a second with 1,000,000 jobs."""
+"""How long a query may take. Each takes less than a second with 1,000,000 jobs."""
 _FINDINGS_SECONDS: Final = 10.0
 _LAG_SECONDS: Final = 2.0
-"""How old the lag of Postgres may be, and how long a page waits for it."""
+"""How long a measured lag of Postgres is cached, and how long a page waits for it."""
 _ACTIVE_SECONDS: Final = 10.0
 _USUAL_SECONDS: Final = 60.0
 _CHECK_SECONDS: Final = 5.0
@@ -58,7 +58,7 @@ T = TypeVar("T")
 
 
 class _Lazy(Generic[T]):
-    """Something that the first use opens, so that a monitor starts before its services do."""
+    """A connection that is opened on first use, so that a monitor can start before its services do."""
 
     def __init__(self, open_it: Callable[[], AbstractAsyncContextManager[T]]) -> None:
         self._open = open_it
@@ -80,7 +80,7 @@ class _Lazy(Generic[T]):
 
 
 class _Cached(Generic[T]):
-    """What takes seconds to find out. It is read again in the background when it is too old."""
+    """Caches a value that is slow to read, and refreshes it in the background when it is too old."""
 
     def __init__(self, read: Callable[[], Coroutine[None, None, T]], max_seconds: float) -> None:
         self._read = read
@@ -117,7 +117,7 @@ class _Cached(Generic[T]):
 
     def _keep(self, reading: asyncio.Task[T]) -> None:
         self._reading = None
-        self._read_at = time.monotonic()  # also after an error, so that it is not repeated all the time
+        self._read_at = time.monotonic()  # even after an error, so that retries are spaced out
         if reading.cancelled():
             return
         if (error := reading.exception()) is None:
@@ -169,7 +169,7 @@ class Connections:
         return await self._client.get()
 
     async def encrypted(self, command: CommandT) -> CommandT:
-        """A user's command as it is sent: encrypted, if this monitor has the keys and its handler has, too.
+        """Encrypt a user's command, if both this monitor and the job's worker have the keys.
 
         A signal for a job gets the data key of that job, so that an erasure covers it.
 
@@ -195,7 +195,7 @@ class Connections:
         return encrypted_command(self.cipher.current, command)
 
     async def projection(self) -> Projection:
-        """Postgres."""
+        """The tables in Postgres."""
         return await self._projection.get()
 
     async def catch_up(self, partition: int, sequence: int) -> bool:
@@ -224,7 +224,7 @@ class Connections:
         return await self._findings.get()
 
     def problems(self) -> list[Finding] | None:
-        """What is wrong now, the worst first, without waiting. None: not known yet.
+        """What is wrong now, the worst first, without waiting. None if that is not known yet.
 
         Dead-lettered and quarantined jobs are left out: they may stay for weeks.
         """
@@ -239,7 +239,7 @@ class Connections:
         self._findings.expire()
 
     def usual_seconds(self, wire_name: str) -> float | None:
-        """How long half of the jobs of a type ran at most, on the last day. None: not known."""
+        """The median run time of a job type in the last 24 hours. None if it is not known."""
         return (self._usual.newest() or {}).get(wire_name)
 
     async def _read_usual(self) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""The tools for assistants over HTTP, at `/mcp`."""
+"""Serves the MCP tools over HTTP, at `/mcp`."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class McpEndpoint:
         return StreamableHTTPSessionManager(mcp_server(self._app), json_response=True, stateless=True)
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop the MCP server, if it was started."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])

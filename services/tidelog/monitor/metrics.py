@@ -31,14 +31,14 @@ class RequestMetrics:
         self._is_stream = False
 
     def respond(self, status: int, headers: Headers) -> None:
-        """The response begins."""
+        """Record the start of the response."""
         self._status = str(status)
         if headers.get("content-type", "").startswith(_STREAM):
             self._is_stream = True
             _STREAMS.inc()
 
     def end(self, scope: Scope) -> None:
-        """The response is complete, or the client has gone."""
+        """Record that the response is complete, or that the client has gone."""
         if self._is_stream:
             _STREAMS.dec()
         elif self._status:

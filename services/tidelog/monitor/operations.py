@@ -34,7 +34,7 @@ CommandT = TypeVar("CommandT", bound=Command)
 
 
 class Operation(NamedTuple):
-    """What a command needs, and its route in the API. None: another route sends it."""
+    """The scope that a command needs, and its route in the API. None if that is declared by hand."""
 
     scope: Scope
     route: str | None = None
@@ -107,7 +107,7 @@ def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> 
 
 
 def _require_job_type(access: Access, command: Command, wire_name: str | None) -> None:
-    """Raise `Problem` unless the user may send the command for a job type. None: for all types."""
+    """Raise `Problem` unless the user may send the command for a job type, or for all if that is None."""
     scope = OPERATIONS[type(command)].scope
     for queue in command.routing_keys():
         if not access.grants.allows_job_type(scope, queue, wire_name):

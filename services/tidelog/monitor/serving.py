@@ -53,7 +53,7 @@ async def serve_monitor(
     """Listen on an address.
 
     Args:
-        settings: of the installation.
+        settings: the installation's settings.
         host, port: where to listen.
         user: whom the link signs in.
         any_port: whether to use another port if this one is taken.

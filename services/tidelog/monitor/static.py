@@ -1,4 +1,4 @@
-"""Scripts, styles and icons. Their addresses contain a hash, so browsers may keep them for good."""
+"""Scripts, styles and icons. Their addresses contain a hash, so browsers may cache them permanently."""
 
 from __future__ import annotations
 

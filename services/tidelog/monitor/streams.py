@@ -1,4 +1,4 @@
-"""Responses that last: server-sent events. They are limited in number, and end with their user's access."""
+"""Streams of server-sent events. They are limited in number, and end with their user's access."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from starlette.types import Message, Receive, Scope, Send
 
 MAX_STREAMS: Final = 400
-"""Of a process. Each takes a file descriptor, of which a process often has 1,024."""
+"""The limit for a process. Each stream takes a file descriptor, of which a process often has 1,024."""
 MAX_USER_STREAMS: Final = 200
-"""Of one name, so that nobody takes them all. Users who have not signed in count as one."""
+"""The limit for one user, so that nobody takes all streams. Users who have not signed in count as one."""
 STREAM_SECONDS: Final = 300.0
-"""The client then connects again."""
+"""How long a stream lasts. The client then connects again."""
 _CHECK_SECONDS: Final = 2.0
 """The interval between two checks of a stream's access, and the timeout of each."""
 

@@ -1,4 +1,4 @@
-"""Reads the timelines of a monitor. One takes up to seconds of its event loop, which `up` shares with jobs.
+"""Reads and caches timelines. One can take seconds of CPU time, in a process that `up` shares with jobs.
 
 Requests for a job share a reading and its result. One reading runs at a time, and is followed by a rest. So a
 job that has not ended takes at most 5 % of the process's time, and all jobs together half.
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _KEEP_FACTOR: Final = 20
 """A timeline that took t seconds of CPU time is kept for 20 t."""
 _TURN_SECONDS: Final = 30.0
-"""How long a reading waits for those of other jobs."""
+"""How long a reading waits for its turn."""
 
 
 @dataclass(slots=True)

@@ -28,7 +28,7 @@ _PHRASES: Final = {"missing": "is missing", "extra_forbidden": "is not expected"
 
 
 class Misfit(NamedTuple):
-    """Why a job cannot run. It is not certain if it may be due to the made-up values of a shape."""
+    """Why a job cannot run. `is_certain` is false if the example values of a shape may be to blame."""
 
     cause: str
     outcome: str = "quarantined"
@@ -128,7 +128,7 @@ class Decoder:
         return Misfit(f"{subject} {_PHRASES.get(kind, f'does not fit its type ({kind})')}")
 
     def _is_certain(self, error: ErrorDetails, example: Any, is_payload: bool) -> bool:
-        """A validator that runs first may repair real values. None runs before the names of arguments."""
+        """Whether real values fail too. A before-validator may repair them, but not argument names."""
         is_about_argument = is_payload and len(error["loc"]) == 1 and error["type"] in _PHRASES
         if self._has_converters and not is_about_argument:
             return False

@@ -37,8 +37,8 @@ class CheckTarget:
     """Where the jobs are, and how much of them to read.
 
     Attributes:
-        cipher: that of the application, if it has encryption.
-        queues: those that its workers serve besides the declared ones.
+        cipher: the application's cipher, if it has encryption.
+        queues: the queues that its workers serve besides the declared ones.
         days: how far the sample of the log goes back.
         seconds: when to stop with an incomplete result.
         save: is called with the shapes of the jobs.
@@ -108,7 +108,7 @@ def _check_shapes(report: CheckTally, shapes: Shapes) -> DeployCheck:
 
 
 class _Reader:
-    """Reads and decrypts the jobs of an application: those in its queues, and those of its types anywhere."""
+    """Reads and decrypts the jobs of an application: all in its queues, and all of its job types."""
 
     def __init__(self, app: Application, installation: CheckTarget, report: CheckTally) -> None:
         self._app = app

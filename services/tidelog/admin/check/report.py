@@ -20,7 +20,7 @@ from tidelog_events.steps import FAILURE_NAME, StepValue
 
 NO_ENCRYPTION: Final = Misfit("they are encrypted, and the application has no encryption")
 _MAX_SHAPES: Final = 500
-"""For each job type."""
+"""The most shapes that are saved for each job type."""
 
 
 @dataclass(slots=True)
@@ -91,7 +91,7 @@ class CheckTally:
     """The state of one check. The `JobShape` of each call says where a job comes from.
 
     Attributes:
-        shapes: those of the checked jobs, with `saves_shapes`.
+        shapes: the shapes of the checked jobs, if `saves_shapes` is set.
         notes: sentences about what was not checked.
     """
 
@@ -117,7 +117,7 @@ class CheckTally:
         self.notes: list[str] = []
 
     def check_declared_schedules(self) -> None:
-        """They replace the stored ones with their ids, when a new worker starts."""
+        """Check the application's own schedules. A new worker replaces the stored ones with these."""
         for schedule in self._app.schedules:
             if schedule.queue in self._app.registry.queues or self._decoder(schedule.wire_name, False):
                 job = JobShape(

@@ -1,6 +1,6 @@
-"""A sample of the jobs in the log that has each job type, also one that is enqueued once a month.
+"""Samples the jobs in the log so that every job type occurs, even one that is enqueued once a month.
 
-The start of each day is read first, which is all of a quiet log. The statistics in Postgres then tell when
+The start of each day is read first, which covers a quiet log. The statistics in Postgres then tell when
 each type was last enqueued, and only that minute or hour is searched. The other days are searched only for
 types that are still missing.
 """
@@ -22,11 +22,11 @@ from tidelog_projections.read.payloads_in_use import LastEnqueue
 
 _MAX_RECORDS: Final = 5_000_000
 INDEXED_DAYS: Final = 29
-"""The days that the statistics have completely."""
+"""How many past days the statistics cover completely."""
 DAY: Final = 86_400 * SECOND
 _RECORDS_OF_A_DAY: Final = 2_000
 _JOBS_OF_A_SPAN: Final = 200
-"""For each queue and job type."""
+"""The most jobs to sample from one span of offsets, for each queue and job type."""
 
 
 class Sampler:
@@ -58,7 +58,7 @@ class Sampler:
         now: Instant,
         days: int,
     ) -> AsyncGenerator[list[Enqueued], None]:
-        """Yield the sample. Jobs of schedules are left out, and those that were seen to be quarantined."""
+        """Yield the sample. It leaves out jobs of schedules, and jobs that were seen to be quarantined."""
         count = await self._log.partitions(self._topic)
         index = [each for each in index if self._is_wanted(each.queue, each.wire_name)]
         sources = {
@@ -95,7 +95,7 @@ class Sampler:
         sought: Collection[tuple[QueueName, str]] = (),
         since: int = 0,
     ) -> list[Enqueued]:
-        """The sample of a span. It ends early when all that is sought has a job since that time."""
+        """Sample a span of offsets. Stops once each `sought` queue and type has a job from `since` on."""
         if not offsets or self.is_cut:
             return []
         found: dict[JobId, Enqueued] = {}

@@ -53,7 +53,7 @@ class GroupRole:
 
 
 def group_roles(context: CheckContext) -> tuple[GroupRole, GroupRole]:
-    """Engine and projector."""
+    """The two roles that share partitions: engine and projector."""
     topics = context.topics
     return (
         GroupRole("engine", topics.engine_group, topics.commands, "jobs cannot start or end"),
@@ -148,7 +148,7 @@ class PartitionStatus:
     """Who serves a partition, and how many commands wait there.
 
     Attributes:
-        engine, projector: their ids. None if no process serves it.
+        engine, projector: the id of the process that serves it, or None if there is none.
         pending: commands and messages that the engine has not processed. An upper bound on Kafka.
     """
 

@@ -85,7 +85,7 @@ class Target:
     Attributes:
         open_log: opens the log; must not create one.
         inspect: looks at Postgres; must not create a schema.
-        topics, partitions, replication: from the settings.
+        topics, partitions, replication: what the settings demand.
         outboxes: reads what waits in the databases whose jobs are forwarded to the log.
         clock: this host's clock.
         service_seconds: timeout for the first reply of the log and of Postgres.

@@ -53,7 +53,7 @@ class Finding:
         advice: what to do; None if there is nothing to do.
         unreachable: whether a service did not answer.
         queue, failure_group: the queue or the failures that it is about, if it is about one.
-        error: the text of an application that the message ends with, if it quotes one.
+        error: the application's error with which the message ends, if it quotes one.
         title: the message in a few words, if it is long. It never quotes an error.
         remedy: what the advice recommends for the queue, the job `job_id` or the `observer`.
     """
@@ -79,7 +79,7 @@ def worst(findings: Collection[Finding]) -> Health:
 
 
 async def no_outboxes() -> Sequence[OutboxStatus]:
-    """For a log in Postgres, where jobs are enqueued directly."""
+    """A log in Postgres has no outboxes, because jobs are enqueued there directly."""
     return ()
 
 
@@ -90,7 +90,7 @@ class CheckContext:
     Attributes:
         log: the open log.
         topics: the topics' names.
-        partitions, replication: from the settings. `replication` is None unless the log is Kafka.
+        partitions, replication: what the settings demand. `replication` is None unless the log is Kafka.
         outboxes: reads what waits in the databases whose jobs are forwarded to the log.
         postgres: None if Postgres cannot be used or is not needed.
         clock: this host's clock.

@@ -29,12 +29,12 @@ _CLAIM_SECONDS: Final = 1
 """A worker with a free slot claims a due job within this time."""
 _FAILED: Final = {JobState.DEAD_LETTERED: "dead-lettered", JobState.QUARANTINED: "quarantined"}
 _MAX_FINDINGS: Final = 10
-"""Of one kind. There may be a queue for each customer."""
+"""The most findings of one kind, because there may be a queue for each customer."""
 _MOST: Final = 0.9
 _SLOWER: Final = 3
 """A queue is slow if a job waits this many times longer than `_MOST` jobs usually do."""
 _BUSY_JOBS: Final = 1_500
-"""Jobs a second in one partition. That is about a third of what a process can decide."""
+"""A partition with this many jobs a second is busy. That is about a third of what a process can decide."""
 _PLANNED_SECONDS: Final = 15 * 60
 """A timed pause is reported if a job had been due for this long when it began."""
 _BURST: Final = 5
@@ -82,7 +82,7 @@ def judge_queues(
         usual_of.setdefault(each.queue, []).append(each)
     unserved: list[Finding] = []
     slow: list[Finding] = []
-    if len(loads) > _MAX_FINDINGS:  # those whose jobs have waited longest must not be left out
+    if len(loads) > _MAX_FINDINGS:  # the queues whose jobs have waited longest must not be cut off
         loads = sorted(loads, key=lambda load: load.oldest_due or now)
     for load in loads:
         if load.oldest_due is None or not _is_overdue(load, now):
@@ -322,8 +322,8 @@ def judge_schedules(
     """Find schedules that create no more jobs, and those that skip runs.
 
     Args:
-        broken: with the reason, for example that their time zone was removed.
-        skipping: with the time of the newest job.
+        broken: maps each broken schedule to the reason, for example that its time zone was removed.
+        skipping: maps each schedule that skips runs to the time of its newest job.
         now: the time on this host.
     """
     findings = []
@@ -372,7 +372,7 @@ def _lacks_worker(load: QueueLoad, workers: Mapping[Partition, ActiveWorkers]) -
 
 
 def _without_worker(load: QueueLoad, oldest: Instant, now: Instant) -> Finding:
-    """Within the first minute only a warning, because the workers may be restarting."""
+    """Report a queue without a worker. In the first minute it is a warning: workers may be restarting."""
     queue = load.settings.queue
     return Finding(
         QUEUES,

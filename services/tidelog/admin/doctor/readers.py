@@ -95,7 +95,7 @@ async def _lag(
 
 
 def judge_group(group: GroupDescription, lag: GroupLag, now: Instant) -> Finding:
-    """At most a warning: only the group's owner knows how much it matters."""
+    """Report the lag of a group, at most as a warning: only its owner knows how much it matters."""
     seconds = 0.0 if lag.oldest is None else max(0.0, (now - lag.oldest) / SECOND)
     age = "" if lag.oldest is None else f" ({seconds:.1f} s)"
     message = f"group {group.name}: " + (
@@ -160,7 +160,7 @@ def judge_projection(
     """How far Postgres is behind, and whether it belongs to this log.
 
     Args:
-        lags: of the partitions that are behind.
+        lags: the lag of each partition that is behind.
         outside: partitions in which the log does not hold the position of Postgres.
         mismatched: partitions in which the log holds another record than the one that was read last.
         now: the time on this host.

@@ -200,13 +200,13 @@ async def check_growth(context: CheckContext) -> list[Finding]:
 
 
 async def _share_since(log: Log, tp: TopicPartition, since: float) -> float:
-    """Which part of a partition was appended since then, if its records have the same size."""
+    """The fraction of a partition that was appended since a time, assuming records of equal size."""
     start, first, end = await log.start_offset(tp), await log.offset_at(tp, since), await log.end_offset(tp)
     return (end - first) / (end - start) if end > start else 0.0
 
 
 def judge_growth(topic: str, size: float, recent: float, retention: float | None) -> Finding:
-    """Only a report, since Tidelog does not know how large the disk is. `recent` is of the last day."""
+    """Report the growth. It never warns, since the disk's size is unknown. `recent` is one day's bytes."""
     message = (
         f"{topic} has about {byte_size(size)}, {byte_size(recent)} of them from the last 24 h, and keeps "
         f"events {_kept(retention)}"
@@ -219,7 +219,7 @@ def judge_growth(topic: str, size: float, recent: float, retention: float | None
 
 
 def _kept(retention: float | None) -> str:
-    """`for 90 d`, `forever`."""
+    """A retention in words: `for 90 d` or `forever`."""
     return "forever" if retention is None else f"for {seconds(retention)}"
 
 

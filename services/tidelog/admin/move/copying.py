@@ -49,8 +49,8 @@ async def create_for_copy(
 class PartitionCopy:
     """Copies a partition from its start, so that each record keeps its offset.
 
-    The copy is always a prefix of the original. So after a crash the next one finds out how far it came, and
-    continues.
+    The copy is always a prefix of the original. So after a crash, the next attempt continues where the
+    copy ends.
     """
 
     def __init__(self, source: Log, target: Log, tp: TopicPartition) -> None:
@@ -175,5 +175,5 @@ def _add(digest: blake2b, records: Iterable[Record]) -> None:
 
 
 def copy_of(record: Record) -> NewRecord:
-    """The same record, to append to the same partition of another log."""
+    """A copy of a record, to append to the same partition of another log."""
     return NewRecord(record.topic, record.partition, record.key, record.value, record.headers)

@@ -49,7 +49,7 @@ class Cut:
 
 
 async def records_of(log: Log, tp: TopicPartition, begin: int | None = None) -> AsyncGenerator[Record, None]:
-    """The committed records of a partition. None if it does not exist: a mirror may lack topics."""
+    """Yield a partition's committed records, or nothing if it does not exist: mirrors may lack topics."""
     topic = (await log.describe_topics([tp.topic])).get(tp.topic)
     if topic is not None and tp.partition < topic.partitions:
         async with aclosing(scan(log, tp, await log.end_offset(tp), begin=begin)) as parts:
@@ -59,7 +59,7 @@ async def records_of(log: Log, tp: TopicPartition, begin: int | None = None) -> 
 
 
 async def find_cut(log: Log, topics: Topics, partition: int, offsets: Collection[int]) -> Cut:
-    """Read the events and the state of a partition. `offsets` are those for `Cut.sequences`.
+    """Read the events and the state of a partition. `Cut.sequences` gets an entry for each of `offsets`.
 
     Raises:
         RestoreRefused: the source has aborted transactions, or no state that fits its events.
@@ -139,12 +139,12 @@ def _no_fitting_state(topics: Topics, partition: int, *, has_state: bool) -> Res
 async def unread_input(
     log: Log, tp: TopicPartition, cut: Cut, *, offset: int, mark: InputMark | None
 ) -> tuple[int | None, bool]:
-    """Where the unread records of an input begin, or None if it has none; and whether that is exact.
+    """The offset of an input's first unread record (None if all are read), and whether it is exact.
 
     Args:
         log: the source.
         tp: the input.
-        cut: of its partition.
+        cut: the cut of the input's partition.
         offset, mark: what the position has for this input.
     """
     if cut.position is None or cut.is_original or not offset:

@@ -44,7 +44,7 @@ _REFUSE: Final = -1.0
 _SAVE_SECONDS: Final = 2.0
 _WARN_SECONDS: Final = 30.0
 _EARLIER_REPLIES_SECONDS: Final = 60.0
-"""After a crash, replies of this time are repeated. Clients ignore those that they have."""
+"""After a crash, the replies of this many seconds are sent again. Clients ignore duplicates."""
 _HEADER: Final = "forwarded-from"
 
 
@@ -65,8 +65,8 @@ async def forward_commands(
         source: the old log, after the move.
         target: the new log.
         topics: the names of the installation's topics.
-        stop: ends it early.
-        quiet_seconds: longer than workers are ever silent.
+        stop: ends the forwarding early.
+        quiet_seconds: how long to wait for more commands. It must exceed the longest silence of a worker.
         progress: called with the clients and workers that have sent commands to the old log in this time.
 
     Raises:

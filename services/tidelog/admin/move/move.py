@@ -30,7 +30,7 @@ logger = logging.getLogger("tidelog.move")
 PAUSE_SECONDS: Final = 10.0
 """If this process dies, engines on the old log continue after this time."""
 _FEW_RECORDS: Final = 5_000
-"""So many events can wait until the engines are paused."""
+"""With at most this many events left to copy, the engines are paused."""
 _MAX_PASSES: Final = 20
 _ACCEPT_SECONDS: Final = 60.0
 _ASSIGN_SECONDS: Final = 30.0

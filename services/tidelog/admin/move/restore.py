@@ -46,9 +46,9 @@ class RestoreReport:
     """What was restored.
 
     Attributes:
-        cuts: of each partition.
+        cuts: the cut of each partition.
         commands: how many records of `commands` were not decided yet, and were copied.
-        observers: the ids of those whose offsets were set.
+        observers: the ids of the observers whose offsets were set.
     """
 
     cuts: list[Cut]
@@ -115,7 +115,7 @@ class Restore:
         """Create `replies` unless it exists, with as many partitions as in the source. A mirror lacks it."""
         found = await self.target.describe_topics([self.new.replies])
         found = found or await self.source.describe_topics([self.old.replies])
-        existing = {self.new.replies: topic for topic in found.values()}
+        existing = {self.new.replies: next(iter(found.values()))} if found else {}
         await self.target.create_topics(self.new.specs_beside(existing, self.partitions))
 
     async def _check_unused(self) -> None:
@@ -193,7 +193,7 @@ class Restore:
     async def _input(self, cuts: list[Cut], old: str, new: str) -> AsyncIterator[NewRecord]:
         """The unread records of an input, each for the partition of its queue.
 
-        Those that change their partition come last: they were sent after partitions were added.
+        Records that change their partition come last: they were sent after partitions were added.
         """
         begins = [await self._unread(TopicPartition(old, number), cut) for number, cut in enumerate(cuts)]
         for is_moved in (False, True):
@@ -257,7 +257,7 @@ class Restore:
         return await newest_values(self.source, TopicPartition(self.old.state, partition), cut.state_end)
 
     async def _copy_state(self, partition: int, cut: Cut) -> None:
-        """Write the state. Its jobs ask for their parents in other partitions again: each has its own cut."""
+        """Write the state. Jobs ask again for parents in other partitions, which have their own cuts."""
         entries = {} if cut.position is None else rewound(await self._entries(partition, cut))
         origin = await current_origin(self.target, self.new, self.partitions)
         commands_end = await self.target.end_offset(TopicPartition(self.new.commands, partition))
@@ -303,7 +303,7 @@ class Restore:
 
 
 def _new_offset(cut: Cut, offset: int | None) -> int:
-    """Where an observer continues that had committed this offset in the source."""
+    """Translate an observer's committed offset in the source to the new topic."""
     sequence = 0 if offset is None else cut.sequences[offset]
     return min(max(sequence - cut.events.start, 0), len(cut.events))
 

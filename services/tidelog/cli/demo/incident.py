@@ -128,8 +128,8 @@ class _Day:
     """Decides the commands of a day in the past, and plays the workers.
 
     Attributes:
-        state: of the only partition.
-        end: the present.
+        state: the state of the only partition.
+        end: when the day ends, which is now.
     """
 
     def __init__(self, end: Instant) -> None:
@@ -140,7 +140,7 @@ class _Day:
         self._planned: list[tuple[Instant, int, Command]] = []
 
     def plan(self, seconds: float, command: Command) -> None:
-        """Send a command so many seconds after the start."""
+        """Send a command this many seconds after the start."""
         heappush(self._planned, (Instant(self._start + from_seconds(seconds)), next(self._numbers), command))
 
     def run(self, batch: CommitBatch) -> None:

@@ -55,7 +55,7 @@ class Plan:
 
     Attributes:
         files: a `hash-file` job for each file.
-        totals: add up at most 16 jobs each; the last one has the total of all files.
+        totals: jobs that add up at most 16 others each. The last one has the total of all files.
         problems: jobs that fail, or that depend on one.
     """
 
@@ -66,7 +66,7 @@ class Plan:
 
     @property
     def jobs(self) -> list[NewJob]:
-        """All of them."""
+        """All jobs of the plan."""
         return [*self.problems.values(), *self.files.values(), *self.totals]
 
 
@@ -191,7 +191,7 @@ def _total(parts: Sequence[NewJob], *, key: str) -> NewJob:
 
 @asynccontextmanager
 async def _running(settings: Settings, home: Path) -> AsyncIterator[tuple[Projection, list[RoleProcess]]]:
-    """The installation with its roles as processes, until the end of the block."""
+    """Run an installation, with a process for each role, until the block ends."""
     await initialise(settings)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
     environment |= {  # the roles work in another folder, so they do not read the user's tidelog.toml
@@ -271,7 +271,7 @@ async def _results(projection: Projection) -> dict[str, DemoResult]:
 
 
 def check(plan: Plan, results: Mapping[str, DemoResult]) -> Iterator[tuple[str, bool]]:
-    """What must be true, and whether it is. Files are hashed again for it."""
+    """Yield each expectation, and whether it is met. The files are hashed again for comparison."""
     yield f"Postgres has all {len(plan.jobs):,} jobs", results.keys() == {job.job_id for job in plan.jobs}
     hashed = {path: results.get(job.job_id) for path, job in plan.files.items()}
     wrong = [path for path, result in hashed.items() if not _is_right(path, result, plan.planned_at)]

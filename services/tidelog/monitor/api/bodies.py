@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 MAX_COMMAND_BYTES: Final = MAX_RECORD_BYTES
 MAX_PUNCTUATION: Final = 100_000
-"""Brackets, commas and quotes in one command: they bound the number of values. A payload has fewer bytes."""
+"""The most brackets, commas and quotes in a command, to bound its values. No valid payload has more."""
 _ARRAY: Final = re.compile(rb"\s*+\[")
 _ABSENT: Final = msgspec.Raw()
 
@@ -60,7 +60,7 @@ def check_size(text: bytes) -> None:
 
 
 def parse(text: bytes) -> Json:
-    """The JSON of one command, with integers of any size. None for an empty text. Raises `Problem`."""
+    """The JSON of one command, with integers of any size. None for an empty body. Raises `Problem`."""
     check_size(text)
     try:
         return loads(text) if text else None
@@ -85,6 +85,6 @@ def split_array(text: bytes) -> list[bytes] | None:
 
 @cache
 def _first_items() -> msgspec.json.Decoder[msgspec.Struct]:
-    """Decodes one item more than allowed. A struct skips the others, which a list would all allocate."""
+    """Decodes one item more than allowed. A struct skips the rest, which a list would allocate."""
     fields = [(f"item{number}", msgspec.Raw, _ABSENT) for number in range(MAX_ATOMIC_JOBS + 1)]
     return msgspec.json.Decoder(msgspec.defstruct("FirstItems", fields, array_like=True))

@@ -53,7 +53,7 @@ _erasure_logger = logging.getLogger("tidelog.monitor.api.erasure")
 _OURS: Final = frozenset({"type", "command_id", "reply_to", "actor"})
 """Fields that the monitor sets."""
 _FIELDS: Final = {"{key}": "job_id", "{name}": "schedule_id", "{queue}": "queue"}
-"""The field of a command that has the names in a path."""
+"""Maps a path parameter to the command's field that the path identifies."""
 _ETAG: Final = r'^(W/)?"(-?[0-9]{1,18})"$'
 _IF_MATCH: Final = {
     "name": "If-Match",
@@ -64,7 +64,7 @@ _IF_MATCH: Final = {
 _IDEMPOTENCY_KEY: Final = {
     "name": "Idempotency-Key",
     "in": "header",
-    "description": "Any text. A repeated request with the same one enqueues nothing else.",
+    "description": "Any string. A repeated request with the same key enqueues nothing else.",
     "schema": {"type": "string", "minLength": 1, "maxLength": 255},
 }
 
@@ -125,7 +125,7 @@ for _cls, _operation in OPERATIONS.items():
 
 
 def read_fields(cls: type[Command], body: Json, hidden: frozenset[str] = _OURS) -> dict[str, Json]:
-    """The fields of a command in a body. Raises `InvalidCommand` for those that it must not have."""
+    """The fields of a command in a body. Raises `InvalidCommand` for an unknown or reserved one."""
     if body is None:
         return {}
     if not isinstance(body, dict):
@@ -167,7 +167,7 @@ def idempotency_key(request: Request) -> str | None:
 
 
 def _digest(*parts: str | bytes) -> str:
-    """A short digest of several texts, valid as the key of a job."""
+    """A short digest of several strings, valid as the key of a job."""
     found = hashlib.sha256()
     for part in parts:
         encoded = part.encode("utf-8", "surrogateescape") if isinstance(part, str) else part
@@ -245,7 +245,7 @@ async def enqueue(
 def _enqueue_fields(access: Access, job: Json, key: str | None, index: int, digest: str) -> dict[str, Json]:
     """The fields of an enqueue, with ids. With an Idempotency-Key, a repeated request has the same ones.
 
-    `digest` is that of the whole body.
+    `digest` is the digest of the whole body.
     """
     fields = read_fields(Enqueue, job)
     if fields.get("job_id") is None:
@@ -265,7 +265,7 @@ async def rerun(
     access: Access = permitted(Scope.RERUN),
     generation: Annotated[
         int | None,
-        Query(ge=1, le=MAX_GENERATION, description="That of the copy. By default the one after the job's."),
+        Query(ge=1, le=MAX_GENERATION, description="The copy's generation. By default the next one."),
     ] = None,
 ) -> Response:
     """Enqueue a copy of a job that has ended.
@@ -289,7 +289,7 @@ _SETTINGS: Final[dict[type[Command], dict[str, str]]] = {
     },
     commands.SetFairness: {"fair": "fair"},
 }
-"""The fields of a body that each command takes, and their names there. The others need the first one."""
+"""For each command, maps the body's fields to its own. The first field is required if any other is given."""
 _SCHEMAS: Final = {
     name: field_schema(cls, field) if field else {"type": "boolean"}
     for cls, fields in _SETTINGS.items()
@@ -321,7 +321,7 @@ _NEEDS: Final = {name: [first] for first, *others in _SETTINGS.values() for name
     },
 )
 async def change_queue(queue: Queue, request: Request, access: Access = permitted(Scope.QUEUES)) -> Response:
-    """Takes the fields of a queue that shall change. null removes a limit. `pause_seconds` times a pause."""
+    """Takes the fields to change. null removes a limit. With `pause_seconds`, a pause ends by itself."""
     body = await json_body(request)
     if not isinstance(body, dict) or not body or not body.keys() <= _SCHEMAS.keys():
         raise Problem(422, f"The body must be an object with some of {', '.join(sorted(_SCHEMAS))}.")
@@ -340,7 +340,7 @@ async def change_queue(queue: Queue, request: Request, access: Access = permitte
         if body.get("pause_seconds") is not None:
             raise InvalidCommand("pause_seconds", "pause_seconds needs paused to be true")
         changes[0] = commands.ResumeQueue, {}
-    for cls, fields in changes:  # all of them, before the first one has an effect
+    for cls, fields in changes:  # check all before the first one takes effect
         check_command(cls, queue=queue, **fields)
     replies = [
         await execute(connections_of(request), access, cls, {"queue": queue, **fields})

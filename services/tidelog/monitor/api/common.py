@@ -37,7 +37,7 @@ POSITION: Final = "Tidelog-Position"
 """The header with the last event that a response knows of: its partition and sequence."""
 _POSITIONS: Final = re.compile(r"\d{1,5}-\d{1,18}(,\d{1,5}-\d{1,18}){0,200}", re.ASCII)
 _MAX_EMPTY_BYTES: Final = 1_024
-"""For operations without a body. Some clients always send one, such as `{}`."""
+"""The body limit of operations that take no body. Some clients always send one, such as `{}`."""
 _PROBLEM: Final = "Problem"
 _BEARER: Final = HTTPBearer(auto_error=False, description="A token of `tidelog monitor token`.")
 
@@ -79,7 +79,9 @@ async def _permit(
     if access.grants == NOTHING:
         refuse(access, Scope.VIEW, ())
     for scope in scopes.scopes:
-        require(request, Scope(scope), has_queue_filter=True)  # if not, the parameter is unknown
+        require(
+            request, Scope(scope), has_queue_filter=True
+        )  # operations without that filter refuse it below
     await _refuse_unknown_parameters(request)
     return access
 
@@ -107,7 +109,7 @@ Viewer = Annotated[Access, permitted(Scope.VIEW)]
 
 
 async def _refuse_unknown_parameters(request: Request) -> None:
-    """A misspelt filter would find all jobs."""
+    """Refuse parameters that the operation does not declare: a misspelt filter would match all jobs."""
     operation = request.app.openapi()["paths"][request.scope["route"].path_format][request.method.lower()]
     known = {each["name"] for each in operation.get("parameters", ()) if each["in"] == "query"}
     for name in request.query_params:

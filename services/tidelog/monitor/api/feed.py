@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger(__name__)
 
 _KEPT_BYTES: Final = 8 * 1024 * 1024
-"""Of the newest records, in all partitions together."""
+"""How many bytes of the newest records stay in memory, in all partitions together."""
 _BATCH_BYTES: Final = 128 * 1024
 """A batch ends with the record that reaches this size. A stream holds one while its client does not read."""
 _BATCH_RECORDS: Final = 200
@@ -85,7 +85,7 @@ class _Tail:
 
 
 class Feed:
-    """The readers that the open streams share. After an error of the log, it ends for good."""
+    """The readers that the open streams share. After an error of the log, it ends permanently."""
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections

@@ -131,7 +131,7 @@ def job_filter(
     since: Annotated[
         Time, Query(description="Jobs that are due, were started or ended at this time or later.")
     ] = None,
-    until: Annotated[Time, Query(description="The same, before this time.")] = None,
+    until: Annotated[Time, Query(description="Like `since`, but before this time.")] = None,
     order: JobOrder = JobOrder.LATEST,
 ) -> JobFilter:
     """The query parameters that select jobs."""
@@ -176,8 +176,8 @@ async def list_jobs(
 ) -> Response:
     """Jobs that match all filters, without payloads and outputs.
 
-    A page may have fewer jobs than `limit`, or none, although there are more: only if `after` is null, it is
-    the last one.
+    A page may have fewer jobs than `limit`, or none, although there are more. The last page is the one
+    whose `after` is null.
     """
     if fields or arguments:
         require(request, Scope.SENSITIVE, has_queue_filter=True)
@@ -223,7 +223,7 @@ def _declare_bulk(action: BulkAction) -> None:
         dry_run: Annotated[bool, Query(description="Only count the jobs.")] = False,
         snapshot: Annotated[
             str | None,
-            Query(description="That of a dry run. Then only the jobs that it has counted are touched."),
+            Query(description="The `snapshot` of a dry run. Only the jobs that it counted are touched."),
         ] = None,
         bulk_id: Annotated[str | None, Query(pattern=r"^[A-Za-z0-9._-]{1,60}$")] = None,
     ) -> Response:
@@ -356,7 +356,7 @@ class Load:
     """How much work a queue has now.
 
     `demand` is the number of slots that it can use: running jobs, and due ones that its limits allow to
-    run now. Scale workers by it. A paused queue only needs those that run.
+    run now. Scale workers by it. For a paused queue, only running jobs count.
     """
 
     demand: int
@@ -423,7 +423,7 @@ async def cancel_workflow(
 
 @dataclass(frozen=True, slots=True)
 class Repaired:
-    """The jobs that run again, and those that wait for them again."""
+    """The jobs that were requeued, and the cancelled jobs that now wait for them again."""
 
     requeued: list[str]
     revived: list[str]
@@ -486,11 +486,14 @@ async def activity(
     step: Annotated[
         int | None,
         Query(
-            ge=60, le=31 * 86_400, description="Seconds of each window. Longer if there were more than 2,000."
+            ge=60,
+            le=31 * 86_400,
+            description="Seconds of each window. It is raised to keep to 2,000 windows.",
         ),
     ] = None,
     by: Annotated[
-        list[Literal["queue", "wire_name"]] | None, Query(description="A window for each. Can be repeated.")
+        list[Literal["queue", "wire_name"]] | None,
+        Query(description="Split each window by this field. Can be repeated."),
     ] = None,
     queue: QueueFilter = None,
     wire_name: str | None = None,

@@ -29,6 +29,6 @@ async def list_changes(page: Page) -> Variables:
 async def _changes(
     projection: Projection, filters: AuditFilter, after: str | None
 ) -> tuple[AuditPage, dict[str, JobState]]:
-    """Some changes, and the states that their jobs have now."""
+    """A page of changes, and the current states of their jobs."""
     found = await projection.read(audit.page, filters, after=after)
     return found, await projection.read(jobs.states, [entry.target for entry in found.entries])

@@ -1,7 +1,7 @@
 """Actions on many jobs: all that match filters, or those that are ticked in a list.
 
 The browser sends a request for each 500 jobs, with the progress so far. So the monitor keeps no state, and
-the action stops when the user closes the page. The form has a snapshot of the jobs that the question has
+the action stops when the user closes the page. The form has a snapshot of the jobs that the confirmation page
 counted, so no others are touched.
 """
 
@@ -49,7 +49,7 @@ _PAST: Final = {"cancel": "cancelled", "requeue": "requeued", "rerun": "rerun", 
 
 @dataclass(frozen=True, slots=True)
 class BulkProgress:
-    """How far an action is. The fields of the form, which the browser sends back.
+    """The progress of an action. The browser sends it back as the fields of a form.
 
     Attributes:
         total: how many jobs there were at the beginning.
@@ -57,7 +57,7 @@ class BulkProgress:
         done, changed, refused, newer: how many there were so far, as in a `BulkResult`.
         after: where to continue. Empty at the beginning.
         bulk_id: the ids of all commands begin with it.
-        generation: that of the copies, for a rerun.
+        generation: the generation of the copies that a rerun creates.
     """
 
     total: int
@@ -133,7 +133,7 @@ def _declare(kind: str, bulk: BulkAction) -> None:
 
     @action(f"/bulk/{kind}", scope=scope, has_queue_filter=True)
     async def run(page: Page) -> Response:
-        """Do it for the next jobs."""
+        """Apply the action to the next jobs."""
         filters, progress, error = _filters(page, bulk), BulkProgress.read(page.visit.form), None
         # After a stop, the box is still ticked when the user presses Continue.
         is_running = "stop" not in page.visit.form or "continue" in page.visit.form
@@ -179,7 +179,7 @@ for _kind, _bulk in ACTIONS.items():
 
 @action("/ticked/{kind}", scope=None)  # `prepare` checks the scope for each job
 async def run_for_ticked(page: Page) -> Response:
-    """Do it for the jobs that are ticked, unless they have changed since the user saw them."""
+    """Apply an action to the jobs that are ticked, unless they have changed since the user saw them."""
     kind = page.request.path_params["kind"]
     bulk = ACTIONS.get(kind)
     if bulk is None:

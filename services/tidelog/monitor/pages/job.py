@@ -125,7 +125,7 @@ async def _related(
 
 @action("/jobs/{queue}/{key}/rerun", scope=Scope.RERUN)
 async def rerun(page: Page) -> Response:
-    """Enqueue a copy of the job, and show that."""
+    """Enqueue a copy of the job, and redirect to the copy."""
     job_id = _job_id(page)
     try:
         copy = await prepare_rerun(page.connections, page.visit.access, job_id)

@@ -1,4 +1,4 @@
-"""Lists of jobs: which ones?"""
+"""Lists of jobs, with their filters and tabs."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def selected(query: QueryParams, now: Instant) -> JobFilter:
 
 
 def read_tab(query: QueryParams) -> JobTab:
-    """The tab in an address. A tab would replace the states, so with those it is the one for all."""
+    """The tab in an address. A filter by state selects the tab "All", because others would override it."""
     is_known = query.get("tab") in list(JobTab) and not query.get("state")
     return JobTab(query["tab"]) if is_known else JobTab.ALL
 
@@ -87,7 +87,7 @@ async def filters_in_words(page: Page) -> dict[str, tuple[str, list[str]]]:
 
 
 async def arguments_of(page: Page, listed: list[JobSummary]) -> dict[JobId, ShortArguments]:
-    """The arguments of those jobs whose payloads the user may see."""
+    """The arguments of the jobs whose payloads the user may see."""
     job_ids = [job.job_id for job in listed if page.allows(Scope.SENSITIVE, job.queue)]
     if not job_ids:
         return {}

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _MAX_QUEUES: Final = 10
 _MAX_MARKED: Final = 50
-"""The chart marks the changes to so many queues, the busiest ones."""
+"""The chart marks the changes to this many queues, the busiest ones."""
 _MAX_FAILURES: Final = 5
 _MAX_RUNNING: Final = 5
 
@@ -65,7 +65,7 @@ async def now(page: Page) -> Variables:
 
 
 class _Work(NamedTuple):
-    """The first queues with due or running jobs, the due jobs of all, and who changed queues lately."""
+    """The first queues with due or running jobs, the total of due jobs, and recent changes to queues."""
 
     queues: list[QueueLoad]
     due: JobCount
@@ -75,7 +75,7 @@ class _Work(NamedTuple):
 async def _work(page: Page, moment: Instant) -> _Work:
     loads, total = await busiest(page, moment)
     due = JobCount.total(queue.due for queue in loads)
-    if total > len(loads) and loads[-1].due.number:  # those that are left out may have due jobs too
+    if total > len(loads) and loads[-1].due.number:  # the omitted queues may have due jobs too
         due = JobCount(due.number, is_exact=False)
     names = [queue.settings.queue for queue in loads[:_MAX_MARKED]]
     projection, changes = await page.connections.projection(), []

@@ -10,7 +10,7 @@ from tidelog_projections.read.search import search
 
 @page("/search", "search.html", interval=None)
 async def show_hits(page: Page) -> Variables | Response:
-    """What begins with the text. If that is a single job, its page."""
+    """List everything that begins with the search string. If the only hit is a job, redirect to it."""
     text = page.request.query_params.get("q", "").strip()
     hits = await (await page.connections.projection()).read(search, text)
     if len(hits.jobs) == 1 and not (hits.queues or hits.wire_names or hits.schedules):

@@ -47,7 +47,7 @@ async def submit_token(page: Page) -> Response:
 
 @action("/sign-out", scope=None)
 async def sign_out(page: Page) -> Response:
-    """End the session, also for copies of its cookie."""
+    """End the session, so that copies of its cookie stop working too."""
     response = RedirectResponse(page.url("/sign-in"), 303)
     page.set_cookie(response, page.session_cookie, "", 0)
     if not await _end_session(page):

@@ -25,7 +25,7 @@ async def system(page: Page) -> Variables:
     try:
         partitions = await connections.partitions()
         observers = await observer_statuses(await connections.log(), connections.settings.topics)
-    except LogError:  # which the findings have too, with what to do
+    except LogError:  # the findings report this error, with advice
         partitions, observers = [], []
     try:
         positions = await (await connections.projection()).positions()

@@ -30,7 +30,7 @@ _HOURS: Final = {"hour": 1, "12 hours": 12, "24 hours": 24, "7 days": 168}
 """The periods to choose from."""
 _HOUR: Final = 3_600 * SECOND
 _MAX_LATER: Final = 200
-"""The page lists at most so many later jobs, and as many runs of schedules."""
+"""The page lists at most this many later jobs, and as many runs of schedules."""
 
 
 @page("/upcoming", "upcoming.html", has_queue_filter=True, interval=5.0)

@@ -28,12 +28,14 @@ class Parameters(BaseModel):
     """The options of `tidelog what-if`."""
 
     since: Annotated[str, Field(description="A time, or a duration such as `1d` for a day ago.")] = "1h"
-    until: Annotated[str | None, Field(description="The same, for the end. By default now.")] = None
-    slots: Annotated[int | None, Field(ge=1, description="Those of all workers together.")] = None
+    until: Annotated[
+        str | None, Field(description="The end of the period, written like `since`. By default now.")
+    ] = None
+    slots: Annotated[int | None, Field(ge=1, description="The slots of all workers together.")] = None
     limit: Annotated[str | None, Field(description="Jobs at once, such as `8`, or `none`.")] = None
-    key_limit: Annotated[str | None, Field(description="The same, for each concurrency key.")] = None
+    key_limit: Annotated[str | None, Field(description="Like `limit`, for each concurrency key.")] = None
     rate: Annotated[str | None, Field(description="Starts, such as `100/min`, or `none`.")] = None
-    key_rate: Annotated[str | None, Field(description="The same, for each concurrency key.")] = None
+    key_rate: Annotated[str | None, Field(description="Like `rate`, for each concurrency key.")] = None
     fair: Annotated[bool | None, Field(description="Whether the concurrency keys take turns.")] = None
 
 
@@ -45,7 +47,7 @@ def _time(name: str, text: str | None, now: Instant) -> Instant:
 
 
 async def _ask(connections: Connections, queue: str, given: Parameters) -> WhatIf:
-    """The answer, from a child process. Raises `Problem`."""
+    """Run the simulation in a child process. Raises `Problem`."""
     name, now = check_queue(queue), wall_clock()
     try:
         changes = parse_changes(name, **given.model_dump(exclude={"since", "until", "slots"}))
@@ -77,7 +79,7 @@ async def what_if(
 
 @page("/queues/{queue}/what-if", "what_if.html", interval=None)
 async def what_if_page(page: Page) -> Variables:
-    """The answer to the form in `what_if_form.html`. Its empty fields stay as they were."""
+    """The answer to the form in `what_if_form.html`. An empty field keeps the recorded setting."""
     fields = {name: value for name, value in page.request.query_params.items() if value.strip()}
     try:
         given = Parameters.model_validate(fields)

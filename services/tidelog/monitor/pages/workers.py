@@ -32,7 +32,7 @@ async def list_workers(page: Page) -> Variables:
 
 
 async def _by_trouble(page: Page) -> list[tuple[WorkerStatus, bool]]:
-    """All workers, and whether each is silent: first those that are, then the active ones by name."""
+    """All workers, and whether each is silent. Silent ones come first, then the active ones by name."""
     now = wall_clock()
 
     def order(worker: WorkerStatus) -> tuple[bool, bool, str]:

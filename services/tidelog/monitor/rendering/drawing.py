@@ -44,7 +44,7 @@ class Outcomes:
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A part of the time, with a bar for each outcome. `y` counts from the top."""
+    """One period of the chart. Each of its `bars` is an outcome, a distance from the top, and a height."""
 
     start: Instant
     end: Instant
@@ -59,7 +59,7 @@ class ActivityChart:
     """Attempts by outcome as bars, and enqueued jobs as a line.
 
     Attributes:
-        columns: by time, also those in which nothing happened.
+        columns: all periods in order, including empty ones.
         line: the points of the line.
         top: the number of jobs at the upper edge. It is round, and so is its half.
         total: the sum of all columns.
@@ -83,7 +83,7 @@ def activity_chart(windows: Iterable[Activity], *, since: Instant, seconds: int,
     """Draw what `statistics.activity` has read.
 
     Args:
-        windows: without those in which nothing happened.
+        windows: the statistics of each period. Empty periods may be missing.
         since: when the first column begins.
         seconds: the period of each column.
         count: the number of columns.
@@ -112,7 +112,7 @@ def activity_chart(windows: Iterable[Activity], *, since: Instant, seconds: int,
 
 
 def _round_up(number: int) -> int:
-    """The end of a scale that includes a number."""
+    """The smallest round, even number that is at least this one: the end of a scale."""
     power = 10 ** (len(str(number)) - 1)
     ends: list[int] = [power * tenths // 10 for tenths in (10, 20, 30, 40, 60, 80, 100)]
     return next(end for end in ends if end >= number and end % 2 == 0)
@@ -155,7 +155,7 @@ class AttemptBars:
 
     @property
     def began_wait(self) -> bool:
-        """Whether it ended in a wait. Otherwise a worker returns a job at once, or gives a reason."""
+        """Whether the attempt ended in a sleep or wait. Any other return is due at once, or has a reason."""
         end = self.ended_by
         return end is not None and end.type == "returned" and not end.error and (end.due_time or 0) > end.at
 
@@ -166,7 +166,7 @@ def _axis(history: Sequence[HistoryStep], now: Instant) -> tuple[Instant, int]:
 
 
 def marks(history: Sequence[HistoryStep], times: Iterable[Instant], now: Instant) -> list[float]:
-    """The positions of times on the axis of `attempts`, except for those before its history."""
+    """The positions of times on the axis of `attempts`. Times before the history are left out."""
     begin, length = _axis(history, now)
     return [min(_WIDTH * (at - begin) / length, _WIDTH) for at in times if at >= begin]
 

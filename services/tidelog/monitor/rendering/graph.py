@@ -52,7 +52,7 @@ def part_of(groups: Sequence[StepGroup], start: int, size: int) -> list[StepGrou
 def draw(groups: Sequence[StepGroup]) -> Graph:
     """Place groups that come in the order of `WorkflowRecord.groups`.
 
-    Each is right of all that it waits for. In a column, they follow the mean position of their neighbours.
+    Each group is to the right of its parents. A column is sorted by the mean position of the neighbours.
     """
     columns: list[list[int]] = []
     column_of: list[int] = []
@@ -88,7 +88,7 @@ def _spread(column: list[int], wanted: dict[int, float], rows: list[float]) -> N
         rows[number] = wanted[number]
     for above, below in pairwise(column):
         rows[below] = max(rows[below], rows[above] + 1)
-    # Half of the shift back, so that a column stays centred on what it belongs to.
+    # Undo the mean shift, so that the column stays centred on its neighbours.
     shift = sum(rows[number] - wanted[number] for number in column) / len(column)
     for number in column:
         rows[number] -= shift

@@ -27,9 +27,9 @@ IDLE_SECONDS: Final = 10.0
 """Pages are rendered this often even if nothing has changed, because jobs become due as time passes."""
 _REST_FACTOR: Final = 4
 """If the last two renderings took t seconds or more, the next one begins at least 4 t later, to spare
-Postgres. A single slow one rather means that the process was busy with something else."""
+Postgres. A single slow one usually means that the process was busy with something else."""
 _MAX_TABS: Final = 4
-"""Streams of a session. Browsers allow six connections to a host, and the next page needs one."""
+"""The most streams of a session. Browsers allow six connections to a host, and the next page needs one."""
 
 
 @dataclass(slots=True)
@@ -74,7 +74,7 @@ class Live:
             owner: the session. Its oldest stream ends if there are too many.
             render: renders the part.
             finish: inserts the session's CSRF token.
-            interval: the least seconds between two versions.
+            interval: the minimum number of seconds between two versions.
         """
         end = asyncio.Event()
         own = self._streams.setdefault(owner, [])
@@ -126,7 +126,7 @@ class Live:
                 fragment.html, fragment.error = await render(), None
             except TidelogError as error:
                 fragment.error = str(error)
-            fragment.version = version  # not before: if this tab is closed now, another one must render
+            fragment.version = version  # set last: if this tab closes while rendering, another must render
             fragment.rendered_at = time.monotonic()
             took = fragment.rendered_at - began
             fragment.rest, fragment.took = _REST_FACTOR * min(took, fragment.took), took

@@ -45,7 +45,7 @@ from tidelog_events.states import TERMINAL_STATES
 from tidelog_projections.errors import QueryTimeout
 
 Variables: TypeAlias = Mapping[str, object]
-"""Of a page's template. Those that are awaitable are awaited, all at the same time."""
+"""The variables of a page's template. Awaitable ones are awaited concurrently."""
 
 _UPDATES: Final = "_live"
 """The query parameter that asks for the live updates of a page."""
@@ -55,16 +55,16 @@ _CSRF: Final = secrets.token_hex(16)
 """Stands for the CSRF token while a page is rendered: live updates are rendered once for all sessions."""
 
 _CODE: Final = re.compile(r"`([^`\s](?:[^`]*[^`\s])?)`")
-"""Without blanks at its ends, so that a single backtick in a user's text does not pair with one of ours."""
+"""Code in backticks. It has no blanks at its ends, so a user's stray backtick does not pair with ours."""
 _GENERATED: Final = re.compile(r"[0-9a-f]{32}")
 _INSTANT: Final = re.compile(r"\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z")
 _BIDI_CONTROL: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")
 _TEXT: Final = re.compile(r"(?<=>)[^<]+")
-"""Between two tags. Values are escaped, so they have no angle brackets."""
+"""The text between two tags. Values are escaped, so they have no angle brackets."""
 
 
 def _with_code(text: str) -> Markup:
-    """A text in which `…` stands for code. The browser writes the times in it as people do."""
+    """Convert a message to HTML: `…` becomes code, and times become elements that the browser formats."""
     parts = [
         f"<code>{escape(part)}</code>"
         if number % 2
@@ -75,7 +75,7 @@ def _with_code(text: str) -> Markup:
 
 
 def _short_id(job_id: str) -> str:
-    """A job id without the middle of a generated key. Those of the same time differ at the end."""
+    """A job id without the middle of a generated key. Keys of the same moment differ at their end."""
     queue, _, key = job_id.partition("/")
     return f"{queue}/{key[:4]}…{key[-6:]}" if _GENERATED.fullmatch(key) else job_id
 
@@ -181,7 +181,7 @@ class Page:
 
     @property
     def user(self) -> str | None:
-        """The user's name. None: not signed in."""
+        """The user's name, or None if nobody is signed in."""
         access = self.visit.access
         return access.name if access.is_signed_in else None
 
@@ -192,12 +192,12 @@ class Page:
 
     @property
     def problems(self) -> list[Finding] | None:
-        """What is wrong now, the worst first. None: not known yet, or not to be seen by this user."""
+        """What is wrong now, the worst first. None if it is not known yet, or hidden from this user."""
         found = self.connections.problems() if self.allows(Scope.VIEW) else None
         return visible_errors(self.visit.access, found)
 
     def allows(self, scope: str, queue: str | None = None) -> bool:
-        """Whether the user may do something in a queue. None: in all queues."""
+        """Whether the user may do something in a queue, or in all queues if it is None."""
         return self.visit.access.allows(scope, queue)
 
     def url(self, path: str, /, **query: object) -> str:
@@ -339,7 +339,7 @@ def page(
     """Declare a page. Its handler returns the variables of the template, or a response.
 
     Args:
-        path: such as `/queues/{queue}`.
+        path: the route, such as `/queues/{queue}`.
         template: a file in `templates`. It extends `layout.html`, or is a fragment that another page loads
             with `hx-get`.
         scope: what the user needs; None for a page that everybody may see. It applies to the queue in the
@@ -347,7 +347,7 @@ def page(
         has_queue_filter: whether the page shows nothing of other queues if there is a `queue` in the query.
             Then the scope applies to that one.
         handler_checks_queues: whether the handler itself leaves out the queues without the scope.
-        interval: the least seconds between two live updates. None: there are none.
+        interval: the minimum number of seconds between two live updates. None disables them.
     """
 
     def declare(handler: PageHandler) -> PageHandler:

@@ -1,7 +1,7 @@
 """Who may do what: scopes, and the file with tokens, users and groups.
 
-A grant is a text such as `view requeue cancel:mail,billing-*`: scopes with spaces between them, each for all
-queues or for some. The scopes that create jobs can also name job types: `enqueue:send-*@mail`.
+A grant is a string such as `view requeue cancel:mail,billing-*`: scopes with spaces between them, each for
+all queues or for some. The scopes that create jobs can also name job types: `enqueue:send-*@mail`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tidelog_events.errors import TidelogError
 _logger = logging.getLogger("tidelog.monitor.access")
 
 _PATTERN: Final = re.compile(r"(?:[\w.:/*-]{1,128}@)?[A-Za-z0-9._*-]{1,100}")
-"""Queues, perhaps after job types."""
+"""A pattern of queues, optionally preceded by a pattern of job types and `@`."""
 _TOKEN_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,100}", re.ASCII)
 _SECRET_BYTES: Final = 32
 _UNREADABLE: Final = (-1,)
@@ -54,7 +54,7 @@ class Scope(StrEnum):
     CANCEL = "cancel"
     REQUEUE = "requeue"
     RERUN = "rerun"
-    """Enqueue copies of jobs that have ended, also of those that have succeeded."""
+    """Enqueue copies of jobs that have ended, even if they succeeded."""
     QUEUES = "queues"
     SCHEDULES = "schedules"
     OBSERVERS = "observers"
@@ -98,11 +98,11 @@ class Grants:
         return Grants.parse(f"{self} {other}")
 
     def allows(self, scope: Scope, queue: str | None = None) -> bool:
-        """Whether the scope is granted for a queue, for at least some job types. None: for all queues."""
+        """Whether the scope is granted for some job type in a queue, or in all queues if it is None."""
         return bool(self._job_types(scope, queue))
 
     def allows_job_type(self, scope: Scope, queue: str, wire_name: str | None) -> bool:
-        """Whether the scope is granted for a job type in a queue. None: for all types."""
+        """Whether the scope is granted for a job type in a queue, or for all types if it is None."""
         return any(_matches(wire_name, pattern) for pattern in self._job_types(scope, queue))
 
     def queues(self, scope: Scope) -> list[str]:
@@ -115,7 +115,7 @@ class Grants:
         return [types or "*" for types, _, queues in parts if _matches(queue, queues)]
 
     def without(self, scope: Scope) -> Grants:
-        """The other scopes."""
+        """These grants without one scope."""
         return Grants(tuple(pair for pair in self.scopes if pair[0] is not scope))
 
     def __str__(self) -> str:
@@ -139,11 +139,11 @@ class Access:
     """Who sends a request, and what they may do.
 
     Attributes:
-        name: of the user or token; `anonymous` without sign-in.
+        name: the name of the user or token; `anonymous` without sign-in.
         grants: what they may do.
         channel: how they came. Part of the actor in the audit table. Only `web` needs CSRF tokens: other web
             sites can make a browser send its cookies, but not a token in a header.
-        session: the id in the session cookie. Empty if something else told who they are.
+        session: the id in the session cookie. Empty if they were identified in another way.
         is_signed_in: whether the name is known.
         sees_messages: whether they see more of an error than its class, without the scope `sensitive`.
         advice: how to get a scope that they lack. `{scope}` stands for its name.
@@ -163,11 +163,11 @@ class Access:
         return cls(name, Grants.parse(scopes), channel, advice="An operator of this site can grant it.")
 
     def allows(self, scope: Scope | str, queue: str | None = None) -> bool:
-        """Whether they may do this in a queue. None: in all queues."""
+        """Whether the user has a scope for a queue, or for all queues if it is None."""
         return self.grants.allows(Scope(scope), queue)
 
     def refusal(self, scope: Scope, where: str) -> str:
-        """Tell them that they lack a scope for some queues or job types, and how to get it."""
+        """The message for a scope that the user lacks for some queues or job types, with how to get it."""
         advice = self.advice.format(scope=scope)
         return f"{self.name} does not have the scope `{scope}` for {where}. {advice}"
 
@@ -178,7 +178,7 @@ class Access:
 
     @property
     def actor(self) -> str:
-        """For the audit table: `ann (web)`."""
+        """The name for the audit table, such as `ann (web)`."""
         suffix = f" ({self.channel})"
         return self.name[: MAX_ACTOR_CHARS - len(suffix)] + suffix
 
@@ -203,7 +203,7 @@ class AccessRules:
 
     Attributes:
         secret: signs sessions and sign-in links. All replicas of the monitor need the same one.
-        tokens: by their SHA-256.
+        tokens: the tokens, by their SHA-256.
         users, groups: what a sign-in proxy's users and groups may do.
         is_usable: False while the file is invalid or gone. Then it lets nobody in.
     """
@@ -223,7 +223,7 @@ class AccessRules:
             raise MonitorError(f"it is not valid TOML: {error}") from None
         secret = content.pop("secret", None)
         if not isinstance(secret, str) or len(secret) < _SECRET_BYTES:
-            raise MonitorError(f"`secret` must be a random text of at least {_SECRET_BYTES} characters")
+            raise MonitorError(f"`secret` must be a random string of at least {_SECRET_BYTES} characters")
         tables = {name: content.pop(name, {}) for name in ("tokens", "users", "groups")}
         if content or not all(isinstance(table, dict) for table in tables.values()):
             raise MonitorError(
@@ -238,8 +238,8 @@ class AccessRules:
         )
 
     def token(self, text: str) -> Token | None:
-        """The valid token with this text."""
-        # Found by the hash of a random text, so the time that this takes tells nothing about other tokens.
+        """The token that a client has sent, or None if it is unknown or has expired."""
+        # Found by the hash of a random string, so the timing reveals nothing about other tokens.
         found = self.tokens.get(digest(text))
         return found if found is not None and found.is_valid() else None
 
@@ -284,7 +284,7 @@ def _read_token(name: str, entry: Any) -> Token:
 
 def _read_grant(name: str, scopes: Any) -> Grants:
     if not isinstance(scopes, str):
-        raise MonitorError(f"the scopes of {name!r} must be a text such as 'view requeue cancel:mail'")
+        raise MonitorError(f"the scopes of {name!r} must be a string such as 'view requeue cancel:mail'")
     return Grants.parse(scopes)
 
 
@@ -296,8 +296,8 @@ class AccessFile:
     """The access file, read again when it changes.
 
     Args:
-        path: of the file. It is created when it is first needed. If that is not possible, sessions end when
-            the process does.
+        path: where the file is. It is created when it is first needed. If that is not possible, sessions end
+            when the process does.
     """
 
     def __init__(self, path: str) -> None:
@@ -337,7 +337,7 @@ class AccessFile:
                         error,
                     )
                 self._rules = AccessRules(secrets.token_bytes(_SECRET_BYTES), is_usable=False)
-                if isinstance(error, OSError) and version:  # it may pass, like a lack of file descriptors
+                if isinstance(error, OSError) and version:  # perhaps transient, such as too many open files
                     version = _UNREADABLE
             self._version = version
         return self._rules

@@ -39,7 +39,7 @@ _CLASS: Final = re.compile(
 
 
 def visible_error(access: Access, text: str, queue: str | None, *, state: object = None) -> str:
-    """An error, a reason or the terminal cause of a job in a `state`. `queue` is None if it has none."""
+    """An error, a reason or a terminal cause as the user may see it. `queue` and `state` are the job's."""
     is_cancellation = state == JobState.CANCELLED  # it names an actor, or other jobs
     if access.allows(Scope.SENSITIVE, queue) or (is_cancellation and cancelled_because(text)):
         return text
@@ -56,7 +56,7 @@ def visible_error(access: Access, text: str, queue: str | None, *, state: object
 
 
 def visible_progress(access: Access, message: str | None, queue: str | None) -> str | None:
-    """The message of a job's progress."""
+    """The message of a job's progress, as the user may see it."""
     if message is None or access.allows(Scope.SENSITIVE, queue):
         return message
     return DEFAULT_REDACTOR(message).partition("\n")[0] if access.sees_messages else None
@@ -68,7 +68,7 @@ def visible_errors(access: Access, value: T, queue: str | None = None) -> T:
     Args:
         access: the user.
         value: anything. Only attributes of rows count as errors, not keys of dictionaries such as payloads.
-        queue: of rows that name neither a queue nor a job.
+        queue: the queue to assume for rows that name no job.
     """
     return value if access.allows(Scope.SENSITIVE) else cast("T", _visible(access, value, queue))
 

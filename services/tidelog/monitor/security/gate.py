@@ -1,4 +1,4 @@
-"""What every request passes first: host, sign-in, forged forms, sizes; and what every response gets."""
+"""The middleware that checks each request's host, user, CSRF token and size, and adds security headers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from tidelog.settings import Settings
 
 Authorize: TypeAlias = Callable[[Request], Awaitable[Access | None] | Access | None]
-"""Returns who sends a request. None: they are not signed in."""
+"""Returns who sends a request. None means that nobody is signed in."""
 
 API: Final = "/api/"
 CALLER: Final = "tidelog.caller"
@@ -50,7 +50,7 @@ _UNUSABLE: Final = "The access file of the monitor is invalid or gone, so it acc
 _PROBES: Final = frozenset({"/healthz", "/readyz"})
 """Orchestrators ask for these by address, not by name."""
 _DOTS: Final = r"(?=~*\.{1,2}(/|$))"
-"""The place before a name that is `.` or `..`, also if the name itself begins with `~`."""
+"""The place before a name that is `.` or `..`, even if the name itself begins with `~`."""
 _SAFE_METHODS: Final = frozenset({"GET", "OPTIONS"})
 _FORM: Final = "application/x-www-form-urlencoded"
 _HEADERS: Final = {
@@ -63,7 +63,7 @@ _HEADERS: Final = {
 
 
 class _TextConvertor(PathConvertor):
-    """Any text in a path. The convertor `path` ends at a line break."""
+    """Matches any string in a path. The convertor `path` ends at a line break."""
 
     regex = "(?s:.*)"
 
@@ -315,7 +315,7 @@ def require(
 
     Args:
         request: the request.
-        scope: None: everybody may do this.
+        scope: the scope that is needed. None allows everybody.
         has_queue_filter: whether the query parameter `queue` limits the response to that queue. Then the
             scope is needed only for that one.
         handler_checks_queues: whether the handler checks the queues in the body or in the response. Then the
@@ -327,7 +327,7 @@ def require(
         queues += request.query_params.getlist("queue")
     if scope is None or (handler_checks_queues and scope in dict(access.grants.scopes)):
         return
-    if not all(access.allows(scope, queue or None) for queue in queues or [None]):  # an empty filter is none
+    if not all(access.allows(scope, queue or None) for queue in queues or [None]):  # "" means all queues
         refuse(access, scope, [*filter(None, queues)], has_queue_filter=has_queue_filter)
 
 

@@ -24,9 +24,9 @@ _ALGORITHMS: Final = [
     "RS384",
     "RS512",
 ]
-"""Only those with a public key. With a shared key, everybody who checks assertions could also sign them."""
+"""Only public-key algorithms. With a shared key, everybody who checks assertions could also sign them."""
 _KEYS_SECONDS: Final = 3_600.0
-"""How long keys are used without asking for them again. A new id asks for them, at most every 30 s."""
+"""How long the keys are cached. An unknown key id fetches them again, at most every 30 s."""
 _FETCH_SECONDS: Final = 5.0
 _CLOCKS_SECONDS: Final = 30.0
 
@@ -41,7 +41,7 @@ class JwtVerifier:
             settings.monitor_jwt_keys or "",
             lifespan=_KEYS_SECONDS,
             timeout=_FETCH_SECONDS,
-            headers={"User-Agent": "tidelog-monitor"},  # Cloudflare refuses that of urllib
+            headers={"User-Agent": "tidelog-monitor"},  # Cloudflare refuses urllib's default
         )
 
     async def read(self, text: str) -> tuple[str, list[str]]:

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 MAX_URL_BYTES: Final = 16 * 1024
 MAX_HEADER_BYTES: Final = 64 * 1024
-"""For all headers together."""
+"""The limit for all headers together."""
 MAX_FIELDS: Final = 1_000
-"""For a query, and for a form."""
+"""The most fields of a query or a form."""
 MAX_FORM_BYTES: Final = 256 * 1024
 MAX_BODY_BYTES: Final = 16 * 1024 * 1024
-"""The limit of an atomic batch, too."""
+"""An atomic batch has the same limit."""
 _BODY_SECONDS: Final = 30.0
 _MAX_FAILURES: Final = 10
 _MINUTE: Final = 60.0
@@ -114,7 +114,7 @@ class FailedSignIns:
         self._attempts: dict[str, list[float]] = {}
 
     def count(self, address: str) -> None:
-        """Count one. Raises `Problem` after ten within a minute."""
+        """Count a failed attempt. Raises `Problem` after ten within a minute."""
         now = time.monotonic()
         recent = [at for at in self._attempts.pop(address, ()) if now - at < _MINUTE]
         self._attempts[address] = [*recent[-_MAX_FAILURES:], now]

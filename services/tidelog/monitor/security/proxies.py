@@ -32,7 +32,7 @@ _PROXY_HEADERS: Final = (
     "x-real-",
     "x-scheme",
 )
-"""How the names of headers begin that proxies add, and browsers do not send."""
+"""The prefixes of headers that proxies add, and that browsers do not send."""
 
 
 def has_proxy_settings(settings: Settings) -> bool:

@@ -1,4 +1,4 @@
-"""Signed texts: browser sessions, sign-in links, CSRF tokens, and notices after an action.
+"""Signed strings: browser sessions, sign-in links, CSRF tokens, and notices after an action.
 
 Every monitor with the same secret accepts them. Only links that were used are stored, in Postgres.
 """
@@ -24,18 +24,18 @@ _CSRF_HOURS: Final = 24
 
 
 class Signer:
-    """Signs texts with the secret of the access file."""
+    """Signs strings with the secret of the access file."""
 
     def __init__(self, secret: bytes) -> None:
         self._secret = secret
 
     def sign(self, purpose: str, fields: dict[str, Any], *, seconds: float) -> str:
-        """Write the fields as a signed text, which is valid for this long, and only for this purpose."""
+        """Write the fields as a signed string, which is valid for this long and only for this purpose."""
         body = _base64(orjson.dumps({**fields, "until": time.time() + seconds}))
         return f"{body}.{self._mac(purpose, body)}"
 
     def read(self, purpose: str, text: str) -> dict[str, Any] | None:
-        """The fields of a signed text. None if it is not valid, or no longer."""
+        """The fields of a signed string. None if it is invalid or has expired."""
         body, _, mac = text.partition(".")
         if not hmac.compare_digest(mac.encode(), self._mac(purpose, body).encode()):
             return None
@@ -55,7 +55,7 @@ class Signer:
 
     @property
     def installation(self) -> str:
-        """For the names of cookies, because browsers send those of all ports of a host together."""
+        """A suffix for cookie names, because browsers share cookies between all ports of a host."""
         return self._mac("installation", "")[:8]
 
     def _mac(self, purpose: str, text: str) -> str:

@@ -53,7 +53,7 @@ def visible(access: Access, document: WireObject, queue: str) -> WireObject:
 
 def _errors(access: Access, document: WireObject, queue: str) -> WireObject:
     """The errors and the progress of a job, an event or a transition, as the user may see them."""
-    if "job_id" not in document:
+    if "job_id" not in document:  # the errors of schedules and queues are written by Tidelog
         return {}
     shown: WireObject = {
         name: visible_error(access, text, queue, state=document.get("state"))
