@@ -64,8 +64,9 @@ class App:
             each plain handler and observer, in its thread. The first one is the outermost. What they raise
             fails the attempt. Django's connections need none.
         redact: removes secrets from errors, tracebacks and progress messages, before workers and observers
-            store or log them. `Redactor(names=..., patterns=...)` extends the default. Any function from text
-            to text replaces it; if it raises, only the exception's class is stored. None keeps all texts.
+            store or log them. `Redactor(names=..., patterns=...)` extends the default. Any function from
+            `str` to `str` replaces it; if it raises, only the exception's class is stored. None turns
+            redaction off.
         encryption: encrypts the values of jobs. Clients, workers and observers of the application use it.
 
     Attributes:
@@ -96,7 +97,7 @@ class App:
             raise DefinitionError(f"encryption is a {type(encryption).__name__}; pass Encryption(Keys(...)).")
         if redact is not None and not callable(redact):
             raise DefinitionError(
-                f"redact must be a function from text to text, or None, not {type(redact).__name__}. To add "
+                f"redact must be a function from str to str, or None, not {type(redact).__name__}. To add "
                 "names or patterns, use Redactor(names=[...], patterns=[...])."
             )
         self._settings = settings

@@ -31,7 +31,7 @@ _TYPES_BY_VALUE: Final = {str: "text", int: "integer", bool: "boolean", dict: "j
 """The types of all other parameters of `tidelog.enqueue` in SQL."""
 
 recorders: Final[list[Callable[[Any, NewJob], None]]] = []
-"""Of the open test harnesses that record jobs. The last one gets each job, instead of Postgres."""
+"""The callbacks of the open test harnesses that record jobs. The last one takes the place of Postgres."""
 
 
 class AsyncConnection(Protocol):
@@ -96,13 +96,13 @@ def enqueue(
     With an async connection, write `await enqueue(...)`. Errors of Postgres are those of the driver.
 
     Args:
-        connection: of asyncpg, psycopg or Django; or a connection or session of SQLAlchemy.
+        connection: a connection of asyncpg, psycopg or Django, or a connection or session of SQLAlchemy.
         job: what `handler.job(...)` returned, a `NewJob`, or a wire name if the handler lives elsewhere.
         payload: any JSON value. Only with a wire name.
         prefix: `TIDELOG_PREFIX`. Only needed if several installations use the database.
         encryption: `app.encryption`, which is the default for what `handler.job(...)` returned. Without it
             the payload is plain. A data key is created outside of the transaction, on its own connection.
-        options: those of `NewJob`, as for `client.enqueue`.
+        options: the options of `NewJob`, as for `client.enqueue`.
 
     Raises:
         InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job is malformed.
@@ -167,7 +167,7 @@ async def _finish(execution: Awaitable[object], job_id: str) -> str:
 
 
 def _statement(types: dict[str, str], placeholders: list[str]) -> str:
-    # Each value is sent as a text, since the drivers convert other types differently.
+    # Each value is sent as a string, since the drivers convert other types differently.
     given = ", ".join(
         f"{name} => CAST(CAST({placeholder} AS text) AS {kind})"
         for (name, kind), placeholder in zip(types.items(), placeholders, strict=True)
@@ -176,7 +176,7 @@ def _statement(types: dict[str, str], placeholders: list[str]) -> str:
 
 
 def _arguments(job: NewJob, prefix: str | None) -> tuple[dict[str, str], dict[str, str]]:
-    """The types of the arguments of `tidelog.enqueue` in SQL, and their values as texts.
+    """The types of the arguments of `tidelog.enqueue` in SQL, and their values as strings.
 
     They are the fields of the command and of its `retry`, except for the job id.
     """

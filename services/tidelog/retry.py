@@ -33,14 +33,15 @@ class Retry:
     """A retry policy.
 
     Attributes:
-        max_attempts: including the first one, 1 to 1,000.
+        max_attempts: the number of attempts, including the first one, 1 to 1,000.
         delays: seconds to wait after the 1st, 2nd, … failure. The last one repeats. By default 2, 4, 8, … up
             to 300.
         max_expiries: how often the job may lose its worker, 0 to 1,000. These attempts do not count, and the
             job is due again at once. By default each one counts as a failed attempt.
-        jitter: makes each delay longer by a random share of it, up to this one. Only in the declaration of a
+        jitter: 0 to 1. Each delay grows by a random fraction of itself, up to this value. Only allowed in the
+            declaration of a handler.
+        give_up_on: exceptions after which another attempt is of no use. Only allowed in the declaration of a
             handler.
-        give_up_on: exceptions after which another attempt is of no use. Only in the declaration of a handler.
 
     Raises:
         ValueError: a number is out of range.
@@ -76,7 +77,7 @@ class Retry:
             return None
         if not self.jitter or grant.retry.is_exhausted(grant.charged):
             return BY_POLICY
-        # The same for the same attempt, so that tests can be repeated.
+        # The jitter depends only on the attempt, so that tests are repeatable.
         share = crc32(f"{grant.job_id}:{grant.lease}".encode()) / 2**32
         delay = grant.retry.delay_after(grant.charged)
         return later(now, Micros(round(delay * (1 + self.jitter * share))))

@@ -297,7 +297,7 @@ class Settings(BaseSettings):
         retention_succeeded, retention_cancelled, retention_dead_lettered, retention_quarantined: how long an
             ended job is kept, in seconds, or with a unit: `90m`, `1h30m`, `14d`, `1w`.
         log_retention: how long the log keeps events, with the payloads of purged jobs: `90d`, or `forever`.
-            `tidelog init` and `tidelog up` apply it. Default: as it is, which is forever for a new log.
+            `tidelog init` and `tidelog up` apply it. Default: unchanged; a new log keeps events forever.
         remember: how long the id of a deleted job stays taken, so that the same key does not run it again.
         store: the folder in which engines keep ended jobs, on a local disk. You may delete it while no engine
             runs. The next start then takes longer.
@@ -306,7 +306,7 @@ class Settings(BaseSettings):
         projection_delay: how long projectors collect events before they write them, 0 to 1 seconds. Your own
             SQL sees changes that much later. Clients and commands do not wait for it.
         kafka_security_protocol: Kafka's `security.protocol`.
-        kafka_ca_file: PEM file with trusted certificate authorities. Default: those of the system.
+        kafka_ca_file: PEM file with trusted certificate authorities. Default: the system's.
         kafka_certificate_file: PEM file with the client certificate, if the brokers require one.
         kafka_key_file: PEM file with its key, if that is in another file.
         kafka_sasl_mechanism: SASL mechanism.
@@ -501,7 +501,7 @@ def _read_settings_file() -> dict[str, object]:
 
 
 def _warn_of_env_file(given: Iterable[str]) -> None:
-    """Warn of variables in `.env` that nothing has loaded. `given` are the fields that are set all the same.
+    """Warn of variables in `.env` that nothing has loaded. `given` are the fields that are set anyway.
 
     The file is never read unasked: that would move an existing installation to another database.
     """
@@ -554,7 +554,7 @@ def _check_kafka(settings: Settings) -> None:
 
 
 def _check_sign_in_proxy(settings: Settings) -> None:
-    """Raise `SettingsError` if anybody could say who they are."""
+    """Raise `SettingsError` if anybody could claim to be any user."""
     if any(getattr(settings, field) is not None for field in _JWT_FIELDS):
         needed, reason = ["monitor_user_header", *_JWT_FIELDS], "signed assertions need it"
     else:

@@ -125,7 +125,7 @@ async def test_an_action_after_a_dry_run_touches_only_the_jobs_that_it_counted()
         ):
             with pytest.raises(InvalidCommand, match="another action or filter"):
                 await wrong(snapshot=tried.snapshot)
-        with pytest.raises(InvalidCommand, match="must be that of a dry run"):
+        with pytest.raises(InvalidCommand, match="must come from a dry run"):
             await naps.cancel(snapshot="")
 
 

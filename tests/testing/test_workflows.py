@@ -150,10 +150,10 @@ async def test_a_step_waits_for_jobs_that_others_start() -> None:
 
 def test_steps_are_added_after_those_that_they_name() -> None:
     workflow = Workflow("import")
-    with pytest.raises(ValueError, match="has no step 'extract' yet"):
+    with pytest.raises(ValueError, match="has no job 'extract' yet"):
         workflow.add("load", work.job(), after="extract")
     workflow.add("extract", work.job())
-    with pytest.raises(ValueError, match="already has a step 'extract'"):
+    with pytest.raises(ValueError, match="already has a job 'extract'"):
         workflow.add("extract", work.job())
 
 

@@ -26,10 +26,10 @@ OpenClient: TypeAlias = Callable[[], AbstractAsyncContextManager[Client]]
 class ClientThread:
     """A client in a thread with its own event loop, for all synchronous code of this process.
 
-    A forked process has no such thread, and starts its own. It is recognized by its id, because uWSGI forks
-    without Python's hooks. There is no lock: a fork could copy it locked, and under gevent a native one
-    would stop the greenlet that holds it. For the same reasons it is no `LoopThread`, whose thread gevent
-    would turn into a greenlet, and whose futures have locks.
+    A forked process has no such thread, and starts its own. A fork is detected by the process id, because
+    uWSGI forks without Python's hooks. There is no lock: a fork could copy it locked, and under gevent a
+    native one would stop the greenlet that holds it. For the same reasons it does not use `LoopThread`, whose
+    thread gevent would turn into a greenlet, and whose futures have locks.
     """
 
     def __init__(self, open_client: OpenClient) -> None:

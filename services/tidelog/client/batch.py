@@ -58,7 +58,7 @@ class Batch:
             jobs: what `handler.job(...)` returned, or `NewJob`s with `member_of=batch.job_id`.
 
         Raises:
-            BatchIncomplete: some jobs were rejected or had no reply. Those after them were not sent.
+            BatchIncomplete: some jobs were rejected or had no reply. Later jobs were not sent.
         """
         count = 0
         chunk: list[NewJob] = []

@@ -17,8 +17,8 @@ Wait: TypeAlias = Callable[[Awaitable[Any], float], Any]
 class Blocking:
     """Stands for an object with async methods, and has the same methods without `await`.
 
-    It also replaces `async with` by `with`, and `async for` by `for`. `timeout` is that of the call that
-    returned the object. It applies to methods that are called without one.
+    It also replaces `async with` by `with`, and `async for` by `for`. `timeout` comes from the call that
+    returned the object, and is the default for its methods.
     """
 
     def __init__(self, target: Any, wait: Wait, timeout: float = DEFAULT_TIMEOUT) -> None:
@@ -62,7 +62,7 @@ def call_and_wait(
 ) -> Any:
     """Call a method, and wait for its result.
 
-    Iterators are read here, in the caller's thread. Those over rows of Django do not work on an event loop.
+    Iterators are read here, in the caller's thread. Django's querysets do not work on an event loop.
     """
     args = [list(value) if isinstance(value, Iterator) else value for value in args]
     options = {name: list(value) if isinstance(value, Iterator) else value for name, value in options.items()}

@@ -66,7 +66,7 @@ class Client(
             log: the log. The caller closes it.
             topics: the topic names of the installation.
             projection: connects to Postgres. Called by the first call that reads.
-            encryption: that of the application.
+            encryption: the application's encryption.
             key_store: where its data keys are, for a client without `encryption`.
 
         Raises:

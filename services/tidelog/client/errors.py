@@ -24,7 +24,7 @@ DEFAULT_TIMEOUT: Final = 30.0
 """Seconds."""
 MAX_ATOMIC_JOBS: Final = 10_000
 MAX_ATOMIC_BYTES: Final = 16 * 1024 * 1024
-"""Of all commands in an atomic batch. Appending them takes a fraction of the transaction's timeout."""
+"""The total size of an atomic batch. Appending that much takes a fraction of the transaction's timeout."""
 
 
 class UnknownParent(CommandRefused):
@@ -126,7 +126,7 @@ class NotCancellable(_WithoutEffect):
 class NotRequeueable(_WithoutEffect):
     """The job is neither dead-lettered nor quarantined, does not exist, or its unique key is taken.
 
-    Or it has not recorded the step in `from_step`.
+    It is also raised if the job has not recorded the step in `from_step`.
     """
 
     result = Result.NOT_REQUEUEABLE
@@ -137,7 +137,7 @@ class NotRequeueable(_WithoutEffect):
 
 
 class NotRevivable(_WithoutEffect):
-    """The job was not cancelled because of a parent or a member, or that would cancel it again."""
+    """The job was not cancelled because of a parent or a member, or one of them would cancel it again."""
 
     result = Result.NOT_REVIVABLE
     reason = (
@@ -176,7 +176,7 @@ class NotSkippable(_WithoutEffect):
     result = Result.NOT_SKIPPABLE
     reason = (
         "cannot be skipped: it is neither DeadLettered nor Quarantined, it has no order key, it was skipped "
-        "before, or there is no such job. To take a job that waits out of its order, cancel it."
+        "before, or there is no such job. To remove a waiting job from its order, cancel it."
     )
 
 
@@ -326,7 +326,7 @@ class BatchUnconfirmed(TidelogError):
     It is safe to enqueue `jobs` again.
 
     Attributes:
-        jobs: in input order.
+        jobs: the jobs of the batch, in input order.
     """
 
     def __init__(self, jobs: Sequence[NewJob], timeout: float) -> None:

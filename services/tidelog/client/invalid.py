@@ -12,7 +12,7 @@ _SHOWN_CHARS: Final = 60
 
 
 def shown(text: str) -> str:
-    """A text for an error message: quoted and truncated."""
+    """Quote and truncate a string for an error message."""
     return repr(text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}…")
 
 
@@ -103,7 +103,7 @@ class TooManyParents(CommandRefused):
 
     def __init__(self, job_id: str, count: int) -> None:
         super().__init__(
-            f"{job_id} has {count} parents; the limit is {MAX_PARENTS}. A step of a `Workflow` can have more."
+            f"{job_id} has {count} parents; the limit is {MAX_PARENTS}. A job of a `Workflow` can have more."
         )
         self.job_id = job_id
         self.count = count

@@ -34,7 +34,7 @@ class ReadModel(Protocol):
         ...
 
     async def history(self, job_id: JobId) -> list[HistoryStep]:
-        """The steps of a job, oldest first."""
+        """The transitions of a job, oldest first."""
         ...
 
     async def steps(self, job_id: JobId) -> list[StepRecord]:

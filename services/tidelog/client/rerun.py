@@ -1,6 +1,6 @@
 """Copies of jobs that have ended (contract section 8, "Reruns").
 
-The id of a copy follows from the original job and a generation, also if the copy is made from another copy.
+The id of a copy follows from the original job and a generation, even if the copy is made from another copy.
 So a rerun may be repeated, even after its copies have ended and match its filters.
 """
 

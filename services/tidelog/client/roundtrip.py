@@ -1,6 +1,6 @@
 """Finds what a value loses on its way through JSON (contract section 8, Arguments and outputs).
 
-`==` alone would not do. It takes a time with a zone for one without, compares private attributes, and knows
+`==` alone would not do. It can miss a lost time zone, compares private attributes, and knows
 nothing about classes without `__eq__`. Messages name places and types, never values, which may be secret.
 """
 
@@ -175,7 +175,7 @@ def is_json(value: object, dumped: object) -> bool:
 def kind_of_error(error: ValidationError, names: Container[str] = ()) -> str:
     """The type of the first error, for a value that was encrypted: messages and paths may quote it.
 
-    It begins with the first step of the path, if that is one of `names`.
+    It begins with the first part of the path, if that is one of `names`.
     """
     wrong = error.errors(include_url=False, include_context=False, include_input=False)[0]
     name = str(wrong["loc"][0]) if wrong["loc"] else ""

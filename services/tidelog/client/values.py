@@ -68,7 +68,7 @@ class ValueType:
         return text
 
     def change_of(self, value: object, text: bytes) -> str | None:
-        """How the JSON of a value differs from it, as a phrase that continues "the value". None if not."""
+        """How a value changes on its way through JSON, as a phrase that continues "the value", or None."""
         received = self.decode(text)
         if is_json(value, received):
             return None
@@ -77,7 +77,7 @@ class ValueType:
         return "has keys or items that the handler gets with other types"
 
     def is_ambiguous(self, text: bytes) -> bool:
-        """Whether this is a union that reads the JSON as one class, although another may have written it."""
+        """Whether this is a union, and several of its classes could have written this JSON."""
         hint = get_args(self.hint)[0] if get_origin(self.hint) is Annotated else self.hint
         if get_origin(hint) not in (Union, UnionType) or not isinstance(sent := loads(text), dict):
             return False
@@ -91,7 +91,7 @@ class ValueType:
         return False
 
     def decode(self, text: bytes) -> Any:
-        """The value in JSON. Raises `UnfitValue`."""
+        """Parse and validate a value. Raises `UnfitValue`."""
         try:
             return self._adapter.validate_json(text)
         except ValidationError as error:

@@ -1,6 +1,6 @@
 """How code without an event loop waits for the event loop of another thread.
 
-- Every wait is bounded, also if that thread is blocked or gone.
+- Every wait is bounded, even if that thread is blocked or gone.
 - Under gevent, a wait lets other greenlets run. The event loop has a native thread there: in a
   greenlet, asyncio would report it as running in all others, and Django would refuse their queries.
 - The two threads share no lock here, because it would be a green one in a patched process.
@@ -68,8 +68,8 @@ class Promise(Generic[T]):
 class _LoopCall(Generic[T]):
     """An awaitable that runs on an event loop for a caller in another thread.
 
-    Each side sets its flag before it reads that of the other. So a call that its caller has abandoned and
-    has not seen started never starts.
+    Each side sets its own flag before it reads the other's. So if the caller abandons a call and sees that it
+    has not started, it never starts.
     """
 
     def __init__(self, awaitable: Awaitable[T]) -> None:
@@ -139,7 +139,7 @@ def wait_in_thread(
 
 
 def start_native_thread(run: Callable[[], object], name: str) -> None:
-    """Start a daemon thread of the operating system, also where `threading` would start a greenlet.
+    """Start a daemon thread of the operating system, even where `threading` would start a greenlet.
 
     Raises:
         RuntimeError: eventlet has patched the process. Its locks, such as those of logging, hang if two

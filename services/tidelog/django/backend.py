@@ -54,8 +54,8 @@ from tidelog_projections.read.queries import HistoryStep
 
 _ONCE: Final = Retry(max_attempts=1)
 _OPTIONS: Final = ("retry", "timeout")
-_SECOND_STEP: Final = 10
-"""From this priority of Django on, a job is `critical` instead of `high`; negative ones likewise."""
+_SECOND_LEVEL: Final = 10
+"""From this Django priority on, a job is `critical` instead of `high`. Negative priorities mirror that."""
 _REMEMBERED: Final = 128
 
 _declared: Final[dict[str, Any]] = {}
@@ -67,7 +67,7 @@ _recent_lock: Final = threading.Lock()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TidelogTask(Task):
-    """A task with the further arguments of `@task`. They override the `OPTIONS` of its backend."""
+    """A task with Tidelog's extra arguments of `@task`. They override the `OPTIONS` of its backend."""
 
     retry: Retry | None = field(default=None, hash=False)
     timeout: float | timedelta | None = None
@@ -182,7 +182,7 @@ class Backend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> Any:
-        """The result with this id, or that of the job with this id. Raises `TaskResultDoesNotExist`."""
+        """The result for a result id or a job id. Raises `TaskResultDoesNotExist`."""
         parsed = ResultId.parse(str(result_id))
         if parsed is not None and parsed.has_unknown_queue:
             for queue in (*self.queues, *(task.queue_name for task in list(find_tasks().values()))):
@@ -196,13 +196,13 @@ class Backend(BaseTaskBackend):
             result = _on_its_way(parsed)
         if result is None:
             raise TaskResultDoesNotExist(result_id)
-        if parsed is not None and len(str(result_id)) > len(result.id):  # of an earlier release
+        if parsed is not None and len(str(result_id)) > len(result.id):  # an id of an earlier release
             update(result, id=str(result_id))
         return result
 
 
 def find_tasks() -> dict[str, Any]:
-    """All tasks of the project. Those of other backends count too: `using` can send them here."""
+    """All tasks of the project. Tasks of other backends count too: `using` can send them here."""
     if getattr(settings, "ROOT_URLCONF", None):
         _ = get_resolver().url_patterns  # imports the views, which may declare tasks
     for module in _job_modules():
@@ -214,13 +214,13 @@ def find_tasks() -> dict[str, Any]:
 
 @cache
 def _job_modules() -> list[ModuleType]:
-    """Those that can be imported. Workers have made sure before that these are all."""
+    """The modules that can be imported. A worker has already checked that all of them can."""
     return import_job_modules()[0]
 
 
 def _priority(priority: int) -> int:
-    steps = (priority != 0) + (abs(priority) >= _SECOND_STEP)
-    return DEFAULT_PRIORITY + (steps if priority > 0 else -steps)
+    levels = (priority != 0) + (abs(priority) >= _SECOND_LEVEL)
+    return DEFAULT_PRIORITY + (levels if priority > 0 else -levels)
 
 
 def _send(job: NewJob) -> Transaction:
@@ -255,8 +255,8 @@ def _read(wanted: ResultId | str) -> tuple[JobRecord | None, list[HistoryStep]]:
         if job is None or not job.attempt:
             return job, []
         history = await (await client.reads.model()).history(job.job_id)
-        decrypted = [await decrypt(client.cipher, step, job) for step in history]
-        return job, [replace(step, failure_detail=None) if errors else step for step, errors in decrypted]
+        decrypted = [await decrypt(client.cipher, row, job) for row in history]
+        return job, [replace(row, failure_detail=None) if errors else row for row, errors in decrypted]
 
     app = project_app()
     lacks_harness = is_testing() and not outbox.recorders

@@ -48,7 +48,7 @@ def _task_without_setting(modules: list[ModuleType]) -> str | None:
 
 
 def _backend_aliases() -> list[str]:
-    """Those of Tidelog's backend and its subclasses. Without one, django-tasks need not be installed."""
+    """The aliases in `TASKS` that use Tidelog's backend or a subclass. django-tasks need not be installed."""
     aliases = []
     for alias, backend in getattr(settings, "TASKS", {}).items():
         try:

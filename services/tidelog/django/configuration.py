@@ -21,7 +21,7 @@ from tidelog_projections.postgres.address import PostgresAddress, is_postgres
 from tidelog_projections.postgres.providers import provide
 
 OWN_KEYS: Final = ("app", "databases", "exclude_apps")
-"""The keys of `TIDELOG` that are no fields of `Settings`."""
+"""The keys of `TIDELOG` that are not fields of `Settings`."""
 _DRIVER_OPTIONS: Final = frozenset(
     """assume_role autocommit connection_factory context cursor_factory isolation_level pool row_factory
     server_side_binding""".split()  # noqa: SIM905
@@ -54,7 +54,7 @@ class DjangoProject(Project):
         return {"postgres": postgres} | {name: str(path) for name, path in paths.items()}
 
     def outboxes(self, postgres: str, named: tuple[str, ...]) -> list[str]:
-        """An address from elsewhere with the name of a database is taken for that database.
+        """The databases that need an outbox. Two DSNs with the same database name count as one database.
 
         Django often connects through PgBouncer, or spells the host in another way.
         """
@@ -72,7 +72,7 @@ class DjangoProject(Project):
 
 
 def configured() -> dict[str, Any]:
-    """`TIDELOG`, with its keys in lower case and its paths as texts. Raises `SettingsError`."""
+    """`TIDELOG`, with its keys in lower case and its paths as strings. Raises `SettingsError`."""
     given = getattr(settings, "TIDELOG", {})
     if not isinstance(given, Mapping):
         raise SettingsError('TIDELOG must be a dict, such as {"RETENTION_SUCCEEDED": "7d"}.')

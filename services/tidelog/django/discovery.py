@@ -26,7 +26,7 @@ _NAMES_OF_AN_APP: Final = frozenset({"tidelog", "App", "app", "job", "observer",
 """Code that creates an `App`, or declares something with one, has one of these names."""
 
 _first_errors: Final[dict[str, Exception]] = {}
-"""By module. A second import may fail only because the first one has declared some of its jobs."""
+"""The first error of each module. A second import may fail just because the first declared some jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class FailedImport:
 
     @property
     def may_have_app(self) -> bool:
-        """False only for an installed package, if no code on the way to the error has a sign of an `App`.
+        """False only for an installed package, and only if no frame of the traceback mentions an `App`.
 
         The project's own module could get one under any name, in a line that was not reached.
         """

@@ -53,7 +53,7 @@ def create_schemas(*, using: str, verbosity: int = 1, stdout: TextIO | None = No
 
 
 def _origin(alias: str, settings: Settings) -> str:
-    """A note for an error that names a variable, if the address does not come from that."""
+    """A note for a connection error, if the address comes from `DATABASES` and not from a variable."""
     if alias not in outbox_aliases() or address_of(alias) not in (settings.postgres, *settings.outbox):
         return ""
     setting = "POSTGRES" if address_of(alias) == settings.postgres else "OUTBOX"

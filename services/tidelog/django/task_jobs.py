@@ -59,7 +59,7 @@ def add_tasks(app: App, aliases: list[str]) -> None:
 
 
 def _redact_error(record: logging.LogRecord) -> bool:
-    """Django logs the exception of a task itself. Remove from that what the worker's own record lacks."""
+    """Django logs a task's exception itself. Redact that log record as the worker does its own."""
     if record.exc_info and (error := record.exc_info[1]) is not None:
         app = project_app()
         redact = app.registry.redact
@@ -161,7 +161,7 @@ class _Attempt:
         return output
 
     def _failed(self, error: BaseException) -> None:
-        if self._end(error) is not Forecast.IS_RETURNED:  # a snooze or a shutdown is no failure
+        if self._end(error) is not Forecast.IS_RETURNED:  # a snooze or a shutdown is not a failure
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             traceback = "".join(format_exception(error))
             self._result.errors.append(TaskError(exception_class_path=path, traceback=traceback))

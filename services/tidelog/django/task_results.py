@@ -55,7 +55,7 @@ class ResultId(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> ResultId | None:
-        """None if it is no such id."""
+        """Parse an id. None if it has another form."""
         found = _ID.fullmatch(text)
         return cls(*found.groups()) if found and is_generated(found["key"]) else None
 
@@ -138,13 +138,13 @@ def result_of(task: Any, job: JobRecord, history: Sequence[HistoryStep]) -> Any:
     guards, stored = guards_of(job), unguarded(job)
     payload = None if "payload" in guards else stored.payload_value
     result = new_result(task, job.job_id, payload if isinstance(payload, dict) else {})
-    steps = [step for step in history if job.enqueue_sequence <= step.sequence <= job.sequence]
-    leases = [step for step in steps if step.state is JobState.LEASED]
-    errors = [_error(step.error, step.failure_detail) for step in steps if step.error]
+    rows = [row for row in history if job.enqueue_sequence <= row.sequence <= job.sequence]
+    leases = [row for row in rows if row.state is JobState.LEASED]
+    errors = [_error(row.error, row.failure_detail) for row in rows if row.error]
     status = _STATUSES.get(
         job.state, TaskResultStatus.FAILED if job.state.is_terminal else TaskResultStatus.READY
     )
-    if status == TaskResultStatus.FAILED and not (steps and steps[-1].error):
+    if status == TaskResultStatus.FAILED and not (rows and rows[-1].error):
         errors.append(_error(job.terminal_cause or job.state, None))
     update(
         result,
@@ -154,7 +154,7 @@ def result_of(task: Any, job: JobRecord, history: Sequence[HistoryStep]) -> Any:
         last_attempted_at=django_time(leases[-1].at) if leases else None,
         finished_at=None if job.terminal_at is None else django_time(job.terminal_at),
         errors=errors,
-        worker_ids=[""] * (job.attempt - len(leases)) + [step.worker_id for step in leases],
+        worker_ids=[""] * (job.attempt - len(leases)) + [row.worker_id for row in leases],
         _return_value=stored.output_value,
     )
     return with_guards(result, {name: guards[field] for name, field in _VALUES.items() if field in guards})

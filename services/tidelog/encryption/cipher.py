@@ -32,7 +32,7 @@ _MAX_CACHED: Final = 10_000
 T = TypeVar("T")
 
 _last_erasure = object()
-"""Replaced at each erasure in this process. That ends all of its caches, in any thread, without a lock."""
+"""Replaced at each erasure in this process. That invalidates the caches of all threads without a lock."""
 
 
 class _CachedKey(NamedTuple):

@@ -75,7 +75,7 @@ class CustomDataKeys(DataKeys):
         await self.store.add({name: key.wrapped for name, key in keys.items()})
 
     async def erase(self, name: str, actor: str | None, ids_of: IdsOf) -> bool:
-        """The mark comes last, so it never claims too much. A repeated call leaves one that is missing."""
+        """The mark comes last, so it never claims too much. If it is missing, a repeated call adds it."""
         key_ids = ids_of((await self.find([name])).get(name, []))
         deleted = await self.store.delete(name)
         await self._mark(name, actor, key_ids, deleted)

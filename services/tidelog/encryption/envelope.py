@@ -105,13 +105,13 @@ class Key:
 
     @classmethod
     def for_data(cls, name: str, secret: bytes) -> Key:
-        """A data key. Its id tells it from those that had the same name and were erased."""
+        """A data key. Its id distinguishes it from erased keys with the same name."""
         key = cls("", secret, name)
         key.id = key._derive(_DATA_KEY_ID)[:8].hex()
         return key
 
     def encrypt(self, plain: bytes, place: Place, *, repeatable: bool = False) -> JsonBytes:
-        """The envelope of a value. If it is `repeatable`, the same value and place give the same one."""
+        """The envelope of a value. With `repeatable`, the same value and place give the same envelope."""
         bound = _associated_data(place, self.id, self.data_key)
         salt = (
             self._derive(_FIXED_SALT + bound + plain)[:_SALT_BYTES] if repeatable else os.urandom(_SALT_BYTES)
@@ -132,7 +132,7 @@ class Key:
             ) from None
 
     def capacity(self, envelope_bytes: int) -> int:
-        """The size of the largest value whose envelope has at most so many bytes."""
+        """The size of the largest value whose envelope has at most this many bytes."""
         return (envelope_bytes - len(self._envelope(b""))) // 4 * 3 - _SALT_BYTES - _TAG_BYTES
 
     def _envelope(self, data: bytes) -> JsonBytes:

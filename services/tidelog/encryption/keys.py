@@ -1,4 +1,4 @@
-"""`Keys` and `Encryption`: what an application says about its encryption."""
+"""`Keys` and `Encryption`: how an application configures its encryption."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ class Keys:
         self.current = self.by_id[current]
 
     def rewrap(self, name: str, wrapped: bytes) -> bytes:
-        """A data key from a `KeyStore`, wrapped with the current key. The same bytes if it is already.
+        """Wrap a data key from a `KeyStore` with the current key. Returns `wrapped` if it already is.
 
-        `tidelog rewrap` does this for the default store. Replace the key in your own only if it still has the
-        old value, or an erased key could come back. Check first that the current key is the right one: this
-        method cannot.
+        `tidelog rewrap` does this for the default store. In your own store, replace the key only if it still
+        has the old value, or an erased key could come back. Check first that the current key is the right
+        one: this method cannot.
 
         Raises:
             TidelogError: the key that it is wrapped with is not among these, or it is damaged.
@@ -99,7 +99,7 @@ class Encryption:
     Args:
         keys: the application's keys.
         store: where data keys are kept. By default in the table `tidelog.data_keys`.
-        cache: for how many seconds a process reads with a data key before it asks the store again. For so
+        cache: for how many seconds a process reads with a data key before it asks the store again. For that
             long after an `erase`, other processes may still use the key. 0 turns the cache off.
 
     Raises:

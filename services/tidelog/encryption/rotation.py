@@ -27,8 +27,10 @@ class Rewrapping:
 
     Attributes:
         key: the id of the current key.
-        rewrapped, unchanged, failed: how many data keys have it now, had it already, and cannot be unwrapped.
-        error: why the first of those cannot.
+        rewrapped: how many data keys were wrapped with it.
+        unchanged: how many were already wrapped with it.
+        failed: how many cannot be unwrapped.
+        error: why the first of them cannot be unwrapped.
     """
 
     key: str

@@ -32,7 +32,7 @@ T = TypeVar("T")
 StructT = TypeVar("StructT", bound=Struct)
 
 Refuse: TypeAlias = Callable[[Undecryptable | KeyStoreUnavailable], NoReturn]
-"""Raises the error of a value that cannot be decrypted. That of an attempt also returns the job."""
+"""Raises the error of a value that cannot be decrypted. In an attempt, it also returns the job."""
 
 attempt_refusal: Final[ContextVar[Refuse | None]] = ContextVar("tidelog_refusal", default=None)
 """Set while a handler runs, so that the reads of every client are guarded there."""
@@ -70,7 +70,7 @@ class _Guard(NamedTuple):
 
 
 def raise_error(error: Undecryptable | KeyStoreUnavailable) -> NoReturn:
-    """The `Refuse` of code that is no attempt."""
+    """The `Refuse` for code that runs outside of an attempt."""
     raise copy(error)  # or each read would add to its traceback
 
 

@@ -24,11 +24,11 @@ class KeyStore(Protocol):
         ...
 
     async def add(self, keys: Mapping[str, bytes]) -> None:
-        """Store keys durably. A name that has a key must keep it, also if two processes add it at once."""
+        """Store keys durably. A name that has a key must keep it, even if two processes add it at once."""
         ...
 
     async def delete(self, name: str) -> bool:
-        """Delete a key for good. Returns whether there was one."""
+        """Delete a key permanently. Returns whether there was one."""
         ...
 
 

@@ -128,7 +128,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
 class JobContext(Generic[StateT_co]):
     """What a handler can read about its job. To get it, annotate the first parameter with this class.
 
-    The values are those from when the worker claimed the job. `JobContext[Resources]` tells type checkers
+    The values date from when the worker claimed the job. `JobContext[Resources]` tells type checkers
     that `state` is of the type `Resources`.
 
     Attributes:
@@ -172,13 +172,13 @@ class JobContext(Generic[StateT_co]):
     def client(self) -> Client:
         """Enqueues, controls and reads jobs. The jobs of a worker process share its connections.
 
-        It gives no envelopes: reading a value that cannot be decrypted raises, as for `dependency_output`.
+        Reading a value that cannot be decrypted raises, as for `dependency_output`. You get no envelopes.
         """
         return guarded_client(self._client, self._refuse_value)
 
     @cached_property
     def sync_client(self) -> SyncClient:
-        """The same client for plain functions."""
+        """`client` without `await`, for plain functions."""
         from tidelog.client.sync import SyncClient
 
         return SyncClient(lambda _: self.client, close=lambda: None)
@@ -288,7 +288,8 @@ class JobContext(Generic[StateT_co]):
         """Add a label, or a key with a value, to the job. It is stored when the attempt ends.
 
         Raises:
-            InvalidTag: a text is empty or over 200 characters, or the attempt has already added 32 tags.
+            InvalidTag: the label or value is empty or over 200 characters, or the attempt has already added
+                32 tags.
         """
         for text in (label,) if value is None else (label, value):
             if not text or len(text) > MAX_TAG_CHARS:
@@ -320,7 +321,7 @@ class JobContext(Generic[StateT_co]):
     ) -> str:
         """Enqueue another job if and only if this attempt succeeds. Returns its id.
 
-        Both happen in one step, so each success starts its follow-ups exactly once. An attempt that fails or
+        Both happen atomically, so each success starts its follow-ups exactly once. An attempt that fails or
         loses its lease starts none. If a job with the same id exists, the follow-up is skipped.
 
         Args:
@@ -328,8 +329,8 @@ class JobContext(Generic[StateT_co]):
             payload: any JSON value. Only with a wire name.
             key: the job id is `<queue>/<key>`. Random by default.
             same_batch: also make it a member of this job's batch, which then waits for it too.
-            options: those of `Client.enqueue`, without `actor` and `command_id`. `parents` may have only the
-                id of this job. By default, the follow-up belongs to the same workflow.
+            options: the options of `Client.enqueue`, without `actor` and `command_id`. `parents` may have
+                only the id of this job. By default, the follow-up belongs to the same workflow.
 
         Raises:
             InvalidFollowUp: the attempt has 100 follow-ups, or 512 KiB of them; `parents` has other jobs; or
@@ -357,10 +358,10 @@ class JobContext(Generic[StateT_co]):
         return job_id
 
     def progress(self, done: int, total: int | None = None, message: str | None = None) -> None:
-        """Report how far the job is. `client.get` and `tidelog job` show it until the attempt ends.
+        """Report the job's progress. `client.get` and `tidelog job` show it until the attempt ends.
 
-        Call it as often as you like. Only the newest values are sent, every 2 seconds at first. The interval
-        grows to the one of the heartbeats while the job runs.
+        Call it as often as you like. Only the newest values are sent, every 2 seconds at first. While the job
+        runs, that interval grows to the heartbeat interval.
 
         Args:
             done: how much is done, such as a number of rows.
@@ -393,13 +394,13 @@ class JobContext(Generic[StateT_co]):
         If the worker dies between the call and the record, the function runs again. So give other systems
         the job's id and the step's name as an idempotency key.
 
-        If its exception ends the attempt, the next attempt calls it again. If the handler catches that and
-        goes on to another step or a wait, later attempts get the exception without the call.
+        If its exception ends the attempt, the next attempt calls it again. If the handler catches it and goes
+        on to another step or a wait, later attempts get the exception without the call.
 
         Args:
             name: 1 to 200 printable characters, used once in an attempt.
             function: async, or plain, which runs in a thread. The value is stored as JSON of up to 64 KiB,
-                and read back by the function's return annotation, also in the first attempt. For a
+                and read back by the function's return annotation, even in the first attempt. For a
                 lambda, use `returning`. Without a type, you get plain JSON values.
             args, kwargs: passed to the function. They are not stored.
 
@@ -426,7 +427,7 @@ class JobContext(Generic[StateT_co]):
         return self._steps.cursor.value
 
     def save_cursor(self, value: object) -> None:
-        """Remember how far a loop is, for the next attempt. Call it as often as you like.
+        """Save the position of a loop, for the next attempt. Call it as often as you like.
 
         The cursor is sent with heartbeats and when the attempt ends. After a crash it is some seconds old.
         Within Django's `atomic`, it counts from the commit.
@@ -456,7 +457,7 @@ class JobContext(Generic[StateT_co]):
         """The payload that `client.signal_job` has sent to this job. Until then, wait as `sleep` does.
 
         Args:
-            name: of the signal. It may not be that of a step.
+            name: the name of the signal. No step may have the same name.
             payload_type: converts the payload. Plain JSON values by default.
             timeout: seconds from the first time that the job waits for this name.
 

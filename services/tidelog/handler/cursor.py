@@ -22,7 +22,7 @@ class Cursor:
 
     Args:
         text: the cursor of the grant.
-        max_bytes: of its JSON.
+        max_bytes: the size limit of its JSON.
         encrypt: gives the form that is stored.
         announce: tells the worker of a new cursor. No other call follows until its argument is called.
     """

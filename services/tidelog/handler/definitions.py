@@ -152,4 +152,4 @@ async def _join() -> None:
 
 
 JOIN: Final[JobDefinition[[], [], None]] = JobDefinition(_join, wire_name=JOIN_WIRE_NAME)
-"""A job that a workflow adds if a step has more parents than a job may have. Every worker can run it."""
+"""A job that a workflow inserts if one of its jobs has too many parents. Every worker can run it."""

@@ -21,7 +21,7 @@ _logger: Final = logging.getLogger(__name__)
 
 
 def uses_django() -> bool:
-    """Whether the application has imported Django's database layer. Others pay nothing for it."""
+    """Whether the application has imported Django's database layer. Other applications pay nothing."""
     return "django.db" in sys.modules
 
 

@@ -1,7 +1,7 @@
 """Failed attempts: the exceptions that control retries, and the stored description of an exception.
 
 Handlers can raise anything: an exception whose `__str__` raises, a chain of thousands of causes, text that
-UTF-8 cannot encode. Describing it must not fail, so every step has a limit. Secrets are removed before
+UTF-8 cannot encode. Describing it must not fail, so every part has a limit. Secrets are removed before
 any text is truncated, which could separate them from the name that marks them.
 """
 
@@ -115,8 +115,8 @@ def verdict_on(
 ) -> Verdict:
     """What an exception asks for. Never raises, whatever a subclass does.
 
-    In a group, giving up comes first, and then the latest `TryAgain`. That gives no attempt beyond the
-    policy to a member that has failed in another way.
+    In a group, giving up comes first, and then the latest `TryAgain`. But if another member has failed in an
+    ordinary way, the job gets no attempt beyond its retry policy.
     """
     verdicts, seen, errors = list[Verdict](), set[int](), [error]
     for each in errors:
@@ -153,7 +153,7 @@ _MAX_MEMBERS = 10
 _MAX_GROUP_DEPTH = 3
 _MAX_MESSAGE_CHARS = 4_000
 MAX_SCANNED_CHARS: Final = 100_000
-"""Of a longer message, only the beginning and the end are read."""
+"""If a message is longer, only its beginning and its end are read."""
 _CAUSE = "The exception above was directly caused by:"
 _CONTEXT = "The exception above was raised while this one was handled:"
 _PYTHONS_LINKS: Final = {
@@ -204,7 +204,7 @@ def in_pythons_order(detail: str) -> str:
 
 
 def keep_head_and_tail(text: str, max_bytes: int = MAX_TEXT_BYTES) -> str:
-    """Truncate a text in the middle, between characters."""
+    """Truncate a string in the middle, between characters."""
     encoded = text.encode()
     if len(encoded) <= max_bytes:
         return text
@@ -237,7 +237,7 @@ def message_of(error: BaseException) -> str:
 
 
 def scanned(text: str) -> str:
-    """The part of a text that is searched for secrets. The rest is dropped."""
+    """The part of a string that is searched for secrets. The rest is dropped."""
     half = MAX_SCANNED_CHARS // 2
     return text if len(text) <= MAX_SCANNED_CHARS else f"{text[:half]}\n…\n{text[-half:]}"
 

@@ -11,7 +11,7 @@ Refuse: TypeAlias = Callable[[str], NoReturn]
 
 
 class Gap:
-    """Stands for an object. It has that object's class and numbers, and the properties that need no more."""
+    """Stands for an object. It has that object's class, its numeric fields, and properties based on them."""
 
     __slots__ = ("__dict__", "_gap_class", "_gap_refuse")
 

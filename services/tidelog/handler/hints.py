@@ -23,12 +23,12 @@ _WRAPPERS: Final = {"definitions", "model", "dataclass", "model-field", "datacla
 
 
 class Check(IntEnum):
-    """What it takes to know that a value arrives equal."""
+    """The check that proves that a value arrives unchanged."""
 
     NONE = 0
-    """Every valid value does."""
+    """No check is needed: every valid value arrives unchanged."""
     IS_JSON = 1
-    """The hint has `Any` in it. The value does if it equals its own dump."""
+    """The hint has `Any` in it. The value arrives unchanged if it equals its own dump."""
     ROUND_TRIP = 2
     """The dump must be read back and compared."""
 

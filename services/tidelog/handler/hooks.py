@@ -20,7 +20,7 @@ def check_hooks(hooks: object) -> tuple[ThreadHook, ...]:
     """The hooks, with generator functions made into context managers.
 
     Raises:
-        DefinitionError: a hook is async or no function.
+        DefinitionError: a hook is async, or is not a function.
     """
     if not isinstance(hooks, Iterable):
         raise DefinitionError("thread_hooks must be a list of functions: thread_hooks=[hook].")

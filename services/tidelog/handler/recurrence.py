@@ -49,7 +49,7 @@ def every(*, hours: int = 0, minutes: int = 0, seconds: int = 0) -> str:
         if type(number) is not int or number < 0:
             raise DefinitionError(f"every({text}): {unit} must be a whole number, 0 or more.")
     total = hours * _HOUR + minutes * _MINUTE + seconds
-    expression = _step(total)
+    expression = _expression(total)
     if expression is None:
         near = " or ".join(_call_text(length) for length in _nearest(total))
         raise DefinitionError(
@@ -59,7 +59,7 @@ def every(*, hours: int = 0, minutes: int = 0, seconds: int = 0) -> str:
     return expression
 
 
-def _step(total: int) -> str | None:
+def _expression(total: int) -> str | None:
     """The expression for an interval in seconds. None if there is none."""
     if total not in _INTERVALS:
         return None

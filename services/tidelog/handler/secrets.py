@@ -61,8 +61,8 @@ def with_bytes(payload: bytes) -> dict[str, Any] | None:
         arguments: Any = loads(payload)
         for *parents, last in arguments.pop(BASE64_PATHS):
             parent: Any = arguments
-            for step in parents:
-                parent = parent[step]
+            for part in parents:
+                parent = parent[part]
             parent[last] = b64decode(parent[last], validate=True)
     except (AttributeError, LookupError, TypeError, ValueError):
         return None

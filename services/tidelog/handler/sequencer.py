@@ -26,9 +26,9 @@ from tidelog_events.steps import NamedWait, StepKind, StepValue
 
 PATIENCE: Final = 5.0
 _BETWEEN_STEPS: Final = 60.0
-"""The patience with a task that has had a step or a wait, and so is likely to have another."""
+"""Replaces `PATIENCE` for a task that has had a step or a wait, since it is likely to have another."""
 _MAX_ITERATIONS: Final = 100
-"""Tasks that still run after so many iterations of the event loop count as busy."""
+"""Tasks that still run after this many iterations of the event loop count as busy."""
 _OPEN: Final = inf
 _INSTANT: Final = 0.001
 """Timers may fire a little early."""

@@ -151,7 +151,7 @@ class HandlerSignature:
                 refusals.append(refusal)
             else:
                 return payload
-        raise refusals[1]  # that of the dump which is meant for a round trip
+        raise refusals[1]  # the refusal of the dump that is meant for a round trip
 
     def _items(self, field: str, iterator: Iterator[object]) -> list[object]:
         try:

@@ -39,7 +39,7 @@ class StepFailure:
         error: the exception in this attempt. None for a recorded one that the handler has not met yet.
         cancelled: for a cancellation, after how many `seconds` it came, and the number of its `timeout`.
         times: how often in a row the step has failed.
-        number: of its record. 0 while it has none.
+        number: the number of its record. 0 while it has none.
         batch: the number of the first failure that was recorded together with it.
         stored: the description of `error` in the record.
         unloaded: as in `Restorer`.
@@ -109,9 +109,9 @@ class StepFailures:
     def begin(self, name: str, task: AnyTask | None = None) -> StepFailure | None:
         """The handler begins a step or a wait. Returns the failure that it must meet there, if any.
 
-        The failures of other steps are now kept, except those in tasks that merely run beside this one. One
-        that was withdrawn before is left out while the handler only repeats its clean-up, or each poll of a
-        job that snoozes would add two records.
+        The failures of other steps are now kept, except those in tasks that merely run beside this one. A
+        failure that was withdrawn before is left out while the handler only repeats its clean-up, or each
+        poll of a job that snoozes would add two records.
         """
         with self._lock:
             ahead = self._ahead.get(name)
@@ -277,7 +277,8 @@ def _parts(error: BaseException) -> Iterator[BaseException]:
 def _replaced_by(error: BaseException) -> BaseException | None:
     """The exception in whose `except` block this one was raised on purpose.
 
-    An accident in that block, such as a lost connection, is not: the fallback may have done its work already.
+    An accidental error in that block, such as a lost connection, does not count: the fallback may have done
+    its work already.
     """
     handled, trace = error.__context__, error.__traceback__
     if handled is None or isinstance(error, Waiting):

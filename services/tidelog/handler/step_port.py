@@ -44,7 +44,7 @@ class StepHost(Protocol):
 
     @property
     def redact(self) -> Redact:
-        """Removes secrets from a text."""
+        """Removes secrets from a string."""
 
     @property
     def cursor_saved(self) -> Callable[[ReadCursor], None]:
@@ -58,7 +58,7 @@ class StepCipher(Protocol):
         """The envelope of a value of the job."""
 
     def capacity(self, envelope_bytes: int) -> int:
-        """The size of the largest value whose envelope has at most so many bytes."""
+        """The size of the largest value whose envelope has at most this many bytes."""
 
     async def decrypt_step(self, step: StepValue) -> StepValue:
         """A step with its plain value. Raises `TidelogError`."""

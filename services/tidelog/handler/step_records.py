@@ -22,8 +22,8 @@ class StepRecords:
     """Converts the values of steps, records them and reads them back. What does not fit ends the attempt.
 
     Attributes:
-        steps: by name.
-        positions: of each name, in the order of recording.
+        steps: the recorded steps, by name.
+        positions: the position of each name in the order of recording.
     """
 
     def __init__(self, grant: Grant, host: StepHost, gate: StepGate, cipher: StepCipher | None) -> None:
@@ -107,7 +107,7 @@ class StepRecords:
         return text if self._cipher is None else self._cipher.encrypt(field, text)
 
     def bound(self, stored_bytes: int) -> int:
-        """The size of the largest value that is stored in so many bytes."""
+        """The size of the largest value that is stored in this many bytes."""
         return stored_bytes if self._cipher is None else self._cipher.capacity(stored_bytes)
 
     def _check_size(self, name: str, text: JsonBytes) -> None:

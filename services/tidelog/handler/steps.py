@@ -68,7 +68,7 @@ class _DeferredCancellation:
         return future.result()
 
     async def complete(self, call: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Await an idempotent call. Only if a cancellation interrupts it is it repeated in a task."""
+        """Await an idempotent call. If a cancellation interrupts it, repeat it in a task."""
         try:
             await call()
         except asyncio.CancelledError as error:

@@ -33,7 +33,7 @@ from tidelog_events.jsontext import from_python, loads
 _MAX_VALUE_BYTES: Final = 2_048
 _MAX_ITEMS: Final = 100
 _MAX_DEPTH: Final = 4
-"""Of containers and exceptions within exceptions. The members of groups do not count."""
+"""How deeply containers and exceptions may nest in an exception. The members of groups do not count."""
 _CODE: Final = re.compile(r"[\w.:+-]{0,64}")
 _COPY: Final = "_tidelog_copy"
 """Marks the subclasses that `Restorer` creates."""
@@ -101,7 +101,7 @@ class _Describer:
             return {kind.__name__: [self._value(name, item, depth + 1) for item in value]}
         if depth < _MAX_DEPTH and kind is dict and len(value) <= _MAX_ITEMS and all(map(_is_code, value)):
             return {"dict": {key: self._value(key, item, depth + 1) for key, item in value.items()}}
-        with suppress(Exception):  # most objects are no JSON, and their methods are the application's
+        with suppress(Exception):  # most objects are not JSON, and their methods are the application's
             if kind is str or _is_number(value):
                 if self._may_store(name, value, depth):
                     return value
@@ -133,7 +133,7 @@ class _Describer:
 
 
 def _attributes(error: BaseException) -> Iterator[tuple[str, object]]:
-    """Those in its `__dict__` and its slots, such as the `errno` of an `OSError`."""
+    """The attributes in its `__dict__` and its slots, such as the `errno` of an `OSError`."""
     yield from ((name, value) for name, value in vars(error).items() if name != "__notes__")
     for cls in type(error).__mro__:
         for name, slot in () if cls is BaseExceptionGroup else vars(cls).items():
@@ -172,7 +172,7 @@ def _in_module(name: str) -> type | None:
 
 
 def _exception_class(name: str) -> type[BaseException] | None:
-    """A loaded class. Of those that a function or a factory creates under one name, the newest."""
+    """A loaded class. If a function or a factory has created several with this name, the newest."""
     if (cls := _in_module(name)) is not None:
         return cls if issubclass(cls, BaseException) else None
     classes, seen = [BaseException], set[int]()

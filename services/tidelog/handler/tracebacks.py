@@ -12,7 +12,7 @@ from tidelog.util.formatting import escape_lines
 from tidelog.util.redaction import Redact, apply, apply_to_message
 
 _MAX_EXCEPTIONS: Final = 100
-"""Of a chain, and in its groups."""
+"""The most exceptions that are copied from a chain and its groups."""
 
 
 @dataclass(frozen=True, slots=True)

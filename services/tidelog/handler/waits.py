@@ -1,6 +1,6 @@
 """The exceptions by which a handler waits without a worker (contract section 8, Steps and waits).
 
-They are no `Exception`s, so that `except Exception` does not take a wait for a failure.
+They do not derive from `Exception`, so that `except Exception` does not mistake a wait for a failure.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Snooze(Waiting):
 
         raise Snooze(delay=30)
 
-    It is no failure: the attempt is not charged, and later retries are not delayed more. It is not an
+    It is not a failure: the attempt is not charged, and later retries are not delayed more. It is not an
     `Exception`, so `except Exception` does not catch it.
 
     Args:
@@ -63,7 +63,7 @@ class SignalTimeout(TidelogError):
     """The signal of `ctx.wait_for` did not come in time. Every later attempt gets this exception, too.
 
     Attributes:
-        name: of the signal.
+        name: the name of the signal.
     """
 
     __module__ = "tidelog"

@@ -17,7 +17,7 @@ FindJob: TypeAlias = Callable[[], Coroutine[None, None, JobRecord | None]]
 """Finds the job of the event. It must run on the event loop of the observer's connection to the log."""
 
 _FIND_SECONDS: Final = 600.0
-"""The timeout of `job_sync`. That of the handler is normally shorter."""
+"""The timeout of `job_sync`. The handler's own timeout is normally shorter."""
 
 
 async def _no_job() -> JobRecord | None:
@@ -25,7 +25,7 @@ async def _no_job() -> JobRecord | None:
 
 
 def decrypting(find_job: FindJob, cipher: Cipher | None) -> FindJob:
-    """Finds the same job, with its values decrypted or guarded."""
+    """Wrap `find_job`, so that the job's values are decrypted or guarded."""
 
     async def find_and_decrypt() -> JobRecord | None:
         record = await find_job()

@@ -218,7 +218,9 @@ def declare_observer(
     """
     subject = f"observer {observer_id!r}"
     if _OBSERVER_ID.fullmatch(observer_id) is None:
-        raise BadObserver(f"{observer_id!r} is no observer id. Use 1 to 100 characters of A-Z a-z 0-9 . _ -")
+        raise BadObserver(
+            f"{observer_id!r} is not a valid observer id. Use 1 to 100 characters of A-Z a-z 0-9 . _ -"
+        )
     if not 0 < timeout <= MAX_SECONDS:
         raise BadObserver(f"The timeout of {subject} is {timeout} s; it must be more than 0 s.")
     _check_start(subject, start)

@@ -25,7 +25,7 @@ class DeliveryRefused(TidelogError):
     """A delivery failed, and the receiver may have said when to try again.
 
     Attributes:
-        retry_after: the next try waits at least so many seconds.
+        retry_after: the next try waits at least this many seconds.
     """
 
     def __init__(self, message: str, *, retry_after: float = 0.0) -> None:

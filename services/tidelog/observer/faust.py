@@ -83,7 +83,7 @@ def faust_app(settings: Settings, id: str, **options: object) -> faust.App:  # n
     After a clean stop it repeats no event, and after a crash it misses none.
 
     Args:
-        settings: those of the installation.
+        settings: the installation's settings.
         id: the id of the Faust app. It is its consumer group, and the prefix of the topics that it creates.
         options: settings of `faust.App`. They override the defaults.
 

@@ -30,7 +30,8 @@ def log_line(
 
     Args:
         logger: `tidelog.events` by default.
-        level: of the log records. Dead-lettered and quarantined jobs are logged as warnings or higher.
+        level: the level of the log records. Dead-lettered and quarantined jobs are logged as warnings or
+            higher.
     """
     target = logger or logging.getLogger("tidelog.events")
 
@@ -39,7 +40,7 @@ def log_line(
         fields = {name: _truncated(value) for name, value in to_wire(event).items() if name not in _OMITTED}
         fields["idempotency_key"] = context.idempotency_key
         is_failure = fields.get("state") in {"DeadLettered", "Quarantined"}
-        # `!r` escapes line breaks, which texts of jobs may have.
+        # `!r` escapes line breaks, which the strings of a job may contain.
         parts = [f"{name}={fields[name]!r}" for name in ("attempt", "worker_id", "actor") if name in fields]
         if context.error is not None:
             parts.append(f"error={context.error!r}")

@@ -88,7 +88,7 @@ def webhook(
 
     Args:
         url: an `https://` address without user and password.
-        secret: shared with the receiver, at least 16 bytes.
+        secret: the secret that is shared with the receiver, at least 16 bytes.
         timeout: seconds for one request. Keep it below the observer's timeout.
         headers: additional headers, such as `Authorization`.
         allow_http_localhost: allow `http://` to this host, for development.
@@ -150,8 +150,8 @@ def verify(
     """Check a webhook's request in the receiver. Returns its id. Ignore a request if you know its id already.
 
     Args:
-        secret: shared with the sender.
-        headers: those of the request. Upper and lower case do not matter.
+        secret: the secret that is shared with the sender.
+        headers: the request's headers. Upper and lower case do not matter.
         body: the raw bytes.
         tolerance_seconds: how far the request's time may be from `now`.
         now: seconds since 1970; the current time by default.
@@ -272,11 +272,11 @@ def _check_address(url: str, *, allow_http_localhost: bool) -> None:
 
 
 def _checked_headers(headers: Mapping[str, object]) -> dict[str, str]:
-    """Check the headers. Values may be secret, so no error contains one. Those of httpx would."""
+    """Check the headers. Values may be secret, so no error contains one. The errors of httpx would."""
     checked: dict[str, str] = {}
     for name, value in headers.items():
         if not _HEADER_NAME.fullmatch(name):
-            raise BadObserver(f"{name!r} is no valid header name.")
+            raise BadObserver(f"{name!r} is not a valid header name.")
         if name.lower() in _RESERVED_HEADERS:
             raise BadObserver(f"Tidelog sets the webhook's header {name}. Remove it from your headers.")
         if not isinstance(value, str) or not _HEADER_VALUE.fullmatch(value):

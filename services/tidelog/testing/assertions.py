@@ -49,7 +49,7 @@ class Assertions(ABC):
             count: how many jobs. At least one by default.
 
         Returns:
-            Their ids, in the order in which they were enqueued.
+            The ids of the jobs, in the order in which they were enqueued.
 
         Raises:
             AssertionError: with a list of what was enqueued.
@@ -128,8 +128,8 @@ class Assertions(ABC):
 
     def _history(self, record: JobRecord) -> str:
         lines = [
-            f"{format_instant(step.at)}  {step.TYPE}, attempt {step.attempt}{_why(step)}"
-            for step in self._ledger.history(record.job_id)
+            f"{format_instant(event.at)}  {event.TYPE}, attempt {event.attempt}{_why(event)}"
+            for event in self._ledger.history(record.job_id)
         ]
         cause = f"\nIts cause: {_truncated(record.terminal_cause)}" if record.terminal_cause else ""
         return _list(f"Its history ({record.wire_name}, on {record.queue}):", lines) + cause
@@ -142,10 +142,10 @@ def _wire_name_of(subject: object) -> str:
     raise TypeError(f"{subject!r} is not a wire name, a handler or a task")
 
 
-def _why(step: JobTransition) -> str:
-    match step:
+def _why(event: JobTransition) -> str:
+    match event:
         case RetryScheduled() | DeadLettered():
-            return f": {_truncated(step.error)}"
+            return f": {_truncated(event.error)}"
         case _:
             return ""
 

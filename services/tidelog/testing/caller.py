@@ -70,7 +70,7 @@ class CallerThread(Executor):
         return outcome.result()
 
     def take(self, attempt: VirtualAttempt, work: Work) -> bool:
-        """Run a plain handler. False if the thread does not wait for the harness, or has another one."""
+        """Run a plain handler. False if the thread does not wait for the harness, or is occupied."""
         if not self._is_waiting or self.attempt is not None:
             return False
         self._attempt = attempt

@@ -189,15 +189,15 @@ class VirtualReadModel:
                 return
 
 
-def _summary(record: JobRecord, steps: Iterable[JobTransition]) -> JobSummary:
+def _summary(record: JobRecord, history: Iterable[JobTransition]) -> JobSummary:
     """A job as `tidelog_projections` lists it."""
     failures, failure = FailureChanges(NameLimit()), None
     leased_at: Instant | None = None
-    for step in steps:
-        if step.sequence < record.enqueue_sequence:
-            continue  # of an earlier job with this id
-        failure = failures.record(step, failure)
-        leased_at = step.at if isinstance(step, Leased) else leased_at
+    for event in history:
+        if event.sequence < record.enqueue_sequence:
+            continue  # it belongs to an earlier job with this id
+        failure = failures.record(event, failure)
+        leased_at = event.at if isinstance(event, Leased) else leased_at
     started_at = leased_at if record.state is JobState.LEASED else None
     return derive(
         JobSummary,

@@ -182,7 +182,7 @@ class Ledger:
         return (plain(record) for record in self._records.values())
 
     def enqueued(self) -> Iterator[Enqueued]:
-        """All `enqueued` events, also of purged jobs."""
+        """All `enqueued` events, including those of purged jobs."""
         return (event for event in self.events if isinstance(event, Enqueued))
 
     def history(self, job_id: JobId) -> list[JobTransition]:

@@ -199,7 +199,7 @@ class VirtualExecutor(HandlerExecutor):
             has_fired: whether timers have fired. Then tasks that have outlived their handler may have to run.
         """
         while (self._attempts or has_fired) and await self._is_busy():
-            await self._wait_for_step()
+            await self._wait_for_progress()
 
     async def _is_busy(self) -> bool:
         if not await self._run_loop():
@@ -212,8 +212,8 @@ class VirtualExecutor(HandlerExecutor):
         self._start_next_thread()
         return any(not attempt.is_waiting for attempt in self._attempts.values())
 
-    async def _wait_for_step(self) -> None:
-        """Wait until a busy handler makes a step. After `patience` seconds, treat them all as waiting."""
+    async def _wait_for_progress(self) -> None:
+        """Wait until a busy handler makes progress. After `patience` seconds, treat them all as waiting."""
         busy = [attempt for attempt in self._attempts.values() if not attempt.is_waiting]
         places = [attempt.place() for attempt in busy]
         give_up = time.monotonic() + self._patience

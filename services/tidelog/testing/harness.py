@@ -95,7 +95,7 @@ class Harness(Assertions):
     Args:
         app: the application. Of its settings, only `TIDELOG_REMEMBER` is read.
         start: the initial time, with a time zone. 2026-01-01T00:00:00Z by default.
-        partitions: as `TIDELOG_PARTITIONS`.
+        partitions: the number of partitions, as in `TIDELOG_PARTITIONS`.
         worker: queues, concurrency and leases of the worker. By default it serves the queues of the declared
             jobs.
         state: the `ctx.state` of handlers, instead of what the lifespan of the application yields. The
@@ -339,7 +339,7 @@ class Harness(Assertions):
         return self._ledger.schedules(None if queue is None else queue_name(queue))
 
     def history(self, job_id: str) -> list[JobTransition]:
-        """The transitions of a job, also of a purged one: `[step.TYPE for step in h.history(job_id)]`."""
+        """The transitions of a job, even of a purged one: `[event.TYPE for event in h.history(job_id)]`."""
         return self._ledger.history(check_job_id(job_id))
 
     def transitions(self) -> list[Transition]:

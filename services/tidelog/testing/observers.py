@@ -29,7 +29,7 @@ class ObserverFailure:
     Attributes:
         observer_id: the observer.
         transition: the event.
-        try_number: from 1.
+        try_number: the number of the try, from 1.
         error: the exception, with the handler's traceback.
         is_dead_letter: whether this was the last try. Outside tests, the event would become a dead letter.
     """

@@ -23,8 +23,8 @@ class SyncHarness(Blocking):
     ```
 
     It differs in these points:
-        * Plain handlers and observers run in the thread that opened it, and so does what async ones pass to
-          Django's `sync_to_async`. They use the test's database connection.
+        * Plain handlers and observers run in the thread that opened it, and so do the functions that async
+          ones pass to Django's `sync_to_async`. They use the test's database connection.
         * A call does not return while a plain handler waits in that thread, for `ctx.cancelled` or another
           job. Virtual time passes until the handler ends, for up to an hour. Meanwhile, other plain handlers
           run in other threads.

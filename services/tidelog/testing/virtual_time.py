@@ -58,14 +58,14 @@ class VirtualAttempt:
         return self._parked_on is not None and self._parked_on is self.place()
 
     def place(self) -> object:
-        """The innermost object that the handler awaits. It changes when the handler makes a step."""
+        """The innermost object that the handler awaits. It changes when the handler makes progress."""
         place: object = self if self.task is None else self.task.get_coro()
         while (inner := getattr(place, "cr_await", None) or getattr(place, "gi_yieldfrom", None)) is not None:
             place = inner
         return place
 
     def park(self) -> None:
-        """Treat it as waiting until it makes a step."""
+        """Treat it as waiting until it makes progress."""
         self._parked_on = self.place()
 
     @contextmanager

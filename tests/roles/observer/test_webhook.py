@@ -198,7 +198,7 @@ async def test_large_fields_are_left_out() -> None:
         ("Authorization", "Bearer hushé", "value of the webhook's header Authorization"),
         ("Authorization", " hush", "value of the webhook's header Authorization"),
         ("X-Number", 5, "value of the webhook's header X-Number"),
-        ("X\r\nY", "hush", "no valid header name"),
+        ("X\r\nY", "hush", "not a valid header name"),
         ("tidelog-signature", "v1=hush", "Tidelog sets the webhook's header"),
     ],
 )

@@ -63,7 +63,7 @@ def check_data_key(name: str) -> str:
     """Check the name of a data key. Raises `InvalidCommand`."""
     if not is_data_key(name):
         raise InvalidCommand(
-            "data_key", f"data_key must be a text of 1 to {MAX_DATA_KEY_CHARS} printable characters"
+            "data_key", f"data_key must be a string of 1 to {MAX_DATA_KEY_CHARS} printable characters"
         )
     return name
 

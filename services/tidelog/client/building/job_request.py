@@ -16,7 +16,7 @@ class JobRequest:
 
     Attributes:
         payload: the arguments as a JSON object.
-        encryption: that of the handler's application, for the outbox.
+        encryption: the encryption of the handler's application. The outbox uses it.
     """
 
     wire_name: str
@@ -27,13 +27,13 @@ class JobRequest:
     has_secrets: ClassVar[bool] = False
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Keys are never pickled. Such a copy needs a client with encryption, as one with secrets does."""
+        """Keys are never pickled, so the copy counts as secret: only a client with encryption sends it."""
         cls = type(self) if self.encryption is None else SecretJobRequest
         return cls, (self.wire_name, self.payload, self.queue, self.retry)
 
 
 class SecretJobRequest(JobRequest):
-    """A job whose payload has the values of secrets. It must be encrypted, and is not shown."""
+    """A job whose payload contains secrets. It must be encrypted, and its `repr` hides the payload."""
 
     __slots__ = ()
     has_secrets = True

@@ -52,8 +52,8 @@ class Signal:
 
     Attributes:
         key: what `Client.signal` must send, 1 to 255 characters. By default the id of the job.
-        timeout: after so many seconds without the signal, the job is dead-lettered. They count from the end
-            of its last parent.
+        timeout: seconds until the job is dead-lettered if no signal comes. They count from the end of its
+            last parent.
     """
 
     key: str | None = None
@@ -81,8 +81,8 @@ class _SharedOptions(TypedDict, total=False):
     data_key: str | None
 
 
-class StepOptions(_SharedOptions, total=False):
-    """The keyword arguments of `NewJob` that a step of a workflow may have too."""
+class WorkflowJobOptions(_SharedOptions, total=False):
+    """The keyword arguments of `NewJob` that `Workflow.add` takes too."""
 
     actor: str | None
     command_id: str | None
@@ -95,7 +95,7 @@ class FollowUpOptions(_SharedOptions, total=False):
     workflow_id: str | None
 
 
-class JobOptions(StepOptions, FollowUpOptions, total=False):
+class JobOptions(WorkflowJobOptions, FollowUpOptions, total=False):
     """The keyword arguments of `NewJob`."""
 
     key: str | None
@@ -115,18 +115,19 @@ class NewJob:
         delay: seconds, or a timedelta, until the job is due. Not together with `due`.
         due: when the job is due, with a time zone. Now by default.
         parents: ids of the jobs to wait for, at most 16.
-        mode: `OnSuccess` cancels the job if a parent does not succeed; `OnAnyTerminal` runs it all the same;
-            `OnFailure` runs it as soon as a parent fails for good, and cancels it if none does.
+        mode: `OnSuccess` cancels the job if a parent does not succeed; `OnAnyTerminal` runs it anyway;
+            `OnFailure` runs it as soon as a parent is dead-lettered or quarantined, and cancels it if none
+            is.
         tags: labels and key-value pairs, at most 32.
         retry: overrides the handler's retry policy.
-        trace_context: a W3C trace context for the handler, at most 450 characters. By default that of the
-            current span of OpenTelemetry, if there is one. An empty text begins a new trace.
+        trace_context: a W3C trace context for the handler, at most 450 characters. By default, the context of
+            the current OpenTelemetry span, if there is one. An empty string begins a new trace.
         workflow_id: groups jobs, at most 200 characters.
-        priority: `"lowest"`, `"low"`, `"normal"`, `"high"` or `"critical"`, or 0 to 4. For each step, the job
-            overtakes those that became due up to 15 minutes before it.
+        priority: `"lowest"`, `"low"`, `"normal"`, `"high"` or `"critical"`, or 0 to 4. Each level lets the
+            job overtake jobs that became due up to 15 minutes earlier.
         signal: the job waits until `Client.signal` sends it.
-        concurrency_key: such as a tenant, 1 to 255 characters. `Client.set_key_limit`, `set_fairness` and
-            `set_rate_limit` with `per_key` go by it.
+        concurrency_key: groups jobs, for example by tenant. 1 to 255 characters. `Client.set_key_limit`,
+            `set_fairness` and `set_rate_limit` with `per_key` apply to each group.
         unique_key: at most one job of the queue waits with this key, 1 to 255 characters.
         on_conflict: what happens if another job that has not ended has the `unique_key`. `"reject"` raises
             `Conflict`. `"replace"` cancels it if it waits, and lets it continue if it is running or has
@@ -274,7 +275,7 @@ class NewJob:
         return job
 
     def __getstate__(self) -> tuple[None, dict[str, object]]:
-        """Keys are never pickled. Such a copy needs a client with encryption, as for `JobRequest`."""
+        """Keys are never pickled, so only a client with encryption sends the copy, as for `JobRequest`."""
         state = {name: getattr(self, name) for name in NewJob.__slots__}
         if self.encryption is not None:
             state |= {"encryption": None, "needs_encryption": not self.is_encrypted}
@@ -398,7 +399,7 @@ def _distinct(parents: Sequence[str]) -> list[Json]:
 
 
 def due_instant(delay: float | timedelta | None, due: datetime | None) -> Instant | None:
-    """The due time for `delay` or `due`. None without both. Raises `ValueError`."""
+    """The due time for `delay` or `due`. None if neither is given. Raises `ValueError`."""
     if delay is not None and due is not None:
         raise ValueError(f"both delay ({delay}) and due ({due}) are given; only one is possible")
     if due is not None:

@@ -31,12 +31,13 @@ from tidelog_events.wire import to_wire
 class Schedule:
     """Enqueues a job at the times of a cron expression.
 
-    For `Client.put_schedule`. To declare a schedule in an application, use `App.schedule`.
+    Pass it to `Client.put_schedule`. To declare a schedule in an application, use `App.schedule`.
 
     Args:
         schedule_id: `<queue>/<name>`. The jobs run on this queue, which must be the handler's.
         cron: five fields, or six with leading seconds. `every`, `daily`, `weekly` and `monthly` return such
-            expressions. `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly` are replaced by theirs.
+            expressions. `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly` are expanded to their five
+            fields.
         job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
         payload: any JSON value. Only with a wire name.
         time_zone: an IANA time zone for the cron expression, such as `Europe/Berlin`.
@@ -45,7 +46,7 @@ class Schedule:
         no_overlap: skip a tick while an earlier job of the schedule has not ended.
         tags: labels and key-value pairs of the jobs, at most 32.
         retry: overrides the handler's retry policy.
-        priority: that of the jobs, as in `NewJob`.
+        priority: the priority of the jobs, as in `NewJob`.
         expires_in: seconds, or a timedelta, from a tick or trigger to the deadline of its job.
 
     Raises:

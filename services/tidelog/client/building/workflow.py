@@ -1,4 +1,4 @@
-"""`Workflow`: steps that wait for each other, started together (contract section 8, Workflows)."""
+"""`Workflow`: jobs that wait for each other, started together (contract section 8, Workflows)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple, Unpack
 
 from tidelog.client.building.ids import new_id
 from tidelog.client.building.job_request import JobRequest
-from tidelog.client.building.newjob import NewJob, StepOptions, request_of
+from tidelog.client.building.newjob import NewJob, WorkflowJobOptions, request_of
 from tidelog_events.bounds import MAX_PARENTS
 from tidelog_events.specs import DEFAULT_PRIORITY
 from tidelog_events.states import DependencyMode
@@ -15,7 +15,7 @@ from tidelog_events.workflow_record import JOIN_WIRE_NAME
 
 
 class Workflow:
-    """Steps that wait for each other. Each step is a job, in any queue.
+    """Jobs that wait for each other. They may be in different queues.
 
     ```python
     workflow = Workflow("import", key="2026-12-17")
@@ -30,7 +30,7 @@ class Workflow:
 
     Attributes:
         id: `<name>:<key>`. All jobs have it as their `workflow_id`.
-        jobs: those to enqueue, in the order in which they were added.
+        jobs: the jobs to enqueue, in the order in which they were added.
         batches: the ids of the jobs that wait for members.
     """
 
@@ -47,27 +47,28 @@ class Workflow:
         payload: object = None,
         *,
         after: str | Sequence[str] = (),
-        **options: Unpack[StepOptions],
+        **options: Unpack[WorkflowJobOptions],
     ) -> str:
-        """Add a step. Returns the id of its job, which other jobs need to read its output.
+        """Add a job. Returns its id, which other jobs need to read its output.
 
         Args:
-            name: names the step, uniquely in the workflow. The job id is `<queue>/<workflow id>:<name>`,
-                with at most 100 characters after the queue.
+            name: the job's name, which must be unique in the workflow. The job id is
+                `<queue>/<workflow id>:<name>`, with at most 100 characters after the queue.
             job: what `handler.job(...)` returned, or a wire name if the handler lives elsewhere.
             payload: any JSON value. Only with a wire name.
-            after: the steps to wait for: their names, or ids of any jobs. Any number.
-            options: those of `NewJob`, except for `key`, `parents` and `workflow_id`. `mode` says what
-                happens if one of the steps in `after` fails. With `batch=True`, the step waits for the steps
+            after: any number of jobs to wait for: names in this workflow, or ids of any jobs.
+            options: the options of `NewJob`, except for `key`, `parents` and `workflow_id`. `mode` says what
+                happens if one of the jobs in `after` fails. With `batch=True`, the job waits for the jobs
                 that name it in `member_of`, and for the follow-ups that these add to the batch.
 
         Raises:
-            ValueError: the workflow has a step with this name, or none with a name in `after` or `member_of`.
-            TooManyParents: more than 16 steps in `after` together with the mode `OnFailure`.
+            ValueError: the workflow already has a job with this name, or lacks one that `after` or
+                `member_of` names.
+            TooManyParents: more than 16 jobs in `after` together with the mode `OnFailure`.
             InvalidCommand, PayloadTooLarge, WireNameTooLong: as for `NewJob`.
         """
         if name in self._job_ids:
-            raise ValueError(f"the workflow {self.id} already has a step {name!r}")
+            raise ValueError(f"the workflow {self.id} already has a job {name!r}")
         request = request_of(job, payload)
         after = [after] if isinstance(after, str) else after
         parents = list(dict.fromkeys(map(self._job_id, after)))
@@ -88,21 +89,21 @@ class Workflow:
         if member_of := options.get("member_of"):
             options["member_of"] = self._job_id(member_of)
         key = f"{self.id}:{name}"
-        step = NewJob(request, key=key, parents=parents, workflow_id=self.id, **options)
-        self.jobs.append(step)
+        new = NewJob(request, key=key, parents=parents, workflow_id=self.id, **options)
+        self.jobs.append(new)
         if options.get("batch"):
-            self.batches.append(step.job_id)
-        self._job_ids[name] = step.job_id
-        return step.job_id
+            self.batches.append(new.job_id)
+        self._job_ids[name] = new.job_id
+        return new.job_id
 
-    def _job_id(self, step: str) -> str:
-        if "/" in step:
-            return step
-        if step not in self._job_ids:
+    def _job_id(self, name: str) -> str:
+        if "/" in name:
+            return name
+        if name not in self._job_ids:
             raise ValueError(
-                f"the workflow {self.id} has no step {step!r} yet; add it before those that wait for it"
+                f"the workflow {self.id} has no job {name!r} yet; add it before the jobs that wait for it"
             )
-        return self._job_ids[step]
+        return self._job_ids[name]
 
 
 class Repair(NamedTuple):

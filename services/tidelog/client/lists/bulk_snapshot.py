@@ -1,8 +1,7 @@
 """`BulkSnapshot`: which jobs a dry run has counted, so that the action after it touches no others.
 
-It has no ids, since there may be millions. It has the position of Postgres in each partition at the time of
-the count. A job whose last change is not after that position was the same then, so it matched then if it
-matches now.
+It holds no job ids, since there may be millions, but the position of Postgres in each partition at the time
+of the count. A job that matches now, and has not changed since that position, was therefore counted.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         question: a digest of the action and its filters, without the times.
         positions: the sequence of the last event, by partition.
-        since, until: the times of the filters. Relative ones are not the same in a later call.
+        since, until: the times of the filters. A relative time would differ in a later call.
         count: how many jobs there were. None if there were too many to count.
         start: the cursor at which the count began. None: at the start of the list.
         end: time and id of the job at which a limit ended the count. None: at the end of the list.
@@ -65,11 +64,11 @@ class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def read(cls, text: str, action: str, filters: JobFilter) -> Self:
-        """The snapshot in a text. Raises `InvalidCommand` unless it belongs to this action and filter."""
+        """Parse a token. Raises `InvalidCommand` unless it belongs to this action and filter."""
         try:
             snapshot = msgspec.json.decode(urlsafe_b64decode(text + "=" * (-len(text) % 4)), type=cls)
         except (ValueError, RecursionError):
-            raise InvalidCommand("snapshot", "snapshot must be that of a dry run, unchanged") from None
+            raise InvalidCommand("snapshot", "snapshot must come from a dry run, unchanged") from None
         if snapshot.question != _question(action, filters):
             raise InvalidCommand("snapshot", "snapshot belongs to a dry run with another action or filter")
         return snapshot
@@ -85,7 +84,7 @@ class BulkSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
     def is_unchanged(self, job: JobSummary) -> bool:
         """Whether a job that matches now has been the same since the snapshot."""
-        # A pause or a new due time leaves the version as it is. Heartbeats of a running job are no change.
+        # A pause or a new due time leaves the version as it is. Heartbeats do not count as changes.
         last_change = job.version if job.state is JobState.LEASED else job.sequence
         return last_change <= self.positions.get(job.partition, NO_SEQUENCE)
 

@@ -80,13 +80,14 @@ class BulkResult:
         done: how many of them were cancelled (or asked to stop), requeued, purged or copied.
         changed: how many had changed since they were read, or since the `snapshot`. Nothing happened to them.
         refused: how many an engine refused, for example to requeue, because their unique key is taken.
-            For a rerun, also those that have their copy (`Duplicate`) or cannot be copied (`Invalid`).
+            For a rerun, also the jobs that already have their copy (`Duplicate`) or cannot be copied
+            (`Invalid`).
         skipped: the first 100 jobs that had changed or were refused, with the result.
         after: continue here to find the next jobs. None if there are no more.
-        bulk_id: the ids of the commands begin with it, also in the table `audit`.
+        bulk_id: the prefix of the command ids. Use it to find them in the table `audit`.
         newer: how many jobs match now, but have arrived or changed since the `snapshot`. Nothing happened to
             them.
-        snapshot: after a dry run, stands for the jobs that it has counted. Otherwise None.
+        snapshot: after a dry run, a token for the jobs that it has counted. Otherwise None.
     """
 
     matched: int = 0
@@ -110,7 +111,7 @@ class BulkAction:
         states: the states of the jobs to which it applies.
         done: the results if it had an effect.
         refused: the results if it did not apply.
-        default_states: those for a list that names none, if not all of `states`.
+        default_states: the states to use if the list names none. Empty means all of `states`.
     """
 
     name: str
@@ -161,7 +162,7 @@ class JobList:
         self._partition = None if filters.queue is None else dispatcher.partition(filters.queue)
 
     async def __aiter__(self) -> AsyncIterator[JobSummary]:
-        """Every job, read page by page. Those that change meanwhile may be missing.
+        """Every job, read page by page. Jobs that change meanwhile may be missing.
 
         With the order `"earliest"`, they may also come twice.
 
@@ -185,12 +186,12 @@ class JobList:
     ) -> JobPage:
         """Read one page.
 
-        It may have fewer jobs than `limit`, or none, although there are more. Only if its `after` is None, it
-        is the last one.
+        A page may have fewer jobs than `limit`, or none, even if more follow. It is the last one only if its
+        `after` is None.
 
         Args:
-            arguments: only jobs whose arguments have this text, or the field `name=value`. A page searches
-                at most 10,000 jobs, and finds no encrypted ones.
+            arguments: only jobs whose arguments contain this string, or the field `name=value`. A page
+                searches at most 10,000 jobs, and finds no encrypted ones.
             limit: 1 to 500.
             after: the `after` of the last page.
             timeout: as for `Client.get`.
@@ -206,7 +207,7 @@ class JobList:
     async def cancel(self, **options: Unpack[BulkOptions]) -> BulkResult:
         """Cancel all jobs of the list that have not ended. Workers are asked to stop those that run.
 
-        A job that has changed since it was read is not touched. So it is safe to repeat the call, also after
+        A job that has changed since it was read is not touched. So it is safe to repeat the call, even after
         an error or a crash.
 
         Args:
@@ -214,10 +215,10 @@ class JobList:
             limit: the most jobs to look at. The latest come first, as in the list.
             after: the `after` of an earlier result, to continue there.
             dry_run: only count the jobs.
-            snapshot: that of a dry run with the same filters. Then only jobs that it has counted, and that
-                have not changed since, are touched. It includes the `limit` of the dry run. A dry run that
-                continues `after` another one adds its jobs to that one's snapshot.
-            bulk_id: up to 60 characters, with which the ids of the commands begin. Random by default.
+            snapshot: the `snapshot` of a dry run with the same filters. Then only jobs that it has counted,
+                and that have not changed since, are touched. It includes the `limit` of the dry run. A dry
+                run that continues `after` another one adds its jobs to that one's snapshot.
+            bulk_id: the prefix of the command ids, up to 60 characters. Random by default.
             on_progress: called with the result so far, after each 500 jobs.
             timeout: seconds without any reply after which the call ends.
 
@@ -230,7 +231,7 @@ class JobList:
         return await self._apply(CANCEL, **options)
 
     async def requeue(self, **options: Unpack[BulkOptions]) -> BulkResult:
-        """Run all failed jobs of the list again, as `Client.requeue`. Options and errors as for `cancel`."""
+        """Requeue all dead-lettered and quarantined jobs of the list. Options and errors as for `cancel`."""
         return await self._apply(REQUEUE, **options)
 
     async def purge(self, **options: Unpack[BulkOptions]) -> BulkResult:
@@ -485,12 +486,12 @@ def read_filters(
 
 
 def matching_tags(text: str) -> tuple[Tag, ...]:
-    """The tags that people write as this text. `KEY=VALUE` is a pair, or a label with an equals sign.
+    """The tags that a user may mean by this string. `KEY=VALUE` is a pair, or a label with an equals sign.
 
     The key may have one too: `a=b=c` is a pair in two ways.
 
     Raises:
-        InvalidCommand: the text is longer than any tag.
+        InvalidCommand: the string is longer than any tag.
     """
     if len(text) > _MAX_TAG_TEXT:
         raise InvalidCommand(

@@ -58,10 +58,10 @@ class ClientBase:
         """Waits for a call of this client with that timeout, in a thread without an event loop."""
 
     async def execute(self, command: Command, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> Reply:
-        """Send any command, and return the reply of the engine, also if that rejects it.
+        """Send any command, and return the reply of the engine, even if it is a rejection.
 
-        For programs that pass on the commands of others. An `Enqueue` must have a `job_id`. With
-        encryption, its payload is encrypted with the current key, unless it is an envelope already.
+        It is meant for programs that forward commands. An `Enqueue` must have a `job_id`. With encryption,
+        its payload is encrypted with the current key, unless it is an envelope already.
         """
         timeout = in_seconds(timeout)
         if self.cipher is not None:

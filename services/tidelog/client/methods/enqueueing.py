@@ -47,12 +47,12 @@ class EnqueueMethods(ClientBase):
             job: what `handler.job(...)` returned, a `NewJob`, or a wire name if the handler lives elsewhere.
             payload: any JSON value. Only with a wire name.
             on_duplicate: if a job with this id exists, `"return"` its id or `"raise"` `Duplicate`. The
-                existing job may have ended, and may have another payload. If it has failed, a warning is
-                logged.
+                existing job may have ended, and may have another payload. If it is dead-lettered or
+                quarantined, a warning is logged.
             timeout: seconds to wait for the reply.
-            options: those of `NewJob`: queue, key, delay, due, parents, mode, tags, retry, trace_context,
-                workflow_id, priority, signal, concurrency_key, unique_key, on_conflict, batch, member_of,
-                order_key, expires_in, deadline, data_key, actor, command_id.
+            options: the options of `NewJob`: queue, key, delay, due, parents, mode, tags, retry,
+                trace_context, workflow_id, priority, signal, concurrency_key, unique_key, on_conflict, batch,
+                member_of, order_key, expires_in, deadline, data_key, actor, command_id.
 
         Raises:
             InvalidCommand, PayloadTooLarge, WireNameTooLong, TooManyParents: the job was rejected, in most
@@ -166,8 +166,8 @@ class EnqueueMethods(ClientBase):
             job: as for `enqueue`.
             payload: as for `enqueue`.
             timeout: seconds to wait for each reply.
-            options: those of `enqueue`, without `parents` and `signal`. With the default `mode`, the job is
-                cancelled if a member does not succeed. With a `key`, the block can be repeated.
+            options: the options of `enqueue`, without `parents` and `signal`. With the default `mode`, the
+                job is cancelled if a member does not succeed. With a `key`, the block can be repeated.
         """
         timeout = in_seconds(timeout)
         new = new_job(job, payload, {**options, "batch": True})

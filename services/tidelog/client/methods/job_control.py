@@ -146,7 +146,7 @@ class JobMethods(ClientBase):
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
-        """Make a job wait again that was cancelled because a parent, or a member of its batch, failed.
+        """Undo a cancellation that a failed parent or batch member caused, so that the job waits again.
 
         First requeue the parents that failed, and revive those that were cancelled. Members of a batch can
         also follow later. Takes the arguments of `cancel`.
@@ -225,7 +225,7 @@ class JobMethods(ClientBase):
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> None:
-        """Let the later jobs with the same `order_key` run, although this one has failed for good.
+        """Let the later jobs with the same `order_key` run past this dead-lettered or quarantined one.
 
         The job keeps its state. If it is requeued later, it goes to the end. Takes the arguments of `cancel`.
 
@@ -261,8 +261,8 @@ class JobMethods(ClientBase):
     ) -> bool:
         """Delete a data key, so that nobody can read what was encrypted with it. This cannot be undone.
 
-        Its jobs that still wait are quarantined when they are due. Other processes may use the key for as
-        long as `Encryption(cache=...)` says. A later job with this `data_key` gets a new key.
+        Its jobs that still wait are quarantined when they are due. Other processes may keep using the key
+        until their `Encryption(cache=...)` expires. A later job with this `data_key` gets a new key.
 
         The audit records the erasure and its `actor`, even if there is no such key: a lost key then counts as
         erased, and no backup brings it back.

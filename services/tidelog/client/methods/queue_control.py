@@ -36,7 +36,7 @@ class QueueMethods(ClientBase):
     ) -> None:
         """Stop starting jobs from a queue. Running jobs continue. Takes the arguments of `cancel`.
 
-        With a `duration`, the pause ends by itself after so many seconds, unless the queue is paused for
+        With a `duration`, the pause ends by itself after that many seconds, unless the queue is paused for
         longer or without an end.
         """
         await self._set(

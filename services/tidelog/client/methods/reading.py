@@ -100,8 +100,9 @@ class ReadMethods(ClientBase):
             worker_id: jobs that this worker runs.
             failure_group: jobs that failed for the same reason as the one with this `failure_group`.
             retrying: jobs whose last attempt failed and that get another one.
-            since, until: from when, and before when, jobs are due, were started or ended, by their state.
-            order: `"latest"` of these times first, or `"earliest"`.
+            since, until: jobs whose time is at or after `since`, and before `until`. That time is when the
+                job is due, started or ended, depending on its state.
+            order: whether the `"latest"` or the `"earliest"` of these times comes first.
 
         Raises:
             InvalidCommand: the name of the queue or a tag is malformed.

@@ -42,7 +42,7 @@ class SignalMethods(ClientBase):
             key: as in the `Signal` of the jobs, or the id of a job.
             payload: any JSON value of up to 8,192 bytes. Handlers read it as `ctx.signal`.
             queue: the queue of the jobs.
-            data_key: encrypts the payload, as in `NewJob`. It does not inherit that of the jobs.
+            data_key: encrypts the payload, as in `NewJob`. The data keys of the jobs are not used.
             actor: who sends it.
             timeout: seconds to wait for each reply. 1,000 jobs are reached at a time.
 
@@ -80,7 +80,7 @@ class SignalMethods(ClientBase):
             job_id: the job.
             name: as in `ctx.wait_for`.
             payload: a JSON value, a model or a dataclass, of up to 64 KiB.
-            data_key: encrypts the payload, as in `NewJob`. It does not inherit that of the job.
+            data_key: encrypts the payload, as in `NewJob`. The job's own data key is not used.
             actor: who sends it.
             command_id: a repeated call with the same one returns `Ok` again. Random by default.
             timeout: seconds to wait for the reply.

@@ -23,12 +23,12 @@ class WorkflowMethods(ClientBase):
     async def start_workflow(
         self, workflow: Workflow, *, timeout: float | timedelta = DEFAULT_TIMEOUT
     ) -> str:
-        """Enqueue all steps of a workflow, or none. Returns its id.
+        """Enqueue all jobs of a workflow, or none. Returns its id.
 
-        If a workflow with the same name and `key` was started before, its steps stay as they are.
+        If a workflow with the same name and `key` was started before, its jobs stay as they are.
 
         Raises:
-            BatchTooLarge: more than 10,000 steps or 16 MiB. Nothing was sent.
+            BatchTooLarge: more than 10,000 jobs or 16 MiB. Nothing was sent.
             BatchIncomplete, BatchUnconfirmed: as for `enqueue_many`. It is safe to repeat the call.
         """
         timeout = in_seconds(timeout)
@@ -59,7 +59,7 @@ class WorkflowMethods(ClientBase):
             if not jobs:
                 return cancelled
             # Children first, because the end of a parent may let them run.
-            cancelled += await self._control_steps(Cancel, jobs, actor, timeout)
+            cancelled += await self._control_jobs(Cancel, jobs, actor, timeout)
 
     async def repair_workflow(
         self, workflow_id: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT
@@ -82,28 +82,28 @@ class WorkflowMethods(ClientBase):
         ]
         # Batches come first, so that their members can add follow-ups to them.
         batches = [job for job, kind in cancelled if kind is CancelKind.MEMBER_FAILURE]
-        revived = await self._control_steps(Revive, batches, actor, timeout)
+        revived = await self._control_jobs(Revive, batches, actor, timeout)
         failed = [job for job in ended if job.state in REQUEUEABLE_STATES]
-        requeued = await self._control_steps(Requeue, failed, actor, timeout)
+        requeued = await self._control_jobs(Requeue, failed, actor, timeout)
         children: dict[str, WorkflowJob] = {
             job.job_id: job for job, kind in cancelled if kind is CancelKind.PARENT_FAILURE
         }
         for generation in generations(children):
-            revived += await self._control_steps(Revive, generation, actor, timeout)
+            revived += await self._control_jobs(Revive, generation, actor, timeout)
         return Repair(requeued, revived)
 
-    async def _control_steps(
+    async def _control_jobs(
         self,
         cls: type[Cancel | Requeue | Revive],
         jobs: Iterable[WorkflowJob],
         actor: str | None,
         timeout: float,
     ) -> list[str]:
-        """Send a command about each job. Returns the ids of the steps on which it had an effect."""
-        steps = list(jobs)
-        replies = await self._dispatcher.control_all(cls, steps, actor, timeout)
+        """Send a command about each job. Returns the ids of those that it affected, except for joins."""
+        jobs = list(jobs)
+        replies = await self._dispatcher.control_all(cls, jobs, actor, timeout)
         return [
             job.job_id
-            for job, reply in zip(steps, replies, strict=True)
+            for job, reply in zip(jobs, replies, strict=True)
             if reply.result not in WITHOUT_EFFECT and job.wire_name != JOIN_WIRE_NAME
         ]

@@ -1,4 +1,4 @@
-"""Owns: the way of a command to the log, and the way of its reply back.
+"""Owns: sending commands to the log, and receiving their replies.
 May use: `building`, `encryption` and `log`.
 Start at: `dispatcher.py`, then `exchange.py`.
 """

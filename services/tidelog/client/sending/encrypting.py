@@ -46,7 +46,7 @@ async def open_cipher(encryption: Encryption | None, postgres: str) -> AsyncIter
 
 
 async def encrypted_jobs(cipher: Cipher | None, jobs: Sequence[NewJob], timeout: float) -> Sequence[NewJob]:
-    """The jobs as they are sent. Those that are encrypted already stay as they are.
+    """The jobs as they are sent. Jobs that are encrypted already stay as they are.
 
     Raises:
         NeedsEncryption: there is no cipher, and a job has a secret or a data key.

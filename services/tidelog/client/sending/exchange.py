@@ -26,8 +26,8 @@ _CHUNK_RECORDS: Final = 500
 """Small enough that engines start on a large batch early, and that encoding does not block the event loop."""
 _READ_TIMEOUT: Final = 5.0
 _IDLE_READS: Final = 3
-"""After so many reads without a reply, a client that expects none pauses its inbox. Each was a wait or a
-reply to another client, and resuming costs about as much as one of them."""
+"""A client that expects no reply pauses its inbox after this many empty reads. Each of them has timed out or
+fetched replies to other clients, and resuming costs about as much as one such read."""
 _RESUME_TIMEOUT: Final = 1.0
 _CLOSE_TIMEOUT: Final = 5.0
 
@@ -124,7 +124,7 @@ class _Call:
 
     @property
     def seconds_left(self) -> float:
-        """Until the call times out."""
+        """The seconds until the call times out."""
         return max(0.0, self._end - time.monotonic())
 
     def resolve(self, command_id: CommandId, reply: Reply) -> None:

@@ -24,10 +24,10 @@ _LONGEST_PAUSE = 2.0
 
 
 def reply_id(draw: Callable[[], str], *, is_worker: bool) -> str:
-    """Draw ids until one has its replies in the partitions of its kind, so that clients do not read grants.
+    """Draw ids until one maps to a reply partition of its kind, so that clients do not read workers' grants.
 
-    Clients have every fourth partition, whichever multiple of four there are. Workers have the others: they
-    read all the time, and clients only while they wait.
+    Clients get every fourth partition, as long as the number of partitions is a multiple of four. Workers get
+    the others, because they read all the time, and clients only while they wait.
     """
     while True:
         if (partition_of(drawn := draw(), 4) != 0) == is_worker:

@@ -115,7 +115,8 @@ def _accept_duplicates(
 ) -> list[str | TidelogError]:
     """The job id instead of each `Duplicate`, unless the caller wants them to be raised.
 
-    Logs a warning if existing jobs have failed, because the caller may expect them to run.
+    Logs a warning if existing jobs are dead-lettered or quarantined, because the caller may expect them to
+    run.
     """
     if on_duplicate == "raise":
         return results

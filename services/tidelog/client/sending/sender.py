@@ -101,7 +101,7 @@ class Sender:
 
         Args:
             what: the call, for error messages.
-            records: written in this order, in one append.
+            records: they are written in this order, in one append.
             timeout: in seconds.
             repeat: called after an append with an unknown outcome. Returns whether to send the records again.
             is_durable: as for `Producer.append`.

@@ -79,7 +79,7 @@ class Scenario:
 
 @dataclass(frozen=True, slots=True)
 class KeyWaits:
-    """The waits of a concurrency key. Without `key`, those of all jobs that no other entry has."""
+    """The waits of a concurrency key. If `key` is None, they cover all jobs that no other entry does."""
 
     key: str | None
     recorded: Waits

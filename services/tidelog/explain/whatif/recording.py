@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from tidelog_projections.tables.fold import QueueRow
 
 Progress: TypeAlias = Callable[[str, int, int], None]
-"""Takes the name of a step, how much of it is done, and its total."""
+"""Takes the name of a phase, how much of it is done, and its total."""
 
 _RECORDS_PER_ATTEMPT: Final = 40
 """Bounds how much is read of a partition that other queues or heartbeats fill."""
@@ -56,7 +56,8 @@ class RecordedJob:
     """A job, as far as it matters to the claim order. Times are microseconds since 1970.
 
     Attributes:
-        is_counted: False if the period lacks its enqueue. It then only takes a slot, as soon as there is one.
+        is_counted: False if it was not enqueued in the period. Its wait is then not measured, and it takes
+            the next free slot.
         since: its arrival, or when its last attempt started or ended.
         due: the due time of its next attempt. None while it runs.
     """
@@ -82,8 +83,8 @@ class Recording:
     Attributes:
         settings: the commands that pause or limit the queue, in order, each with its time.
         first: the sequence and time of the queue's first event.
-        slots: those of the workers that served the queue at its busiest.
-        guesses_slots: whether the log does not say. `slots` are then those of today, or at least `peak`.
+        slots: the total slots of the workers that served the queue at its busiest.
+        guesses_slots: whether the log lacks that number. `slots` is then today's number, or at least `peak`.
         peak: the most jobs that ran at once, which was at `peak_at`.
         is_cut: whether `until` is earlier than was asked, because the period has too many events.
         lacks_start: whether `since` is later than was asked, because the log has deleted older events.

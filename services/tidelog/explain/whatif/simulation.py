@@ -1,4 +1,4 @@
-"""Runs a recording through the core on virtual time. All workers are one, which claims when it has a slot."""
+"""Runs a recording through the core on virtual time. One simulated worker has the slots of all."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ if TYPE_CHECKING:
 _WORKER: Final = WorkerId("simulated")
 _NO_RETENTION: Final = Retention(succeeded=Micros(0), cancelled=Micros(0))
 _JOBS_PER_UPDATE: Final = 1_000
-_STEPS_PER_PURGE: Final = 1_000
+_ROUNDS_PER_PURGE: Final = 1_000
 """Only deadlines affect a wait. Firing every timer on time, as `Installation` does, takes much longer."""
 
 
 @dataclass(slots=True)
 class Run:
-    """What the counted jobs of a period met with.
+    """The wait times and missed deadlines of one run.
 
     Attributes:
         waits: in microseconds, by concurrency key. An attempt that has not started waited until the end.
-        waiting: how many attempts those are.
+        waiting: how many attempts have not started.
         missed_deadlines: how many jobs were cancelled at their deadline.
     """
 
@@ -54,7 +54,7 @@ class Run:
     missed_deadlines: int = 0
 
     def add(self, key: str | None, wait: int, *, has_started: bool = True) -> None:
-        """Count a wait. A negative one is of an attempt that is not due yet."""
+        """Count a wait. A negative one is skipped, because that attempt is not due yet."""
         if wait >= 0:
             self.waits.setdefault(key, []).append(wait)
             self.waiting += not has_started
@@ -109,11 +109,11 @@ class QueueSimulation:
         agenda = self._agenda()
         at, command = next(agenda, (until, None))
         grant: int | None = None
-        for step in count(1):
+        for number in count(1):
             deadline = state.deadline_timers.first() or until
             end = self._ends[0][0] if self._ends else until
             now = self._now = Instant(max(min(until, at, end, deadline, grant or until), self._now))
-            if deadline <= now or step % _STEPS_PER_PURGE == 0:
+            if deadline <= now or number % _ROUNDS_PER_PURGE == 0:
                 self._take(fire_timers(state, now).outputs)
             if now >= until:
                 break

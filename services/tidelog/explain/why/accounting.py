@@ -49,12 +49,12 @@ class Span:
     """Collects what consecutive events of a partition say about a job and its queue, without other payloads.
 
     Args:
-        job: as it is now.
+        job: the job as it is now.
         due: if given, the span may begin after the enqueue: the job was only delayed until this time.
 
     Attributes:
         running: the other jobs with an event, and whether each ran when the span began.
-        unknown_keys: those that ran, and whose enqueue came before the span.
+        unknown_keys: the other jobs that ran, and whose enqueue came before the span.
         predecessor: the job whose event came directly before the job's release.
         gap: set it if events are missing at the start or the end.
     """

@@ -45,7 +45,7 @@ class ReasonCode(StrEnum):
     """Earlier jobs with its order key have not ended. `order_key`, `ahead`: how many, at most 1,000,
     `first`: {`job_id`, `state`}."""
     ORDER_STOPPED = "order_stopped"
-    """The first job with its order key has failed for good. The same details as `awaiting_turn`."""
+    """The first job with its order key is dead-lettered or quarantined. Details as for `awaiting_turn`."""
     LIMIT_REACHED = "limit_reached"
     """`queue`, `limit`, `leased`, `jobs`: [{`job_id`, `worker_id`, `lease_expiry`}], at most 16."""
     KEY_LIMIT_REACHED = "key_limit_reached"
@@ -53,7 +53,7 @@ class ReasonCode(StrEnum):
     RATE_LIMITED = "rate_limited"
     """The queue has a rate limit, and other due jobs may come first. `queue`, `limit`, `window_seconds`."""
     KEY_RATE_LIMITED = "key_rate_limited"
-    """The same for each `concurrency_key`. `queue`, `key`, `limit`, `window_seconds`."""
+    """Each `concurrency_key` has a rate limit. `queue`, `key`, `limit`, `window_seconds`."""
     NO_WORKER = "no_worker"
     """No worker claims jobs from the queue. `queue`, `within_seconds`, `other_workers` (of other queues)."""
     WORKERS_BUSY = "workers_busy"
@@ -66,9 +66,9 @@ class ReasonCode(StrEnum):
     RUNNING = "running"
     """`worker_id`, `attempt`, `since`, `lease_expiry`, `last_seen` of the worker."""
     WORKER_SILENT = "worker_silent"
-    """The job's worker stopped renewing the lease. The same details as `running`."""
+    """The job's worker stopped renewing the lease. Details as for `running`."""
     LEASE_OVERDUE = "lease_overdue"
-    """The lease expired, and no engine has processed that yet. The same details as `running`."""
+    """The lease expired, and no engine has processed that yet. Details as for `running`."""
     CANCEL_REQUESTED = "cancel_requested"
     """The worker was asked to stop the job. `actor`, `at`."""
     ENDED = "ended"
@@ -84,8 +84,8 @@ class Reason:
     """One reason.
 
     Attributes:
-        code: for programs.
-        sentence: for people, with what to do.
+        code: identifies the reason, for programs.
+        sentence: explains it to people, and says what to do.
         details: see `ReasonCode`. Times are RFC 3339.
     """
 

@@ -33,7 +33,7 @@ that workers asked for, which Postgres does not keep."""
 
 
 class HasDiagnostics(HasPositions, Protocol):
-    """Postgres, as far as it is read here."""
+    """The part of `Projection` that `ask_why` reads."""
 
     async def diagnose(self, job_id: JobId) -> JobDiagnostics:
         """The job and everything that may block it, in one snapshot."""

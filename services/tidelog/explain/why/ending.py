@@ -26,7 +26,7 @@ _BECAUSE: Final = {
 
 def ended(diagnostics: JobDiagnostics, job: JobRecord) -> Reason:
     """The reason of a job in a terminal state."""
-    return Reason(ReasonCode.ENDED, _end_of(job) + _next_step(diagnostics, job), _details(job))
+    return Reason(ReasonCode.ENDED, _end_of(job) + _advice(diagnostics, job), _details(job))
 
 
 def purged(archived: ArchivedJob) -> Reason:
@@ -73,26 +73,24 @@ def _details(job: JobRecord) -> dict[str, Json]:
     }
 
 
-def _next_step(diagnostics: JobDiagnostics, job: JobRecord) -> str:
+def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
     if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
         return f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
-    next_step = ""
+    advice = ""
     if diagnostics.timed_out is not None and is_signal_timeout(job.terminal_cause):
         # A plain requeue would keep the recorded timeout.
         command = suggest("requeue", job.job_id, from_step=diagnostics.timed_out)
-        next_step = f" To wait for the signal again: {command}."
+        advice = f" To wait for the signal again: {command}."
     elif job.state is JobState.DEAD_LETTERED:
-        next_step = f"{traceback_hint(diagnostics, job)} To run it again: {suggest('requeue', job.job_id)}."
+        advice = f"{traceback_hint(diagnostics, job)} To run it again: {suggest('requeue', job.job_id)}."
     elif job.state is JobState.QUARANTINED:
-        next_step = (
+        advice = (
             f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
             "wrong, enqueue a corrected job instead."
         )
     elif job.is_revivable:
         others = "parents" if job.batch is None else "failed members"
-        next_step = (
-            f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
-        )
+        advice = f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
     if job.workflow_id is not None and (job.state in REQUEUEABLE_STATES or job.is_revivable):
-        next_step += f" To repair the whole workflow: {suggest('workflow', job.workflow_id, repair=True)}."
-    return next_step
+        advice += f" To repair the whole workflow: {suggest('workflow', job.workflow_id, repair=True)}."
+    return advice

@@ -40,7 +40,7 @@ class EngineState(Enum):
 
 
 _MAX_WAITS: Final = 10
-"""Of the waits that a handler has side by side, only those that end first are listed."""
+"""If a handler has several waits at once, only this many are listed: those that end first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,9 +48,9 @@ class Evidence:
     """A job and everything that may block it.
 
     Attributes:
-        diagnostics: from Postgres.
+        diagnostics: what Postgres has about the job.
         lag: the events that Postgres does not have yet; None if it has them all.
-        workers: the active workers of the partition; None if they do not matter.
+        workers: the partition's active workers; None if they do not matter.
     """
 
     now: Instant

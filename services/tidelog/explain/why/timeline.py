@@ -104,8 +104,9 @@ class TimePart:
     Attributes:
         times: how often it began, such as the number of attempts.
         subject: see `TimeKind`.
-        jobs: at most 16. Of those that ran meanwhile, the ones that did so for longest come first.
-        job_count: how many there were.
+        jobs: at most 16 related jobs, see `TimeKind`. Jobs that ran meanwhile are sorted by how long they
+            ran, longest first.
+        job_count: how many such jobs there were in all.
     """
 
     kind: TimeKind
@@ -117,12 +118,12 @@ class TimePart:
 
     @property
     def duration(self) -> str:
-        """For people, such as `4 min 10 s`."""
+        """The duration in words, such as `4 min 10 s`."""
         return _duration([self])
 
     @property
     def phrase(self) -> str:
-        """For people, such as `the queue was paused by ann`."""
+        """The cause in words, such as `the queue was paused by ann`."""
         subject = plain(self.subject or "")
         phrase = _PHRASES[self.kind].format(
             subject=subject,
@@ -159,9 +160,10 @@ class Timeline:
         started_at: when its first attempt began. None if there was none, or that is unknown.
         end: when it ended, or the time of the answer.
         before: the parts before `started_at`, in the order in which they first occurred.
-        after: those from then on.
+        after: the parts from `started_at` on.
         gap: what is missing. `retention`: the log no longer has the events. `bound`: there are too many to
-            read. `purged_jobs`: the concurrency keys of other jobs. None if nothing is.
+            read. `purged_jobs`: other jobs were purged, so their concurrency keys are unknown. None if
+            nothing is missing.
     """
 
     job_id: JobId
