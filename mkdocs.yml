@@ -62,41 +62,47 @@ nav:
       - changelog.md
   - How to:
       - how-to/index.md
-      - how-to/arguments.md
-      - how-to/encryption.md
-      - how-to/retries.md
-      - how-to/dependencies.md
-      - how-to/batches.md
-      - how-to/workflows.md
-      - how-to/schedules.md
-      - how-to/keys.md
-      - how-to/order-and-deadlines.md
-      - how-to/cancel-and-requeue.md
-      - how-to/queues.md
-      - how-to/progress.md
-      - how-to/steps.md
-      - how-to/resources.md
-      - how-to/middleware.md
-      - how-to/cpu-bound-jobs.md
-      - how-to/tags.md
-      - how-to/dashboard.md
-      - how-to/django.md
-      - how-to/web-applications.md
-      - how-to/transactions.md
-      - how-to/several-hosts.md
-      - how-to/changing-handlers.md
-      - how-to/why-is-my-job-not-running.md
-      - how-to/answers.md
-      - how-to/history.md
-      - how-to/logging-and-errors.md
-      - how-to/observers.md
-      - how-to/statistics.md
-      - how-to/metrics-and-traces.md
-      - how-to/moving-to-kafka.md
-      - how-to/restoring-kafka.md
-      - how-to/testing.md
-      - how-to/other-languages.md
-      - how-to/recipes.md
+      - Write handlers:
+          - how-to/arguments.md
+          - how-to/retries.md
+          - how-to/steps.md
+          - how-to/progress.md
+          - how-to/resources.md
+          - how-to/middleware.md
+          - how-to/cpu-bound-jobs.md
+          - how-to/testing.md
+          - how-to/recipes.md
+      - Decide when jobs run:
+          - how-to/dependencies.md
+          - how-to/batches.md
+          - how-to/workflows.md
+          - how-to/schedules.md
+          - how-to/keys.md
+          - how-to/order-and-deadlines.md
+          - how-to/queues.md
+      - Connect your application:
+          - how-to/django.md
+          - how-to/web-applications.md
+          - how-to/other-languages.md
+          - how-to/transactions.md
+          - how-to/observers.md
+          - how-to/encryption.md
+      - Operate:
+          - how-to/dashboard.md
+          - how-to/access.md
+          - how-to/http-api.md
+          - how-to/cancel-and-requeue.md
+          - how-to/tags.md
+          - how-to/history.md
+          - how-to/why-is-my-job-not-running.md
+          - how-to/answers.md
+          - how-to/changing-handlers.md
+          - how-to/logging-and-errors.md
+          - how-to/statistics.md
+          - how-to/metrics-and-traces.md
+          - how-to/several-hosts.md
+          - how-to/moving-to-kafka.md
+          - how-to/restoring-kafka.md
   - Production: [production.md, scale.md, performance.md]
   - Reference:
       - reference/index.md
