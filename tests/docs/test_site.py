@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from mkdocs.config import load_config
 from tests.docs.blocks import ROOT
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*/*.md")])
@@ -37,6 +38,11 @@ def test_links_work_in_the_repository(page: Path) -> None:
             broken.append(f"{path}#{anchor}")
     assert broken == []
     assert re.findall(r"^(?:!!!|\?\?\?|===) .*|\{ ?[.#]\w+ ?\}", text, re.MULTILINE) == [], "syntax of mkdocs"
+
+
+def test_menu_has_at_most_eight_groups() -> None:
+    groups = [name for group in load_config(str(ROOT / "mkdocs.yml")).nav for name in group]
+    assert len(groups) <= 8, groups
 
 
 def test_site_is_built_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
