@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 from collections.abc import AsyncIterator, Generator, Iterator
@@ -27,6 +28,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
     For several processes, `make test` has done it. One of them could not end the run with a message.
     """
+    gc.freeze()  # or each full collection would visit all modules and tests
     if session.config.option.collectonly or hasattr(session.config, "workerinput"):
         return
     try:
@@ -78,9 +80,15 @@ def postgres_server() -> Iterator[str]:
 
 
 @pytest.fixture
-async def postgres_dsn(postgres_server: str) -> AsyncIterator[str]:
-    """The DSN of an empty database, dropped after the test."""
-    dsn = await create_database(postgres_server)
+def template_dsn() -> str | None:
+    """The database that `postgres_dsn` copies. A folder of tests may name one."""
+    return None
+
+
+@pytest.fixture
+async def postgres_dsn(postgres_server: str, template_dsn: str | None) -> AsyncIterator[str]:
+    """The DSN of a new database, dropped after the test."""
+    dsn = await create_database(postgres_server, template_dsn)
     yield dsn
     await drop_database(postgres_server, dsn)
 

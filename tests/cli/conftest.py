@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from tests.cli.running import Installation
-from tests.providers.postgres import server_folder
+from tests.providers.postgres import create_database, drop_database, server_folder
 
 
 @pytest.fixture(scope="package")
@@ -28,9 +29,22 @@ def embedded() -> Iterator[Installation]:
         yield Installation.at(folder)
 
 
+@pytest.fixture(scope="session")
+def initialised(postgres_server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A database after `tidelog init`, to copy."""
+    dsn = asyncio.run(create_database(postgres_server))
+    installation = Installation.at(tmp_path_factory.mktemp("init")).having(log=dsn, postgres=dsn)
+    assert installation.run("init").exit_code == 0
+    yield dsn
+    asyncio.run(drop_database(postgres_server, dsn))
+
+
+@pytest.fixture
+def template_dsn(request: pytest.FixtureRequest) -> str | None:
+    return request.getfixturevalue("initialised") if "installation" in request.fixturenames else None
+
+
 @pytest.fixture
 def installation(tmp_path: Path, postgres_dsn: str) -> Installation:
     """An installation after `tidelog init`. Its Postgres runs already, which saves seconds."""
-    installation = Installation.at(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn)
-    assert installation.run("init").exit_code == 0
-    return installation
+    return Installation.at(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn)

@@ -100,6 +100,7 @@ def test_all_checks_pass_and_the_jobs_can_be_explored(odd_files: Path, temporary
     assert str(temporary) in variables["TIDELOG_LOG"]
 
 
+@pytest.mark.long
 def test_all_checks_pass_on_kafka(odd_files: Path, temporary: Path, kafka) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tidelog", "demo", odd_files, "--log", f"kafka://{kafka.address}"],

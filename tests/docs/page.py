@@ -57,6 +57,11 @@ _READY: Final = {
 """Commands that run until they are stopped, and what they log when they are ready."""
 
 
+def starts_role(block: Block) -> bool:
+    """Whether a block starts a process that runs until the end of its page."""
+    return any(role in _READY for role in re.findall(r"^\$ .*tidelog (\w+)", block.source, re.MULTILINE))
+
+
 class Page:
     """A folder, an installation and a Python session for the blocks of a page.
 

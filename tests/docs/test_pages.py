@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 from tests.django_app.projects import PAGE as DJANGO_PAGE
 from tests.docs.blocks import GENERATED, PAGES, ROOT, blocks_of
-from tests.docs.page import Page
+from tests.docs.page import Page, starts_role
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
@@ -23,7 +23,14 @@ def name(page: Path) -> str:
     return str(page.relative_to(ROOT))
 
 
-@pytest.mark.parametrize("page", WITH_CODE, ids=name)
+def is_long(page: Path) -> bool:
+    """Whether it is a guide that starts a role, which takes seconds."""
+    return page.parent.name == "how-to" and any(starts_role(block) for block in blocks_of(page))
+
+
+@pytest.mark.parametrize(
+    "page", [pytest.param(page, marks=[pytest.mark.long] * is_long(page)) for page in WITH_CODE], ids=name
+)
 def test_page(
     page: Path, postgres_dsn: str, unused_tcp_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
