@@ -51,7 +51,10 @@ async def served(settings, token=None):
         running = asyncio.create_task(monitor.run(stop))
         try:
             address = f"http://127.0.0.1:{monitor.port}"
-            async with httpx.AsyncClient(base_url=address, headers=headers, timeout=30) as client:
+            limits = httpx.Limits(keepalive_expiry=1)  # by default it would end just when the server's does
+            async with httpx.AsyncClient(
+                base_url=address, headers=headers, timeout=30, limits=limits
+            ) as client:
                 yield client
         finally:
             stop.set()

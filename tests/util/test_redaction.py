@@ -72,7 +72,7 @@ def test_credentials_are_replaced_and_the_rest_stays():
 def test_no_text_takes_quadratic_time():
     """These take a few seconds in all. One quadratic pattern would exceed the limit."""
     script = r"""
-from tidelog.redaction import Redactor
+from tidelog.util.redaction import Redactor
 for start in ("", "a://", "token='"):
     for part in ("a", " ", ":", "@", "[", "\\", "://", "a://a:", "token", "token=", "token=&a", "--", "eyJ-",
                  "eyJaaaaaaaa.", "bearer ", "PRIVATE KEY-----", "cookie:", "?key=", "sk_test_"):

@@ -57,10 +57,10 @@ async def receiving(
         task = asyncio.current_task()
         assert task is not None
         connections.add(task)
-        lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
-        headers = dict(line.split(": ", 1) for line in lines[1:] if line)
-        requests.append(Request(headers, await reader.readexactly(int(headers["Content-Length"]))))
         try:
+            lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
+            headers = dict(line.split(": ", 1) for line in lines[1:] if line)
+            requests.append(Request(headers, await reader.readexactly(int(headers["Content-Length"]))))
             if responses:
                 writer.write(b"HTTP/1.1 " + responses[min(len(requests), len(responses)) - 1])
             else:
@@ -68,8 +68,8 @@ async def receiving(
             while is_endless:
                 writer.write(b"x" * 4_096)
                 await writer.drain()
-        except ConnectionError:
-            pass  # the client has read enough
+        except (ConnectionError, asyncio.IncompleteReadError):
+            pass  # the client has read enough, or has timed out
         finally:
             writer.close()
             with suppress(OSError):
