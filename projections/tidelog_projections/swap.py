@@ -7,7 +7,7 @@ if nothing would be lost with it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from tidelog_projections.errors import ProjectionRefused
@@ -20,7 +20,7 @@ from tidelog_projections.postgres.attachments import (
     unrestorable,
 )
 from tidelog_projections.postgres.connection import SCHEMA
-from tidelog_projections.postgres.migration import migrate
+from tidelog_projections.postgres.migration import PROJECTION, migrate
 from tidelog_projections.read.archive import keep_archive
 from tidelog_projections.tables.history import ALL_STEPS, STORED_STEPS
 
@@ -76,7 +76,7 @@ async def prepare(connection: Connection, address: str) -> None:
     have row security without a policy, so that a role that may read all tables finds nothing in them.
     """
     await connection.execute(f"DROP SCHEMA IF EXISTS {NEW_SCHEMA} CASCADE")  # a rebuild may have been killed
-    await migrate(connection, NEW_SCHEMA, 0, is_logged=False)
+    await migrate(connection, replace(PROJECTION, name=NEW_SCHEMA), is_logged=False)
     for (table,) in await connection.fetch(_TABLES, SCHEMA):
         if table in _NOT_IN_THE_LOG:
             await connection.execute(f"DROP TABLE {NEW_SCHEMA}.{table}")

@@ -61,7 +61,7 @@ class Relation:
 def relations() -> dict[str, Relation]:
     """Return the public tables and views, in the order of their creation."""
     found: dict[str, Relation] = {}
-    for file in sorted(_SCHEMA.glob("*.sql")):
+    for file in sorted(_SCHEMA.glob("*.sql")):  # `functions.sql` comes last
         text = file.read_text(encoding="utf-8")
         for table, column, wider in _WIDENED.findall(text):
             found[table] = _widened(found[table], column, wider)
@@ -69,8 +69,8 @@ def relations() -> dict[str, Relation]:
             added = Column(column, kind, is_required=bool(default), note=note)
             found[table] = replace(found[table], columns=(*found[table].columns, added))
         for match in _RELATION.finditer(text):
-            relation = _relation(match, found)
-            found[relation.name] = relation
+            if not match["body"].startswith("AS\nSELECT *"):  # such a view has the columns of its old table
+                found[match["name"]] = _relation(match, found)
     return {name: relation for name, relation in found.items() if name not in _INTERNAL}
 
 
@@ -82,8 +82,6 @@ def tables_page() -> str:
 def _relation(match: re.Match[str], known: Mapping[str, Relation]) -> Relation:
     body = match["body"]
     comment = " ".join(line.removeprefix("--").strip() for line in match["comment"].splitlines())
-    if not comment:  # a view that is replaced
-        comment = known[match["name"]].comment
     if match["kind"] == "VIEW":
         return _view(match["name"], comment, body, known)
     columns: list[Column] = []

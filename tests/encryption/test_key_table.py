@@ -3,6 +3,7 @@
 import asyncio
 import os
 import subprocess
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -131,8 +132,8 @@ async def test_the_previous_release_and_its_roles_go_on_using_the_table(postgres
         await database.execute(ADD_OF_0_3_0, name, dumps(wrapped).decode())
         return contract.mac(secret, b"\x03")[:8].hex()
 
-    released = {n: sql for n, sql in migration.read_migrations("tidelog_projections").items() if n <= 25}
-    await migration.ensure_schema(database, migrations=released)
+    released = {n: sql for n, sql in migration.PROJECTION.migrations.items() if n <= 25}
+    await migration.ensure_schema(database, replace(migration.PROJECTION, migrations=released, functions=""))
     await database.execute(
         "GRANT SELECT, INSERT, DELETE ON tidelog.data_keys TO pg_monitor;"
         "GRANT SELECT ON tidelog.audit TO pg_signal_backend"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import json
 import re
-from importlib.resources import files
 from typing import get_args, get_type_hints
 
 import pytest
@@ -16,6 +15,7 @@ from tests.events.samples import TRANSITIONS
 from tidelog import Client, NewJob
 from tidelog.client.building.newjob import JobOptions
 from tidelog.core.state.entities import HeldCommand
+from tidelog.log.postgres.session import read_schema
 from tidelog.monitor.operations import OPERATIONS
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
@@ -31,6 +31,7 @@ from tidelog_events.transitions import (
     QueueEvent,
 )
 from tidelog_events.wire import Tags, to_wire
+from tidelog_projections.postgres.migration import PROJECTION
 from tidelog_projections.tables.fold import Changes
 
 EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
@@ -71,13 +72,9 @@ def test_each_job_field_is_an_option_of_the_client(field):
 
 
 def test_each_job_field_is_in_the_command_of_sql_and_has_its_columns():
-    def migrations(package):
-        return [file.read_text() for file in sorted((files(package) / "schema").glob("*.sql"))]
-
-    *_, newest = (sql for sql in migrations("tidelog.log.postgres") if "FUNCTION tidelog.enqueue(" in sql)
-    tables = "".join(migrations("tidelog_projections"))
+    functions, tables = read_schema().functions, "".join(PROJECTION.migrations.values())
     for field in JobSpec.__struct_fields__:
-        assert f'"{field}":' in newest or field == "schedule_id", f"tidelog.enqueue lacks {field}"
+        assert f'"{field}":' in functions or field == "schedule_id", f"tidelog.enqueue lacks {field}"
         for table in ("jobs", "jobs_archive") if field in LATER_FIELDS else ():
             assert re.search(rf"ALTER TABLE {table}\s[^;]*ADD COLUMN {field} ", tables), (
                 f"{table} lacks {field}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from uuid import uuid4
 
 import pytest
@@ -11,7 +11,7 @@ from tests.projections.story import JOB, Story, at_start, batch_of
 from tests.projections.tables import Tables
 
 from tidelog.roles.projector import rebuild
-from tidelog_projections.postgres.migration import ensure_schema, read_migrations
+from tidelog_projections.postgres.migration import PROJECTION, ensure_schema
 from tidelog_projections.postgres.statements import execute_rows, insert
 from tidelog_projections.projection import Projection
 from tidelog_projections.tables.rows import STEP_COLUMNS, step_row
@@ -36,8 +36,8 @@ async def history(projection, job_id=JOB):
 
 
 async def create_tables_of_0_2_0(tables):
-    released = {number: sql for number, sql in read_migrations("tidelog_projections").items() if number <= 20}
-    await ensure_schema(tables.connection, migrations=released)
+    released = {number: sql for number, sql in PROJECTION.migrations.items() if number <= 20}
+    await ensure_schema(tables.connection, replace(PROJECTION, migrations=released, functions=""))
 
 
 async def test_only_steps_that_the_row_cannot_show_are_stored(projection, tables):

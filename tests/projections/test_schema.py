@@ -12,7 +12,7 @@ from tests.projections.story import JOB, Story, batch_of
 from tests.projections.tables import Tables
 
 from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
-from tidelog_projections.postgres.migration import SCHEMA_VERSION
+from tidelog_projections.postgres.migration import PROJECTION, SCHEMA_VERSION
 from tidelog_projections.projection import Projection
 
 
@@ -21,16 +21,15 @@ async def test_processes_that_start_at_the_same_time_create_one_schema(postgres_
     async with Tables.of(postgres_dsn) as tables:
         versions = await tables.tuples("SELECT version FROM schema_version ORDER BY version")
     await asyncio.gather(*(projection.close() for projection in projections))
-    files = [file for file in (resources.files("tidelog_projections") / "schema").iterdir() if file.is_file()]
-    assert versions == sorted((int(file.name.partition("_")[0]),) for file in files)
+    names = {file.name for file in (resources.files("tidelog_projections") / "schema").iterdir()}
+    assert versions == sorted((int(name.partition("_")[0]),) for name in names - {"functions.sql"})
 
 
 async def test_an_upgrade_may_take_longer_than_other_statements(
     postgres_dsn: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An index over a long history takes minutes."""
-    slow = dict.fromkeys(range(1, SCHEMA_VERSION), "SELECT") | {SCHEMA_VERSION: "SELECT pg_sleep(0.3)"}
-    monkeypatch.setattr("tidelog_projections.postgres.migration._MIGRATIONS", slow)
+    monkeypatch.setitem(PROJECTION.migrations, SCHEMA_VERSION, "SELECT pg_sleep(0.3)")
     async with (
         await Projection.connect(postgres_dsn, migrate=True, retry_seconds=0, statement_seconds=0.2),
         Tables.of(postgres_dsn) as tables,

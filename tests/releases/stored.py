@@ -30,9 +30,9 @@ KEEP_EVERYTHING = {
 
 
 def migrations(source: Path) -> dict[str, str]:
-    """The SHA-256 of each migration in a source tree."""
+    """The SHA-256 of each numbered migration in a source tree."""
     files = sorted(
-        file for part in ("projections", "services") for file in (source / part).rglob("schema/*.sql")
+        file for part in ("projections", "services") for file in (source / part).rglob("schema/[0-9]*.sql")
     )
     return {str(file.relative_to(source)): hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 
 import pytest
 from tests.releases.checkout import ROOT
 from tests.releases.recording.surface import take
-from tests.releases.stored import RELEASES, migrations
+from tests.releases.stored import FOLDER, RELEASES, migrations
 
 EDITED_IN_0_2_0 = (
     "001_tables",
@@ -19,6 +20,9 @@ EDITED_IN_0_2_0 = (
     "007_last_record",
 )
 """0.2.0 changed the comments of these migrations of 0.1.0, and in 001 the order of columns."""
+WITHOUT_FUNCTIONS = json.loads((FOLDER / "without_functions.json").read_bytes())
+"""0.4.0 moved the functions, views and triggers of these migrations to `functions.sql`. These are the
+checksums of what was left, or None if nothing was. They never change either."""
 INTERNAL = {"0.1.0: import tidelog.JobRecord has lost begin", "0.1.0: call tidelog.JobRecord.begin is gone"}
 """The engine's own method, which the reference of 0.1.0 showed by mistake."""
 
@@ -58,4 +62,5 @@ def test_released_migrations_are_unchanged(release):
             name: digest for name, digest in released.items() if Path(name).stem not in EDITED_IN_0_2_0
         }
     assert released
+    released = {name: WITHOUT_FUNCTIONS.get(name, digest) for name, digest in released.items()}
     assert {name: migrations(ROOT).get(name) for name in released} == released

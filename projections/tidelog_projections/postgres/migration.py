@@ -1,6 +1,9 @@
 """Creates the schema, or upgrades an older one.
 
-Each file of `schema/` runs once, in the order of their numbers. The highest number is the version.
+The numbered files of `schema/` change tables and rows. Each runs once, in the order of their numbers, and the
+highest number is the version. `functions.sql` has the current functions, views and triggers, and runs at the
+end of every upgrade. Nothing runs unless the version rises, so a start on a current schema takes no lock, and
+an older release never puts its functions over newer ones.
 
 Readers and projectors of the previous release keep running during an upgrade. So a migration must not drop
 or rename anything, and a new column must be nullable or have a default. Any other change needs a
@@ -13,7 +16,9 @@ row of their own: the number of the newest is in the column `extended_to`.
 
 from __future__ import annotations
 
+import re
 from contextlib import nullcontext
+from dataclasses import dataclass
 from importlib.resources import files
 from typing import TYPE_CHECKING, Final
 
@@ -27,13 +32,13 @@ if TYPE_CHECKING:
 
     from tidelog_projections.postgres.connection import Connection
 
-MIGRATION_LOCK: Final = 0x71DE_0001
+_MIGRATION_LOCK: Final = 0x71DE_0001
 """Advisory lock: held while the schema is created or changed."""
 MIN_SERVER_MAJOR: Final = 14
 _MIGRATION_SECONDS: Final = 3_600.0
 """Timeout of a migration, and of waiting for another process. Indexing a long history takes minutes."""
 _DROPPED: Final = frozenset({"index jobs_by_due", "index records_key", "index records_tombstones"})
-"""Tidelog's own things that migrations drop. Any other loss counts as that of a user."""
+"""Tidelog's own objects that migrations drop. Anything else that is lost counts as a user's."""
 _HAS_VERSION: Final = (
     "SELECT EXISTS (SELECT FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = 'schema_version')"
 )
@@ -41,36 +46,57 @@ _MISSING_GRANT: Final = """
 SELECT format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_user)
 WHERE NOT has_database_privilege(current_database(), 'CREATE')
 """
+_VIEW: Final = re.compile(r"^CREATE OR REPLACE VIEW (\w+) AS$(.*?);$", re.MULTILINE | re.DOTALL)
+_IS_VIEW: Final = "SELECT relkind = 'v' FROM pg_class WHERE oid = to_regclass($1)"
+_IS_UNCHANGED: Final = "SELECT pg_get_viewdef(to_regclass($1)) = pg_get_viewdef(to_regclass('tidelog_draft'))"
 
 
-def read_migrations(package: str) -> dict[int, str]:
-    """The files of the folder `schema` in a package, by number."""
-    folder = files(package) / "schema"
-    scripts: dict[int, str] = {}
-    for file in sorted(
-        (file for file in folder.iterdir() if file.name.endswith(".sql")), key=lambda f: f.name
-    ):
-        number = int(file.name.partition("_")[0])
-        if number in scripts:
-            raise ValueError(f"{file} has the number of another migration: give it the next free one")
-        scripts[number] = file.read_text(encoding="utf-8")
-    return scripts
+@dataclass(frozen=True, slots=True)
+class Schema:
+    """A schema of Postgres, and the SQL that creates it.
+
+    Attributes:
+        name: its name in the database.
+        migrations: the numbered files, in the order of their numbers.
+        functions: the file with the current functions, views and triggers.
+        last_row: the last version that gets a row in `schema_version`. None gives each version a row.
+        is_damaged: a query that returns true if `functions` must run again at the current version.
+    """
+
+    name: str
+    migrations: Mapping[int, str]
+    functions: str
+    last_row: int | None = None
+    is_damaged: str | None = None
+
+    @classmethod
+    def read(
+        cls, name: str, package: str, *, last_row: int | None = None, is_damaged: str | None = None
+    ) -> Schema:
+        """Read the folder `schema` of a package."""
+        folder = files(package) / "schema"
+        migrations: dict[int, str] = {}
+        for file in sorted(folder.iterdir(), key=lambda file: file.name):
+            if re.fullmatch(r"\d+_.*\.sql", file.name):
+                number = int(file.name.partition("_")[0])
+                if number in migrations:
+                    raise ValueError(f"{file} has the number of another migration: give it the next free one")
+                migrations[number] = file.read_text(encoding="utf-8")
+        functions = (folder / "functions.sql").read_text(encoding="utf-8")
+        return cls(name, migrations, functions, last_row, is_damaged)
+
+    @property
+    def version(self) -> int:
+        """The number of the newest migration."""
+        return max(self.migrations)
 
 
-_MIGRATIONS: Final = read_migrations("tidelog_projections")
-SCHEMA_VERSION: Final = max(_MIGRATIONS)
+PROJECTION: Final = Schema.read(SCHEMA, "tidelog_projections")
+SCHEMA_VERSION: Final = PROJECTION.version
 
 
-async def ensure_schema(
-    connection: Connection,
-    schema: str = SCHEMA,
-    migrations: Mapping[int, str] | None = None,
-    *,
-    last_row: int | None = None,
-) -> None:
-    """Create the schema, or upgrade an older one. The log has another schema, with its own migrations.
-
-    Migrations after the version `last_row` are recorded in its row.
+async def ensure_schema(connection: Connection, schema: Schema = PROJECTION) -> None:
+    """Create the schema of the projection or of the log, or upgrade an older one.
 
     Raises:
         SchemaTooNew: a later release upgraded it.
@@ -78,55 +104,77 @@ async def ensure_schema(
             would lose something that a user has attached.
     """
     _check_server(connection)
-    migrations = _MIGRATIONS if migrations is None else migrations
-    newest = max(migrations)
-    if await _supported_version(connection, schema, newest) == newest:
+    if await _is_current(connection, schema):
         return
     # In "read committed", the statements after the lock see what another process has migrated.
     async with connection.transaction(isolation="read_committed"):
         await connection.execute(
-            "SELECT pg_advisory_xact_lock($1)", MIGRATION_LOCK, timeout=_MIGRATION_SECONDS
+            "SELECT pg_advisory_xact_lock($1)", _MIGRATION_LOCK, timeout=_MIGRATION_SECONDS
         )
-        version = await _supported_version(connection, schema, newest)
-        await migrate(connection, schema, version, migrations, last_row=last_row)
+        if not await _is_current(connection, schema):
+            await migrate(connection, schema)
 
 
-async def find_version(connection: Connection, schema: str = SCHEMA) -> int:
-    """The version of the schema, even if this release does not support it. 0 if there is no schema.
+async def find_version(connection: Connection) -> int:
+    """The version of the projection's schema, even if this release does not support it. 0 if there is none.
 
     Raises:
         ProjectionRefused: as for `ensure_schema`.
     """
     _check_server(connection)
-    return await _version(connection, schema)
+    return await _version(connection, SCHEMA)
 
 
-async def migrate(
-    connection: Connection,
-    schema: str,
-    version: int,
-    migrations: Mapping[int, str] = _MIGRATIONS,
-    *,
-    last_row: int | None = None,
-    is_logged: bool = True,
-) -> None:
-    """Run the migrations after `version`, in the caller's transaction. Raises as `ensure_schema`."""
+async def migrate(connection: Connection, schema: Schema, *, is_logged: bool = True) -> None:
+    """Run the missing migrations and the functions in the caller's transaction. Raises as `ensure_schema`."""
     await _require_create(connection)
-    await connection.execute(f'CREATE SCHEMA IF NOT EXISTS "{schema}"')
+    version = await _version(connection, schema.name)
+    await connection.execute(f'CREATE SCHEMA IF NOT EXISTS "{schema.name}"')
     # Otherwise a migration that fills a table from another one would silently miss rows.
     await connection.execute("SET LOCAL row_security = off")
-    has_old_stats = schema == SCHEMA and version in old_stats.VERSIONS
-    # The log's migrations also create `tidelog.enqueue`.
-    async with keeping_attachments(connection, (schema, SCHEMA), _DROPPED):
+    has_old_stats = schema.name == SCHEMA and version in old_stats.VERSIONS
+    # The log's functions include `tidelog.enqueue`.
+    async with keeping_attachments(connection, (schema.name, SCHEMA), _DROPPED):
         await connection.execute(
             f"CREATE {'' if is_logged else 'UNLOGGED'} TABLE IF NOT EXISTS schema_version"
             " (version integer PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now())"
         )
         async with old_stats.keeping_queue_stats(connection) if has_old_stats else nullcontext():
-            for number, script in migrations.items():
+            for number, script in schema.migrations.items():
                 if number > version:
-                    await connection.execute(script, timeout=_MIGRATION_SECONDS)
-                    await _record_version(connection, number, last_row)
+                    await _run(connection, script)
+                    await _record_version(connection, number, schema.last_row)
+            await _apply_functions(connection, schema.functions)
+
+
+async def _run(connection: Connection, script: str) -> None:
+    # asyncpg fails on a script that has only comments.
+    await connection.execute(f"{script}\n;SELECT", timeout=_MIGRATION_SECONDS)
+
+
+async def _apply_functions(connection: Connection, script: str) -> None:
+    """Run `functions.sql`, but skip the views that need no change.
+
+    Replacing a function blocks nobody. Replacing a view waits for every open transaction that has read it,
+    and blocks all other readers meanwhile. The file itself skips the triggers that exist, for that reason.
+    """
+    position = 0
+    for view in _VIEW.finditer(script):
+        await _run(connection, script[position : view.start()])
+        position = view.start() if await _needs_view(connection, *view.groups()) else view.end()
+    await _run(connection, script[position:])
+
+
+async def _needs_view(connection: Connection, name: str, query: str) -> bool:
+    """Whether a view is missing or has another query. A table with its name stays in its place."""
+    is_view = await connection.fetchval(_IS_VIEW, name)
+    if not is_view:
+        return is_view is None
+    # Only Postgres can write the query in the form in which it stores it.
+    await _run(connection, f"SAVEPOINT draft; CREATE VIEW tidelog_draft AS {query}")
+    is_unchanged = await connection.fetchval(_IS_UNCHANGED, name, timeout=_MIGRATION_SECONDS)
+    await connection.execute("ROLLBACK TO draft; RELEASE draft")
+    return not is_unchanged
 
 
 async def _record_version(connection: Connection, number: int, last_row: int | None) -> None:
@@ -160,14 +208,15 @@ async def _version(connection: Connection, schema: str) -> int:
     return version or 0
 
 
-async def _supported_version(connection: Connection, schema: str, newest: int) -> int:
-    version = await _version(connection, schema)
-    if version > newest:
+async def _is_current(connection: Connection, schema: Schema) -> bool:
+    """Whether the schema needs no upgrade. Raises `SchemaTooNew` if a later release has upgraded it."""
+    version = await _version(connection, schema.name)
+    if version > schema.version:
         message = (
-            f"the schema {schema!r} has version {version}, and this release of Tidelog supports versions up "
-            f"to {newest}. Upgrade this process"
+            f"the schema {schema.name!r} has version {version}, and this release of Tidelog supports versions"
+            f" up to {schema.version}. Upgrade this process"
         )
-        if schema == SCHEMA:  # the log cannot be rebuilt
+        if schema.name == SCHEMA:  # the log cannot be rebuilt
             message += (
                 ". To stay on this release, first save what the log does not have: tables of yours,"
                 " jobs_archive, erasures, and data_keys, without which jobs that are encrypted with data keys"
@@ -175,7 +224,9 @@ async def _supported_version(connection: Connection, schema: str, newest: int) -
                 " those rows"
             )
         raise SchemaTooNew(message)
-    return version
+    if version < schema.version:
+        return False
+    return schema.is_damaged is None or not await connection.fetchval(schema.is_damaged)
 
 
 def _check_server(connection: Connection) -> None:

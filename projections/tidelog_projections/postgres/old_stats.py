@@ -1,7 +1,7 @@
 """Keeps the table `queue_stats` of release 0.1.0 through migration 009, which drops it.
 
-The table is renamed, and an empty one is dropped in its place. Migration 019 shows its rows in the view
-`queue_stats`. Users' views follow a renamed table, so they are then moved to that view.
+The table is renamed, and an empty one is dropped in its place. The view `queue_stats` shows its rows.
+Users' views follow a renamed table, so they are then moved to that view.
 """
 
 from __future__ import annotations

@@ -56,18 +56,6 @@ ALTER TABLE schedules ADD COLUMN last_job_state text; -- of `last_job_id`; null 
 UPDATE schedules s SET last_job_state = (SELECT j.state FROM jobs j WHERE j.job_id = s.last_job_id);
 
 ALTER TABLE worker_shares ADD COLUMN lease_expiry timestamptz; -- when its last lease expires, unless it is renewed
-CREATE OR REPLACE VIEW workers AS
-SELECT
-    worker_id,
-    min(first_seen) AS first_seen,
-    max(last_seen) AS last_seen,
-    sum(leases)::bigint AS leases,
-    sum(succeeded)::bigint AS succeeded,
-    sum(failed)::bigint AS failed,
-    sum(expired)::bigint AS expired,
-    max(lease_expiry) FILTER (WHERE leases > 0) AS lease_expiry -- null if it runs nothing
-FROM worker_shares
-GROUP BY worker_id;
 
 ALTER TABLE audit ADD COLUMN result text;                  -- what the command returned
 ALTER TABLE audit ADD COLUMN command_id text COLLATE "C";  -- those of a bulk action begin with the same id

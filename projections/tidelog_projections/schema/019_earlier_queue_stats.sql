@@ -18,30 +18,3 @@ CREATE TABLE IF NOT EXISTS earlier_queue_stats (
     run_p95        double precision,
     updated_at     timestamptz NOT NULL
 );
-
--- `queue_activity` with percentiles, in seconds: waiting is from due to lease, running from lease to success or
--- failure. Null if there was nothing to measure.
-CREATE OR REPLACE VIEW queue_stats AS
-SELECT
-    queue,
-    wire_name,
-    window_start,
-    window_seconds,
-    enqueued,
-    started,
-    succeeded,
-    failed,
-    expired,
-    dead_lettered,
-    quarantined,
-    cancelled,
-    percentile(wait, 0.5) AS wait_p50,
-    percentile(wait, 0.95) AS wait_p95,
-    percentile(run, 0.5) AS run_p50,
-    percentile(run, 0.95) AS run_p95,
-    least(now(), window_start + window_seconds * interval '1 second') AS updated_at -- the end of the window, or now
-FROM queue_activity
-UNION ALL
-SELECT queue, wire_name, window_start, window_seconds, enqueued, started, succeeded, failed, 0, dead_lettered,
-    quarantined, cancelled, wait_p50, wait_p95, run_p50, run_p95, updated_at
-FROM earlier_queue_stats;

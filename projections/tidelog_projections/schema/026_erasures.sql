@@ -13,34 +13,6 @@ CREATE INDEX erasures_by_target ON erasures (('data_key:' || name));
 
 ALTER TABLE data_keys ADD COLUMN key_id text;  -- the `key` of its envelopes. Null if release 0.3.0 has created it
 
--- Merges a row of a backup into `data_keys`. An erased key stays out, and so does one that the table has. If the name
--- has another key by now, the row gets a line feed and its creation time after the name: release 0.3.0 needs unique names.
-CREATE FUNCTION merge_data_key() RETURNS trigger LANGUAGE plpgsql AS $$
-DECLARE
-    key_name text COLLATE "C" := split_part(NEW.name, E'\n', 1);
-BEGIN
-    PERFORM pg_advisory_xact_lock(x'71DE0020'::integer);  -- `erase` waits for the restore, or it would miss this row
-    IF EXISTS (SELECT FROM tidelog.erasures WHERE name = key_name AND erased_at >= NEW.created_at) THEN
-        UPDATE tidelog.erasures SET key_ids = CASE WHEN NEW.key_id IS NOT NULL THEN key_ids || NEW.key_id END
-        WHERE name = key_name AND erased_at >= NEW.created_at
-            AND key_ids IS NOT NULL AND (NEW.key_id = ANY (key_ids)) IS NOT TRUE;
-        RETURN NULL;
-    END IF;
-    IF EXISTS (
-        SELECT FROM tidelog.data_keys WHERE name >= key_name AND name < key_name || ' ' AND created_at = NEW.created_at
-    ) THEN
-        RETURN NULL;
-    END IF;
-    IF EXISTS (SELECT FROM tidelog.data_keys WHERE name = NEW.name) THEN
-        NEW.name := key_name || E'\n' || extract(epoch FROM NEW.created_at);
-    END IF;
-    RETURN NEW;
-END
-$$;
--- Clients leave `created_at` to its default, so only restored rows get here.
-CREATE TRIGGER merge_backup BEFORE INSERT ON data_keys
-FOR EACH ROW WHEN (NEW.created_at <> now()) EXECUTE FUNCTION merge_data_key();
-
 -- Roles that read data keys or the audit may read the marks, and roles that erase may leave them.
 DO $$
 DECLARE

@@ -15,7 +15,7 @@ WITH relations AS (
         relowner AS owner, relacl AS acl, reltype AS row_type
     FROM relations c LEFT JOIN pg_index i ON i.indexrelid = c.oid
     UNION ALL
-    -- Migrations replace `enqueue` by a function with more parameters, which takes its place.
+    -- An upgrade may replace `enqueue` with a function with more parameters, which takes its place.
     SELECT 'pg_proc', oid, CASE WHEN proname = 'enqueue' AND place = 1 THEN 'enqueue' ELSE oid::regprocedure::text END,
         'ROUTINE', oid::regprocedure::text, proname, proowner, coalesce(proacl, acldefault('f', proowner)), 0
     FROM functions

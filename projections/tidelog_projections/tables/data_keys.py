@@ -1,7 +1,7 @@
 """The tables `data_keys` and `erasures`, which clients write. They are not derived from the log.
 
 A name has one row, whose key encrypts. A merged backup may add earlier keys, which only decrypt: their rows
-have a line feed and a time after the name (`026_erasures.sql`).
+have a line feed and a time after the name (`merge_data_key` in `functions.sql`).
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class History(StrEnum):
 class FirstSteps(Struct, gc=False):
     """The steps of a job that is enqueued, leased and succeeds: the columns `first_…` of its row.
 
-    The view in `021_first_steps.sql` turns them back into steps. None leaves a column as it is.
+    The view in `functions.sql` turns them back into steps. None leaves a column as it is.
     """
 
     due_time: Instant | None = None

@@ -1,6 +1,6 @@
 """Outboxes: databases in which applications enqueue jobs, while the log is elsewhere.
 
-`schema/004_enqueue.sql` describes the function that applications call. Projectors forward what is committed.
+`schema/functions.sql` describes the function that applications call. Projectors forward what is committed.
 """
 
 from __future__ import annotations

@@ -23,10 +23,9 @@ from tidelog.util.clock import Backoff
 from tidelog_projections.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
 from tidelog_projections.postgres.address import PostgresAddress
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
-from tidelog_projections.postgres.attachments import keeping_attachments
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
-from tidelog_projections.postgres.migration import MIGRATION_LOCK, ensure_schema, read_migrations
+from tidelog_projections.postgres.migration import Schema, ensure_schema
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
@@ -53,12 +52,11 @@ _LONGEST_PAUSE_SECONDS: Final = 2.0
 _FIRST_REPEAT_SECONDS: Final = 0.01
 _VERSION_OF_0_2_0: Final = 9
 """Its workers do not start if `schema_version` has a row with a later one."""
-_CREATE_ENQUEUE: Final = "FUNCTION tidelog.enqueue("
-"""Part of each migration that creates or changes this function."""
 _LACKS_ENQUEUE: Final = """
 SELECT NOT EXISTS (SELECT FROM pg_proc WHERE proname = 'enqueue'
     AND pronamespace = to_regnamespace('tidelog'))
 """
+"""Users may drop the schema `tidelog`, since it is derived from the log. This function goes with it."""
 
 _GRANT: Final = (
     f". Use the role that ran `tidelog init` and owns the schema {SCHEMA}, or make this role a member of it:"
@@ -98,6 +96,11 @@ AS_LOG: Final = Purpose("log", "TIDELOG_LOG or TIDELOG_POSTGRES", "`tidelog init
 AS_OUTBOX: Final = Purpose(
     "outbox", "TIDELOG_POSTGRES or TIDELOG_OUTBOX", "`tidelog init` or `tidelog outbox init DSN`"
 )
+
+
+def read_schema() -> Schema:
+    """The SQL that creates and upgrades the log."""
+    return Schema.read(SCHEMA, "tidelog.log.postgres", last_row=_VERSION_OF_0_2_0, is_damaged=_LACKS_ENQUEUE)
 
 
 def channel_of(partition_id: int) -> str:
@@ -203,7 +206,9 @@ class Session:
                 )
             return
         try:
-            await self.run(_ensure_schema, timeout=_PREPARE_SECONDS)
+            await self.run(
+                lambda connection: ensure_schema(connection, read_schema()), timeout=_PREPARE_SECONDS
+            )
         except ProjectionError as error:
             raise LogError(
                 f"Postgres at {self.address} cannot hold the {self._purpose.noun}: {error}"
@@ -548,16 +553,3 @@ async def transaction(connection: Connection) -> AsyncIterator[None]:
     async with connection.transaction():
         await connection.execute("SET LOCAL idle_in_transaction_session_timeout = '10s'")
         yield
-
-
-async def _ensure_schema(connection: Connection) -> None:
-    migrations = read_migrations("tidelog.log.postgres")
-    await ensure_schema(connection, SCHEMA, migrations, last_row=_VERSION_OF_0_2_0)
-    if await connection.fetchval(_LACKS_ENQUEUE):
-        # It was dropped with the schema `tidelog`, which has the projection.
-        async with connection.transaction():
-            await connection.execute("SELECT pg_advisory_xact_lock($1)", MIGRATION_LOCK)
-            async with keeping_attachments(connection, (SCHEMA, "tidelog"), ()):
-                for script in migrations.values():
-                    if _CREATE_ENQUEUE in script:
-                        await connection.execute(script)

@@ -16,7 +16,7 @@ _QUIET_SECONDS: Final = 12.0
 """A process of 0.2.0 that reads the log is seen every 5 s."""
 _LOOK_SECONDS: Final = 0.5
 
-# Without the functions of 012_blocks.sql, because `tidelog doctor` also asks before `tidelog init` has run.
+# It does not call `is_finalized`, because `tidelog doctor` also asks before `tidelog init` has run.
 _STATUS: Final = """
 SELECT EXISTS (SELECT FROM tidelog_log.schema_version WHERE version >= 12), seen_at,
     tidelog_log.now_ms() - seen_at

@@ -1,0 +1,130 @@
+"""An upgrade leaves the same schemas as a new installation, and replaces only what it must."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from dataclasses import replace
+
+import pytest
+from tests.projections.tables import Tables
+from tests.projections.test_attachments import PG_DUMP, upgrade
+from tests.providers.postgres import create_database, drop_database
+from tests.releases.stored import RELEASES
+
+from tidelog.log.postgres.session import read_schema
+from tidelog_projections.errors import SchemaTooNew
+from tidelog_projections.postgres.migration import PROJECTION, ensure_schema
+
+LOG = read_schema()
+SECONDS = 20
+ADVICE = "If you have changed a functions.sql, add a numbered file, so that installed databases run it again."
+ROW_VERSIONS = """
+SELECT oid, xmin::text FROM pg_proc WHERE pronamespace::regnamespace::text LIKE 'tidelog%'
+UNION ALL SELECT oid, xmin::text FROM pg_class WHERE relnamespace::regnamespace::text LIKE 'tidelog%'
+ORDER BY 1
+"""
+ENQUEUE = """
+SELECT proargnames[pronargs], prosecdef, proconfig, proacl::text, obj_description(oid, 'pg_proc')
+FROM pg_proc WHERE proname = 'enqueue'
+"""
+
+
+async def definitions(dsn, *, sort_columns=False):
+    """What pg_dump writes for each object of Tidelog's schemas, except for the sequences of topics."""
+    process = await asyncio.create_subprocess_exec(
+        *(PG_DUMP, "--schema-only", "--schema=tidelog*", dsn), stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await process.communicate()
+    assert process.returncode == 0
+    script = output.decode().partition("--\n-- PostgreSQL database dump complete")[0]
+    _, *parts = re.split(r"--\n-- Name: (.*)\n--\n", script)
+    found = {}
+    for name, text in zip(parts[::2], parts[1::2], strict=True):
+        lines = [line for line in text.splitlines() if line and not line.startswith("SET default_")]
+        if sort_columns and "Type: TABLE;" in name:
+            lines = sorted(line.rstrip(",") for line in lines)
+        if not name.startswith("record_ids_"):
+            found[name] = lines
+    return found
+
+
+def next_release(schema, old="", new=""):
+    """The schema of a release that changes only its functions."""
+    assert old in schema.functions
+    migrations = {**schema.migrations, schema.version + 1: "-- Only the functions change."}
+    return replace(schema, migrations=migrations, functions=schema.functions.replace(old, new))
+
+
+@pytest.fixture
+async def new_dsn(postgres_server):
+    dsn = await create_database(postgres_server)
+    await upgrade(dsn)
+    yield dsn
+    await drop_database(postgres_server, dsn)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+async def test_an_upgraded_database_equals_a_new_one(release, postgres_dsn, new_dsn, tmp_path):
+    await release.restore(postgres_dsn, tmp_path)
+    await upgrade(postgres_dsn)
+    async with Tables.of(postgres_dsn) as tables:
+        await tables.rows("SELECT tidelog_log.finalize()")
+
+    sort_columns = release.version == "0.1.0"  # 0.2.0 has changed their order for new databases
+    upgraded = await definitions(postgres_dsn, sort_columns=sort_columns)
+    new = await definitions(new_dsn, sort_columns=sort_columns)
+
+    kinds = {re.search(r"Type: ([A-Z ]+)", name)[1] for name in new}
+    assert kinds >= {"TABLE", "INDEX", "CONSTRAINT", "FUNCTION", "PROCEDURE", "VIEW", "TRIGGER", "ACL"}
+    assert sorted(upgraded) == sorted(new), ADVICE
+    for name, lines in new.items():
+        assert upgraded[name] == lines, f"{name} differs. {ADVICE}"
+
+
+async def test_a_start_on_current_schemas_waits_for_no_upgrade_and_changes_nothing(new_dsn):
+    async with Tables.of(new_dsn) as tables, tables.connection.transaction():
+        before = await tables.tuples(ROW_VERSIONS)
+        await tables.rows("SELECT pg_advisory_xact_lock(x'71DE0001'::integer)")
+        await asyncio.wait_for(upgrade(new_dsn), SECONDS)
+        assert await tables.tuples(ROW_VERSIONS) == before
+
+
+async def test_an_upgrade_does_not_wait_for_the_users_of_unchanged_views_and_triggers(new_dsn):
+    async with Tables.of(new_dsn) as user, Tables.of(new_dsn) as admin, user.connection.transaction():
+        await user.connection.execute(
+            "LOCK workers, queue_stats, job_transitions, data_keys, tidelog_log.stored, tidelog_log.topics"
+            " IN ROW EXCLUSIVE MODE"
+        )
+        await admin.rows("SET lock_timeout = '100ms'")
+        for schema in (LOG, PROJECTION):
+            await ensure_schema(admin.connection, next_release(schema))
+
+
+async def test_a_changed_view_is_replaced_below_the_view_of_a_user(new_dsn):
+    later = next_release(PROJECTION, "AS lease_expiry --", "AS lease_expiry, 1 AS added --")
+    async with Tables.of(new_dsn) as tables:
+        await tables.rows("CREATE VIEW public.busy AS SELECT worker_id FROM workers WHERE leases > 0")
+        await ensure_schema(tables.connection, later)
+        assert await tables.rows("SELECT added FROM workers NATURAL JOIN public.busy") == []
+
+
+async def test_a_new_parameter_of_enqueue_keeps_its_settings_and_an_older_release_leaves_it(new_dsn):
+    last = ") RETURNS text LANGUAGE plpgsql SECURITY DEFINER"
+    async with Tables.of(new_dsn) as tables:
+        await tables.connection.execute(
+            "GRANT EXECUTE ON FUNCTION enqueue TO pg_monitor; COMMENT ON FUNCTION enqueue IS 'mine';"
+            "ALTER FUNCTION enqueue SET lock_timeout = '7s'"
+        )
+        ((_, *settings),) = await tables.tuples(ENQUEUE)
+        await ensure_schema(tables.connection, next_release(LOG, last, f", added text DEFAULT NULL{last}"))
+        assert await tables.tuples(ENQUEUE) == [("added", *settings)]
+        with pytest.raises(SchemaTooNew):
+            await ensure_schema(tables.connection, LOG)
+        assert await tables.tuples(ENQUEUE) == [("added", *settings)]
+
+
+@pytest.mark.parametrize("schema", [LOG, PROJECTION], ids=lambda schema: schema.name)
+def test_numbered_files_define_no_functions_views_or_triggers(schema):
+    definition = re.compile(r"CREATE (OR REPLACE )?(FUNCTION|PROCEDURE|AGGREGATE|VIEW|TRIGGER)")
+    assert [number for number, script in schema.migrations.items() if definition.search(script)] == []
