@@ -7,19 +7,19 @@ MAX_PAYLOAD_BYTES = 65_536
 MAX_OUTPUT_BYTES = 65_536
 MAX_WIRE_NAME_CHARS = 128
 MAX_PARENTS = 16
-"""After removing duplicates."""
+"""The parents of a job, not counting duplicates."""
 MAX_SIGNAL_BYTES = 8_192
-"""For the payload of a signal."""
+"""The payload of a signal to a queue."""
 MAX_FOLLOW_UPS = 100
-"""For one attempt."""
+"""The follow-ups of one attempt."""
 MAX_FOLLOW_UPS_BYTES = 524_288
-"""For the follow-ups of one attempt together, as compact UTF-8 JSON."""
+"""All follow-ups of one attempt together, as compact UTF-8 JSON."""
 MAX_STEP_BYTES = 65_536
-"""For the value of a step, and the payload of a signal to one job."""
+"""The value of a step, and the payload of a signal to one job."""
 MAX_ALL_STEPS_BYTES = 262_144
-"""For the names and values of all steps of a job."""
+"""The names and values of all steps of a job."""
 MAX_STEPS = 1_000
-"""For one job. Sleeps and signals count."""
+"""The steps of one job, including sleeps and signals."""
 MAX_STEP_NAME_CHARS = 200
 MAX_CURSOR_BYTES = 8_192
 MAX_TEXT_BYTES = 8_192
@@ -33,9 +33,9 @@ MAX_SCHEDULE_SKIPS = 64
 MAX_LISTED_SKIPS = 32
 """Skipped ticks that one `schedule_ticked` event lists. Its `skipped_count` includes the others."""
 MAX_TAGS = 32
-"""For one command or outcome."""
+"""The tags of one command or outcome."""
 MAX_JOB_TAGS = 128
-"""For one job. Further tags of outcomes are dropped, so that the job fits into a record."""
+"""The tags of one job. Further tags of outcomes are dropped, so that the job fits into a record."""
 MAX_TAG_CHARS = 200
 MAX_CLAIMED_JOBS = 500
 """A larger `max_jobs` counts as this."""
@@ -47,18 +47,18 @@ MAX_EXACT_INTEGER = 2**53 - 1
 """The largest integer that every JSON parser reads exactly."""
 MAX_CONCURRENCY_LIMIT = MAX_EXACT_INTEGER
 MAX_RATE = 1_000_000
-"""For the limit and the burst of a rate limit."""
+"""The limit and the burst of a rate limit."""
 MAX_RATE_WINDOW_SECONDS = 2_592_000
 MAX_ATTEMPTS = 1_000
 MAX_EXPIRIES = 1_000
 MAX_DELAYS = 20
 MAX_PRIORITY = 4
 MAX_CONTROL_KEY_CHARS = 255
-"""For unique keys, concurrency keys and the keys of signals."""
+"""The length of unique keys, concurrency keys and the keys of signals."""
 MAX_QUEUE_CHARS = 100
 MAX_KEY_CHARS = 100
 MAX_SCHEDULED_KEY_CHARS = 255
-"""For the keys of jobs that schedules create."""
+"""The length of the keys of jobs that schedules create."""
 MAX_COMMAND_ID_CHARS = 100
 MAX_ACTOR_CHARS = 200
 MAX_WORKER_ID_CHARS = 200
@@ -69,7 +69,7 @@ MAX_CRON_CHARS = 500
 
 
 def cut_text(text: str, max_bytes: int = MAX_TEXT_BYTES) -> str:
-    """Truncate a text to `max_bytes` of UTF-8, at a character boundary."""
+    """Truncate a string to `max_bytes` of UTF-8, at a character boundary."""
     if len(text) * 4 <= max_bytes:
         return text
     encoded = text.encode()

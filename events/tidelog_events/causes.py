@@ -1,7 +1,7 @@
 """Why a job or an attempt ended, as far as code depends on it.
 
-Events and tables store a cause as text, so the texts here must never change. This module is the only one that
-writes or parses them. All other code uses `CancelCause`, or the functions at the end.
+Events and tables store a cause as text, so the strings here must never change. Only this module writes or
+parses them. All other code uses `CancelCause`, or the functions at the end.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class CancelCause(NamedTuple):
 
     @classmethod
     def given(cls, text: str | None) -> CancelCause:
-        """The cause for an actor, or for a text that a worker reports.
+        """The cause for an actor, or for a string that a worker reports.
 
         It never parses as a cause of the engine, because those decide whether a job can be revived.
         """
@@ -84,7 +84,7 @@ UNFINISHED_AT_DEADLINE: Final = "The deadline passed after some of the steps."
 
 
 def is_dropped(event: object) -> bool:
-    """Whether an event with the state Cancelled is that of a job whose deadline has passed."""
+    """Whether a Cancelled event was caused by the job's deadline."""
     return getattr(event, "terminal_cause", None) == DEADLINE_PASSED.text
 
 
@@ -110,7 +110,7 @@ def no_time_for_retry(attempt: int) -> str:
 
 
 def is_lease_expiry(error: str) -> bool:
-    """Whether an error is one of the three above."""
+    """Whether an error says that a lease has expired."""
     return error.startswith(LEASE_EXPIRED)
 
 
@@ -120,7 +120,7 @@ def data_key_erased(name: str) -> str:
 
 
 def is_erasure(cause: str | None) -> bool:
-    """Whether a terminal cause is the one above."""
+    """Whether a terminal cause was written by `data_key_erased`."""
     return cause is not None and cause.startswith("its data key ") and cause.endswith(" was erased")
 
 

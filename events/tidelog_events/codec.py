@@ -37,7 +37,7 @@ from tidelog_events.transitions import TRANSITION_CLASSES, Transition
 from tidelog_events.wire import MessageT, Unreadable, decode, encodable, encode, union_decoder
 
 MAX_ARRAY: Final = 1_000
-"""The commands or replies in one record."""
+"""The most commands or replies in one record."""
 _SPACE: Final = b" \t\r\n"
 _STRING_OR_MARK: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[\[\]{},]', re.DOTALL)
 """The closing quote is optional. Otherwise an unterminated string would take quadratic time."""
@@ -124,7 +124,7 @@ def _join(array: list[bytes]) -> bytes:
 
 
 def encode_transition(event: Transition) -> bytes:
-    """Encode an event as the value of a record, also one that an observer or a harness handed out."""
+    """Encode an event as the value of a record, even one that an observer or a harness handed out."""
     return encode(encodable(event))
 
 
@@ -203,7 +203,7 @@ def encode_command(command: Command) -> bytes:
 
 @cache
 def _transition_decoder() -> msgspec.json.Decoder[Any]:
-    """It takes 10 ms to build, and clients do not need it."""
+    """Build the decoder of events on first use: that takes 10 ms, and clients do not need it."""
     return union_decoder(TRANSITION_CLASSES)
 
 

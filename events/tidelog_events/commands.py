@@ -181,7 +181,7 @@ class Enqueue(Command, JobSpec, WaitingFields):
 
     @property
     def target_queue(self) -> QueueName:
-        """The queue of the job: `queue`, else that of the job id, else the default queue."""
+        """The queue of the job: `queue`, else the queue in the job id, else the default queue."""
         if self.queue is not None:
             return self.queue
         return DEFAULT_QUEUE if self.job_id is None else queue_of(self.job_id)

@@ -59,11 +59,11 @@ class Field:
     schema: Schema
 
     def described(self, description: str) -> Field:
-        """The same, with a description in the schema."""
+        """Copy this field, with a description for the schema."""
         return Field(self.read, {**self.schema, "description": description})
 
     def then(self, check: Callable[[Any], Any], **schema: object) -> Field:
-        """The same, with another check, which may also change the value."""
+        """Copy this field, with another check, which may also change the value."""
         read = self.read
         return Field(lambda value: check(read(value)), {**self.schema, **schema})
 
@@ -343,7 +343,7 @@ def _field_of(hint: Any) -> Field:
 
 
 def shared(field: Field) -> Field:
-    """The same, but equal values are checked once and share their object: the retry policy of many jobs."""
+    """Copy a field so that equal values, such as retry policies, are checked once and share one object."""
 
     @lru_cache(maxsize=256)
     def read_text(text: JsonBytes) -> Any:

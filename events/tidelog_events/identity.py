@@ -93,7 +93,7 @@ def random_key(now: Instant, entropy: bytes) -> str:
 
 
 def is_generated(key: str) -> bool:
-    """Whether a key is from `derived_key` or `random_key`. Of other UUIDs, one in a million seems to be."""
+    """Whether a key is from `derived_key` or `random_key`. One other UUID in a million passes too."""
     return len(key) == _UUID_DIGITS and key == _with_check(key[:12], key[16:30])
 
 

@@ -28,7 +28,7 @@ _HOUR_AND_MINUTE = r"(?:[01]\d|2[0-3]):[0-5]\d"
 TIME_PATTERN = (
     rf"\d{{4}}-\d{{2}}-\d{{2}}[Tt]{_HOUR_AND_MINUTE}:[0-5]\d(?:\.\d{{1,6}})?(?:[Zz]|[+-]{_HOUR_AND_MINUTE})"
 )
-"""The form only: February 30th matches, too."""
+"""Checks only the form of a time, so February 30th matches too."""
 _RFC_3339 = re.compile(TIME_PATTERN, re.ASCII)
 _BASIC = str.maketrans("", "", "-:")
 _ONE_MICROSECOND = timedelta(microseconds=1)

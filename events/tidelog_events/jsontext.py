@@ -104,7 +104,7 @@ def from_python(value: object) -> JsonBytes:
 
 
 def from_json_types(value: Json) -> JsonBytes:
-    """As `from_python`, but faster, for a value that has no other types than JSON has."""
+    """Like `from_python`, but faster, for a value that has only the types of JSON."""
     try:
         text = dumps(value)
     except (TypeError, ValueError):

@@ -23,7 +23,7 @@ class Invalid(Message):
     Attributes:
         type: as sent, or None if it is not a string.
         command_id: as sent, or None if it is absent or invalid.
-        reply_to: the same.
+        reply_to: as sent, or None if it is absent or invalid.
     """
 
     type: str | None
@@ -92,5 +92,5 @@ def _valid_or_none(given: Mapping[str, Json], name: str) -> Any:
 
 
 def _encodable(text: str) -> str:
-    """Truncate a text, and replace lone surrogates, so that a reply can contain it."""
+    """Truncate a string, and replace lone surrogates, so that a reply can contain it."""
     return cut_text(text.encode(errors="replace").decode())

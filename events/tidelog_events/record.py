@@ -58,7 +58,7 @@ class JobRecord(JobHeader, JobSpec):
 
     Attributes:
         payload, output: compact JSON text.
-        retry: the policy of its command. Without one, the default until a lease gives it that of its handler.
+        retry: the policy of its command. Otherwise the default, until a lease applies the handler's.
         pinned_retry: whether its command has named the default policy, which then stays.
         returned: the number of attempts that workers returned. They do not count.
         expired: the number of expired leases, if the `retry` has `max_expiries`. They do not count.
@@ -67,7 +67,7 @@ class JobRecord(JobHeader, JobSpec):
         order_position: its place among the jobs with its `order_key`: the lowest one runs first. None once it
             has succeeded, was cancelled or was skipped.
         deadline: no attempt starts at or after this time.
-        sequence: that of the last event that changed the record.
+        sequence: the sequence of the last event that changed the record.
         version: the sequence of the last state change.
     """
 
@@ -121,7 +121,7 @@ class JobRecord(JobHeader, JobSpec):
 
     @property
     def stops_order(self) -> bool:
-        """Whether the job has failed for good, and keeps the later jobs with its `order_key` from running."""
+        """Whether the job is dead-lettered or quarantined, and blocks the later jobs of its `order_key`."""
         return self.order_position is not None and self.state.is_terminal
 
     @classmethod
@@ -306,7 +306,7 @@ def _rescheduled(record: JobRecord, event: Rescheduled) -> None:
 
 
 def _unchanged(record: JobRecord, event: PurgeRequested | StepRecorded | CursorSaved) -> None:
-    """The record has no field for what the event says."""
+    """Change nothing: the record has no field for what the event says."""
 
 
 def _job_signalled(record: JobRecord, event: JobSignalled) -> None:

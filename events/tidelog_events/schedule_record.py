@@ -39,7 +39,7 @@ class ScheduleRecord(ScheduleHeader, ScheduleSpec):
         put_by: the actor of that change.
         paused: whether it skips its ticks.
         resumed_at: when its last pause ended.
-        sequence: that of the last event that changed the record.
+        sequence: the sequence of the last event that changed the record.
     """
 
     settled_until: Instant

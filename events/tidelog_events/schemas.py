@@ -4,7 +4,7 @@ They are generated from the classes that encode and decode the messages, so they
 Commands must not have unknown fields. Events and replies may have some, which readers must ignore (contract
 section 4).
 
-`python -m tidelog_events.schemas FOLDER` writes the files. Those of the project are in `docs/schemas`.
+`python -m tidelog_events.schemas FOLDER` writes the files. The project keeps them in `docs/schemas`.
 """
 
 from __future__ import annotations

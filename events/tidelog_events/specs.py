@@ -72,7 +72,7 @@ class JobSpec(Message):
 
 
 _REQUIRED_FIELDS: Final = ("payload", "tags", "retry", "trace_context", "workflow_id", "schedule_id")
-"""The fields that every `Enqueued` has. The list is complete for good, since new fields need a default."""
+"""The fields that every `Enqueued` has. The list never grows, since new fields need a default."""
 _OPTIONAL_FIELDS: Final = tuple(name for name in JobSpec.__struct_fields__ if name not in _REQUIRED_FIELDS)
 LATER_FIELDS: Final = frozenset(
     {

@@ -55,7 +55,7 @@ def in_seconds(duration: float | timedelta) -> float: ...
 @overload
 def in_seconds(duration: float | timedelta | None) -> float | None: ...
 def in_seconds(duration: float | timedelta | None) -> float | None:
-    """The seconds of a timedelta, or of a text such as `5m`. Anything else is returned as it is."""
+    """The seconds of a timedelta, or of a string such as `5m`. Anything else is returned as it is."""
     given: object = duration
     if isinstance(given, str):
         try:
@@ -96,7 +96,7 @@ def parse_time(text: str) -> Instant:
 
 
 def parse_time_or_duration(text: str, now: Instant, *, ago: bool = False) -> Instant:
-    """As `parse_time`, or a duration with a unit: so long from `now`, or so long `ago`."""
+    """Parse a time, or a duration with a unit. That counts forward from `now`, or back with `ago`."""
     try:
         return parse_time(text)
     except NotAnInstant:
@@ -124,7 +124,7 @@ def parse_state(text: str) -> JobState:
 
 
 def expand_cron(expression: str) -> str:
-    """The fields that `@daily` and its kin stand for. Any other value is returned as it is."""
+    """The fields that `@daily` and similar names stand for. Any other value is returned as it is."""
     return _CRON_NAMES.get(str(expression).strip().lower(), expression)
 
 
@@ -134,7 +134,7 @@ def decode_text(content: bytes) -> str:
 
 
 def utf8_lines(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """As `decode_text`, for a file that is read line by line. The lines stay bytes, in UTF-8."""
+    """Like `decode_text`, for a file that is read line by line. The lines stay bytes, in UTF-8."""
     rest = iter(lines)
     first = next(rest, b"")
     if first.startswith(_UTF_16_MARKS):

@@ -104,7 +104,7 @@ _RESTART: Final = (
 class JobTransition(JobEvent):
     """A state change of a job. `ordinal` counts them from 0 until the job is purged.
 
-    Those that end an attempt have `started_at`: the `at` of its `leased`.
+    Transitions that end an attempt have `started_at`: the `at` of its `leased`.
     """
 
     ordinal: int
@@ -114,7 +114,7 @@ class Enqueued(JobTransition, JobSpec):
     """A job was created. It is Scheduled, AwaitingParent, or Cancelled because of a parent or its deadline.
 
     `worker_id` is set if it is a follow-up of a job that this worker ran. If `retry` is the default policy,
-    that of the handler replaces it at a lease, unless the command has named it: `pinned_retry`.
+    the handler's policy replaces it at a lease, unless the command has named it: `pinned_retry`.
     """
 
     TYPE = "enqueued"
@@ -166,7 +166,7 @@ class Leased(JobTransition):
 
 
 class Succeeded(JobTransition):
-    """The handler finished. `follow_ups` are the ids of the jobs that it asked for, also of those skipped."""
+    """The handler finished. `follow_ups` are the ids of the jobs that it asked for, even skipped ones."""
 
     TYPE = "succeeded"
     CHANGES = (*_END, "output", "tags", "order_position")
@@ -510,7 +510,7 @@ class RateLimitSet(QueueEvent):
 
 
 class KeyRateLimitSet(QueueEvent):
-    """As `rate_limit_set`, for the jobs of each `concurrency_key`."""
+    """Like `rate_limit_set`, for the jobs of each `concurrency_key`."""
 
     TYPE = "key_rate_limit_set"
     AUDIT = AuditSpec("set_key_rate_limit", detail=("limit", "window_seconds", "burst"))
@@ -581,7 +581,7 @@ class ScheduleResumed(ScheduleEvent):
 class ScheduleTicked(ScheduleEvent):
     """Each tick up to now has created a job or was skipped.
 
-    `minted` are the new jobs, `skipped` the newest skipped ticks, and `skipped_count` the number of all.
+    `minted` are the new jobs, `skipped` the newest skipped ticks, and `skipped_count` counts all.
     """
 
     TYPE = "schedule_ticked"

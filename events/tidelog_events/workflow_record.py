@@ -1,4 +1,4 @@
-"""A workflow as the client and the command line show it: its steps, and how many jobs are in each state."""
+"""A workflow as the client and the command line show it: its jobs, and how many are in each state."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tidelog_events.states import LIVE_STATES, JobState
 from tidelog_events.wire import Message
 
 JOIN_WIRE_NAME: Final = "tidelog.join"
-"""The type of jobs that do nothing. A step with many parents waits for them instead."""
+"""The type of jobs that do nothing. A job with many parents waits for them instead."""
 MAX_WORKFLOW_STEPS: Final = 10_000
-"""The most steps to show. `counts` has all jobs."""
+"""The most jobs to show. `counts` includes all."""
 
 
 class WorkflowJob(Message):
@@ -42,7 +42,7 @@ class WorkflowJob(Message):
 
 @dataclass(slots=True)
 class StepGroup:
-    """A step, or several similar ones. `parents` and `children` are numbers of groups."""
+    """A job of a workflow, or several similar ones. `parents` and `children` are numbers of groups."""
 
     name: str
     jobs: list[WorkflowJob]
@@ -55,8 +55,8 @@ class WorkflowRecord(Message):
 
     Attributes:
         counts: how many jobs are in each state.
-        steps: its jobs by the name of the step, parents first. Others, such as follow-ups, are listed by
-            their id. At most 10,000.
+        steps: its jobs by their names in the workflow, parents first. Others, such as follow-ups, are listed
+            by their id. At most 10,000.
     """
 
     workflow_id: str
@@ -99,9 +99,9 @@ class WorkflowRecord(Message):
         return not any(self.counts[state] for state in LIVE_STATES)
 
     def groups(self, *, merge_similar: bool) -> list[StepGroup]:
-        """The steps, parents first.
+        """The jobs in groups, parents first.
 
-        With `merge_similar`, steps of the same type that wait for the same steps are one group.
+        With `merge_similar`, jobs of the same type that wait for the same jobs are one group.
         """
         groups: list[StepGroup] = []
         by_job: dict[JobId, int] = {}
@@ -123,7 +123,7 @@ class WorkflowRecord(Message):
 
 
 def _parents_first(jobs: Mapping[JobId, WorkflowJob]) -> Iterable[WorkflowJob]:
-    """Partitions have clocks of their own, so a child may seem to be older than its parent."""
+    """Sort jobs by their dependencies. Their times would not do: each partition has its own clock."""
     sorter = TopologicalSorter(
         {job.job_id: [parent for parent in job.parents if parent in jobs] for job in jobs.values()}
     )
@@ -134,7 +134,7 @@ def _parents_first(jobs: Mapping[JobId, WorkflowJob]) -> Iterable[WorkflowJob]:
 
 
 def _step_name(workflow_id: str, job_id: JobId) -> str:
-    """The name that a step has in its id, which is `<queue>/<workflow id>:<name>`."""
+    """The name that a job has in its id, which is `<queue>/<workflow id>:<name>`."""
     key = job_id.partition("/")[2]
     prefix = f"{workflow_id}:"
     return key.removeprefix(prefix) if key.startswith(prefix) else job_id

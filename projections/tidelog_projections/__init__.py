@@ -1,4 +1,6 @@
-"""Postgres as a projection of the log: its schema, how transitions become rows, how rows are read.
+"""Owns: Postgres as a projection of the log: its schema, how transitions become rows, and the queries.
+May use: only the messages.
+Start at: `projection.py`, then `apply.py`.
 
 It has three floors, and each imports only those below it: `read`, `tables` and `postgres`. `apply`, `rebuild`
 and `projection` use all three.

@@ -45,7 +45,7 @@ SWAP_LOCK: Final = 0x71DE_0002
 _UNSTORABLE: Final = (
     asyncpg.DataError,
     asyncpg.IntegrityConstraintViolationError,  # a null in a NOT NULL column
-    asyncpg.ProgramLimitExceededError,  # a text too long for an index
+    asyncpg.ProgramLimitExceededError,  # a string too long for an index
     TypeError,
     ValueError,  # includes asyncpg's encoding errors
     OverflowError,
@@ -55,7 +55,7 @@ _UNSTORABLE: Final = (
 
 # No need to wait for the disk: if a commit is lost, so is its position, and the batch is read again.
 # Statements are planned once, because that takes longer than writing a few rows. Without these settings, the
-# plans for empty tables would be to scan them, also when they are full.
+# plans for empty tables would be to scan them, even when they are full.
 _SETTINGS: Final = {
     "synchronous_commit": "off",
     "plan_cache_mode": "force_generic_plan",
@@ -142,13 +142,13 @@ async def apply(
 
     Args:
         connection: outside of a transaction.
-        batch: of one partition.
+        batch: records of one partition.
         schema: where the tables are.
-        history: which steps of jobs to keep.
+        history: which transitions to keep.
         archive: whether to copy purged jobs to `jobs_archive`.
         now, due_or_leased_at: see `ActivityChanges`. By default, the rows of the jobs say when they fell due
             or were leased. During a rebuild these rows are ahead of the events.
-        names, live: the same for all batches. Without `live`, every job is read from its row.
+        names, live: shared by all batches. Without `live`, every job is read from its row.
 
     Raises:
         SequenceGap: an event of the partition is missing. Nothing was written.
@@ -208,14 +208,14 @@ async def apply(
 async def begin(connection: Connection, schema: str) -> str:
     """Set the schema of the caller's transaction. No rebuild can replace it until the transaction ends.
 
-    Returns the table to which steps are written.
+    Returns the table to which transitions are written.
     """
     [row] = await connection.fetch(_BEGIN, schema, SWAP_LOCK)
     return STORED_STEPS if row["has_view"] else ALL_STEPS
 
 
 async def end_batches(connection: Connection) -> None:
-    """Take back the settings of `begin`, in a transaction that goes on with statements on whole tables."""
+    """Reset the settings of `begin`, in a transaction that goes on with statements on whole tables."""
     await connection.execute(";".join(f"SET LOCAL {name} TO DEFAULT" for name in _SETTINGS))
 
 

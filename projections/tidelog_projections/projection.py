@@ -93,7 +93,7 @@ class Projection:
             max_connections: the size of the pool.
             retry_seconds: how long to retry after a lost connection.
             statement_seconds: how long a statement may take.
-            history: which steps of jobs to keep.
+            history: which transitions to keep.
             archive: whether to copy purged jobs to `jobs_archive`.
 
         Raises:
@@ -132,7 +132,7 @@ class Projection:
 
     @property
     def history_policy(self) -> History:
-        """Which steps of jobs to keep."""
+        """Which transitions to keep."""
         return self._history
 
     @property
@@ -165,7 +165,7 @@ class Projection:
         Records that were written already are ignored, so a batch may be repeated.
 
         Args:
-            batch: of one partition.
+            batch: records of one partition.
             now: events more than two days older are counted by the hour, all others by the minute. None: all
                 by the minute.
 
@@ -188,7 +188,7 @@ class Projection:
         )
 
     async def positions(self) -> dict[Partition, ProjectionPosition]:
-        """The position in each partition of which something was read."""
+        """The position in each partition that the projection has begun to read."""
         return await self._postgres.run(queries.positions)
 
     async def job(self, job_id: JobId) -> JobRecord | None:
@@ -248,7 +248,7 @@ class Projection:
         await self._postgres.run(delete)
 
     async def history(self, job_id: JobId) -> list[HistoryStep]:
-        """The newest 64 steps of a job, oldest first. Empty if the job does not exist."""
+        """The newest 64 transitions of a job, oldest first. Empty if the job does not exist."""
         return await self._find(lambda connection: queries.history(connection, job_id))
 
     async def steps(self, job_id: JobId) -> list[StepRecord]:

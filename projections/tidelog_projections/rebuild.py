@@ -85,7 +85,7 @@ class Rebuild:
 
         Args:
             postgres: the database.
-            history: which steps of jobs to keep.
+            history: which transitions to keep.
             archive: whether to archive purged jobs whose events are all in the log. The existing archive is
                 kept in any case.
             now: as for `Projection.apply`.

@@ -91,7 +91,7 @@ async def swap(connection: Connection, address: str) -> None:
     """Put the new rows in place and drop the new schema, in the caller's transaction.
 
     Raises:
-        ProjectionRefused: something of a user would be lost, or the role does not see all rows.
+        ProjectionRefused: a user's object would be lost, or the role does not see all rows.
     """
     plan = await _plan(connection, address)
     if relations := _names(plan.old, "TABLE", "VIEW"):
@@ -106,7 +106,7 @@ async def swap(connection: Connection, address: str) -> None:
 
 async def _plan(connection: Connection, address: str) -> _Plan:
     new = await find_attachments(connection, NEW_SCHEMA)
-    new = [each for each in new if each.category != "mode"]  # `_replace` takes these back
+    new = [each for each in new if each.category != "mode"]  # `_replace` resets these
     old = await find_attachments(connection, SCHEMA)
     # The schema may also have tables of users. The archive stays in any case.
     ours = {each.subject for each in new if each.kind != "INDEX"}
@@ -118,7 +118,7 @@ async def _plan(connection: Connection, address: str) -> _Plan:
     missing = absent((each for each in new if each.category in {"subject", "column", "type", "key"}), old)
     needed = [each for each in missing if each.kind != "INDEX"]
     successors = new
-    if ALL_STEPS in _names(old, "TABLE"):  # it is still the table of 0.2.0, which does as well as the view
+    if ALL_STEPS in _names(old, "TABLE"):  # it is still the table of 0.2.0, which serves as well as the view
         needed = [each for each in needed if each.parent not in _OF_THE_VIEW_OF_STEPS]
         needed = [each for each in needed if (each.subject, each.category) != (ALL_STEPS, "subject")]
         successors = [*(_as_of_0_2_0(each) for each in new if each.subject == STORED_STEPS), *new]
@@ -150,7 +150,7 @@ async def _merge(connection: Connection, plan: _Plan) -> None:
     tables = [name for name in _names(plan.old, "TABLE") if name != "schema_version"]
     for table in tables:
         columns = {name: is_key for name, is_key in await connection.fetch(_COLUMNS, table)}  # noqa: C416
-        if table == "jobs" and ALL_STEPS in tables:  # that table has the first steps too
+        if table == "jobs" and ALL_STEPS in tables:  # that table has the first transitions too
             columns = {name: is_key for name, is_key in columns.items() if not name.startswith("first_")}
         old, new = f"{SCHEMA}.{table} o", f"{NEW_SCHEMA}.{table} n"
         same_key = " AND ".join(f"o.{name} = n.{name}" for name, is_key in columns.items() if is_key)

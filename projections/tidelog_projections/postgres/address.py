@@ -95,8 +95,8 @@ class PostgresAddress:
     def resolve(cls, text: str) -> PostgresAddress:
         """Parse an address, and add what it lacks from its service. Raises `InvalidAddress`.
 
-        Unlike in libpq, PGSERVICE does not apply to an address with a host and a database, such as that of
-        the embedded server.
+        Unlike in libpq, PGSERVICE does not apply to an address with a host and a database, such as the
+        embedded server's.
         """
         address = cls.parse(text)
         name, label = address.options.get("service"), "its service"
@@ -140,18 +140,18 @@ class PostgresAddress:
 
     @property
     def note_on_plus(self) -> str:
-        """For a message about a wrong name or password. SQLAlchemy reads `+` so, but libpq does not."""
+        """A hint for a wrong name or password: `+` is read as a space, as in SQLAlchemy but not in libpq."""
         has_plus = _URL.fullmatch(self.text) and "+" in self.text.partition("?")[2]
         return ". After the ? of the address, + stands for a blank: write + as %2B" if has_plus else ""
 
     @property
     def advice(self) -> str:
-        """Takes the place of the reason for a failed connection if the address `is_ambiguous`."""
+        """What to show instead of the reason for a failed connection if the address `is_ambiguous`."""
         return f"the reason is not shown, because it may have a piece of the password. {_ENCODE}"
 
 
 def shown(address: str) -> str:
-    """Any address of a log or a database, for messages."""
+    """The address of a log or a database without its password, for messages."""
     if address.startswith("embedded:") or re.fullmatch(r"kafka://[\w.,:\[\]-]*", address):
         return address
     try:

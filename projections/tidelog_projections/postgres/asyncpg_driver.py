@@ -1,4 +1,4 @@
-"""Opens one connection with asyncpg, and does for it what only libpq knows: keepalives and parts of TLS."""
+"""Opens one connection with asyncpg, and adds what only libpq supports: keepalives and some TLS options."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _logger: Final = logging.getLogger(__name__)
 ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 """What asyncpg raises. TimeoutError is an OSError, and some lost connections raise InternalClientError."""
 CLOSED_ERRORS: Final = (asyncpg.InterfaceError, AttributeError)
-"""What it raises on a closed connection. The latter if that was closed between two steps of a statement."""
+"""What asyncpg raises on a closed connection. AttributeError means that it closed during a statement."""
 
 _SOCKET_OPTIONS: Final = {
     "keepalives_idle": "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE",  # macOS
@@ -148,7 +148,7 @@ def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
 
 
 def _set_keepalives(connection: Connection, options: Mapping[str, str]) -> None:
-    """Set what libpq sets. An option that the operating system lacks has no effect there either."""
+    """Set TCP keepalives as libpq does, which also ignores options that the operating system lacks."""
     endpoint = connection._transport.get_extra_info("socket")  # type: ignore[attr-defined]  # noqa: SLF001
     is_tcp = endpoint is not None and endpoint.family in {socket.AF_INET, socket.AF_INET6}
     if not is_tcp or options.get("keepalives") == "0":

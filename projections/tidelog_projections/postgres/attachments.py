@@ -1,4 +1,4 @@
-"""What users have attached to Tidelog's tables, views and functions, and keeping it when these are replaced.
+"""Keeps what users have attached to Tidelog's tables, views and functions when these are replaced.
 
 Owners, grants, comments and settings are set again. Anything else, such as a policy or a trigger, is never
 recreated: the change that would lose it is refused.
@@ -29,7 +29,7 @@ class Attachment(NamedTuple):
         parent: the table of an index. Otherwise the subject's name, without parameters.
         category: `subject` stands for the subject itself, `key` for its primary key, `mode` for row
             security and UNLOGGED.
-        description: for messages and comparisons.
+        description: names the fact in messages and comparisons.
         identity: set if it still serves its purpose on a table that was renamed, as an index does.
         restore, revoke: statements that set it and take it back, if there are any.
     """
@@ -45,7 +45,7 @@ class Attachment(NamedTuple):
     revoke: str | None
 
     def fill(self, statement: str) -> str:
-        """Put this subject into a statement. What follows its placeholder may be a user's text."""
+        """Put this subject into a statement. Only the first `{name}` counts: a user's comment may follow."""
         head, _, tail = statement.partition("{name}")
         return head.replace("{kind}", self.kind) + self.reference + tail
 
@@ -58,7 +58,7 @@ async def find_attachments(connection: Connection, *schemas: str) -> list[Attach
 
 
 def absent(wanted: Iterable[Attachment], found: Sequence[Attachment]) -> list[Attachment]:
-    """Those of `wanted` that `found` does not have."""
+    """The facts in `wanted` that `found` lacks."""
     facts = {(each.subject, each.description) for each in found}
     identities = {each.identity for each in found} - {None}
     return [
@@ -83,7 +83,7 @@ def _fits(attachment: Attachment, kind: str | None) -> bool:
 
 
 def listed(attachments: Iterable[Attachment]) -> str:
-    """Their descriptions, for a message."""
+    """Join the descriptions of attachments for a message."""
     return "; ".join(sorted({each.description for each in attachments}))
 
 
@@ -119,11 +119,11 @@ async def keeping_attachments(
 
     Args:
         connection: in a transaction, which an error must roll back.
-        schemas: those that the migrations change.
-        dropped: the descriptions of Tidelog's own things that the migrations drop.
+        schemas: the schemas that the migrations change.
+        dropped: the descriptions of Tidelog's own objects that the migrations drop.
 
     Raises:
-        ProjectionRefused: something of a user would be lost, or is in the way.
+        ProjectionRefused: a user's object would be lost, or is in the way.
     """
     before = [
         each for each in await find_attachments(connection, *schemas) if each.description not in dropped

@@ -114,7 +114,7 @@ class Postgres:
 
     @asynccontextmanager
     async def session(self) -> AsyncIterator[Connection]:
-        """One connection, for work that is not idempotent. Errors as in `run`, without retries."""
+        """Lend a connection for work that is not idempotent. Raises as `run` does, but never retries."""
         try:
             async with self._acquire() as connection:
                 yield connection

@@ -1,6 +1,6 @@
 """Opens connections to Postgres, for the log and for the tables, and follows the primary when it moves.
 
-An open connection stays on its server, also after the name has moved on. That server may have become a
+An open connection stays on its server, even after the name has moved on. That server may have become a
 standby, or may be silent. So while a statement is slow, or while the only server found is read-only, the
 connector looks every few seconds where a new connection leads. Once that is another primary, it closes the
 connections to all other servers, and their statements fail as after any lost connection.
@@ -45,9 +45,9 @@ _OF_CONNECTION: Final = ("08", "25", "26", "0A000", "42P05", "55000", "57P")
 """SQLSTATEs that belong to a connection or its server: lost, read-only, prepared statements that are missing,
 outdated or another client's, tables and functions that a standby does not have, shutting down."""
 _TRANSIENT: Final = (*_OF_CONNECTION, "40", "53", "57")
-"""With them: rollbacks, insufficient resources, interventions of an operator."""
+"""SQLSTATEs after which a retry may help. It adds rollbacks, insufficient resources and operator actions."""
 _UNDEFINED: Final = ("3F000", "42P01", "42703", "42883")
-"""An unknown schema, table, column or function."""
+"""SQLSTATEs of an unknown schema, table, column or function."""
 
 
 def belongs_to_connection(error: BaseException) -> bool:
@@ -56,7 +56,7 @@ def belongs_to_connection(error: BaseException) -> bool:
 
 
 def is_outdated(error: Exception) -> bool:
-    """Whether a statement names something that the schema lacks, as that of an earlier release does.
+    """Whether a statement names something that the schema lacks, for example before an upgrade.
 
     An error with a context comes from within a function, which may be the trigger of a user.
     """
@@ -71,7 +71,7 @@ def is_transient(error: Exception) -> bool:
 
 
 class Server(NamedTuple):
-    """What a new connection found."""
+    """A server, as a new connection found it."""
 
     started_at: str
     """Tells servers apart, whatever name or proxy leads to them."""
@@ -103,7 +103,7 @@ class Connector:
         self.given = address
         """The address as it was before any provider was asked."""
         self.server: Server | None = None
-        """What the newest connection found."""
+        """The server that the newest connection reached."""
         self._timeout = max(int(address.options.get("connect_timeout", 0)), 0) or timeout
         self._statement_seconds = statement_seconds
         self._hosts = deque(address.hosts)
@@ -204,7 +204,7 @@ class Connector:
         found = sorted(_successful(attempts), key=lambda attempt: not self._is_wanted(attempt))
         if not found:
             errors = [error for task in attempts if not task.cancelled() and (error := task.exception())]
-            # What a server says is of more use than that another host is down.
+            # An error from a server is more useful than the news that another host is down.
             raise min(errors, key=lambda error: isinstance(error, OSError), default=TimeoutError())
         for attempt in found[1:]:
             attempt.result()[0].terminate()

@@ -46,7 +46,7 @@ def require_server(address: str) -> None:
 
 
 class EmbeddedPostgres:
-    """One use of the server in a folder, from `start` to `stop`."""
+    """A handle that keeps the server in a folder running from `start` to `stop`."""
 
     _in_use: ClassVar[dict[Path, _EmbeddedServer]] = {}
     _lock: ClassVar[threading.Lock] = threading.Lock()
@@ -92,7 +92,7 @@ class EmbeddedPostgres:
                 self._server.ensure_running()
 
     async def stop(self) -> None:
-        """End this use. The last process that uses the server stops it. May be repeated."""
+        """Release the handle. The last process that uses the server stops it. May be repeated."""
         await asyncio.to_thread(self.stop_blocking)
 
     def stop_blocking(self) -> None:

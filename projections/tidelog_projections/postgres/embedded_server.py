@@ -46,7 +46,7 @@ checkpoint_timeout = '30min'
 autovacuum_naptime = '4min'
 """
 """An idle installation writes less with these. Commits that do not wait for the disk, such as heartbeats, are
-written together every 10 s instead of 0.2 s. Each look of autovacuum at an idle database writes 190 KB."""
+written together every 10 s instead of 0.2 s. Each autovacuum check of an idle database writes 190 KB."""
 
 
 class ServerFolder:
@@ -111,7 +111,7 @@ class ServerFolder:
                 settings.write(_SETTINGS)
 
     def stop(self) -> None:
-        """Stop the server. On an overloaded disk at once, as in a crash: then its next start takes longer."""
+        """Stop the server. If the disk is too slow, stop it as in a crash, which slows its next start."""
         try:
             self._pg_ctl("stop", "-m", "fast", "-t", str(_STOP_SECONDS))
         except (subprocess.SubprocessError, OSError) as error:
@@ -151,7 +151,7 @@ class ServerFolder:
         return found is not None and found.is_running()
 
     def _socket_folder(self) -> Path:
-        """It is the same at each start, because processes keep the address while the server is down."""
+        """The socket's folder. It never changes: processes keep the address while the server is down."""
         path = os.fsencode(self.data)
         if len(path) <= _MAX_SOCKET_FOLDER_BYTES and b"," not in path:  # a comma separates folders
             return self.data

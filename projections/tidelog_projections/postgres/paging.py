@@ -21,7 +21,7 @@ MAX_PAGE: Final = 500
 
 
 def digest_of(filters: object) -> str:
-    """Identifies a filter."""
+    """A digest that identifies a filter."""
     return blake2b(orjson.dumps(filters), digest_size=9).hexdigest()
 
 

@@ -95,7 +95,7 @@ async def copy_columns(
 ) -> None:
     """Insert rows, given as one array for each column, in the caller's transaction.
 
-    Many are inserted with COPY, which takes a third of the time. If rows `may_exist`, these are skipped.
+    Many are inserted with COPY, which takes a third of the time. With `may_exist`, duplicates are skipped.
     Otherwise they raise `UniqueViolationError`.
     """
     if arrays and len(arrays[0]) >= _MIN_COPIED:

@@ -45,7 +45,7 @@ _DATABASE: Final = "SELECT extract(epoch FROM pg_postmaster_start_time()) || ' '
 
 
 class Waker:
-    """The side of readers."""
+    """Wakes projectors on behalf of a reader."""
 
     def __init__(self, postgres: Postgres) -> None:
         self._postgres = postgres
@@ -57,7 +57,7 @@ class Waker:
             await self.wake_and_check()
 
     async def wake_and_check(self) -> bool:
-        """Wake them, and return whether any has yet to write what it has held back."""
+        """Wake the projectors, and return whether any of them still holds events back."""
         now = time.monotonic()
         if notifies := now >= self._next_at:
             self._next_at = now + _REPEAT_SECONDS
@@ -65,11 +65,11 @@ class Waker:
 
 
 class Listener:
-    """The side of a projector: one connection, which the first `hold` opens.
+    """Lets a projector hear wake-ups. It has one connection, which the first `hold` opens.
 
     Args:
         postgres: the database of the tables.
-        others: addresses that may lead to the same database, in case its own is that of a pooler, which
+        others: addresses that may lead to the same database, in case the first leads to a pooler, which
             passes on no notifications.
     """
 
@@ -86,7 +86,7 @@ class Listener:
         self._is_holding = False
 
     async def hold(self) -> bool:
-        """Announce that events are held back. False if they must not be: a reader waits, or none is heard."""
+        """Announce that events are held back. False if a reader waits or notifications do not arrive."""
         if time.monotonic() < self._awake_until:
             return False
         self._woken.clear()
@@ -102,7 +102,7 @@ class Listener:
         return self._is_holding
 
     async def wait(self, seconds: float) -> bool:
-        """Wait after `hold`. Returns whether it ended early: for a reader, or because none can be heard."""
+        """Wait after `hold`. Returns whether a reader or a lost connection has ended the wait early."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._woken.wait()

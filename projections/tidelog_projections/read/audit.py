@@ -30,7 +30,7 @@ class AuditFilter:
 
     Attributes:
         target: a job, queue or schedule, or `data_key:` and the name of an erased key.
-        bulk: the entries of one bulk action. The ids of its commands begin with this text.
+        bulk: the entries of one bulk action. The ids of its commands begin with this string.
     """
 
     actor: str | None = None
@@ -47,7 +47,7 @@ class AuditEntry:
         result: what it returned.
         partition, sequence: its position in the log. -1 for `erase`, which the log does not have.
         detail: what it set a limit to. None for other commands.
-        previous: the same of the command before. None if there was none.
+        previous: the `detail` of the command before. None if there was none.
     """
 
     at: Instant
@@ -89,7 +89,7 @@ _ENTRIES: Final = """(
 async def page(
     connection: Connection, filters: AuditFilter, *, limit: int = DEFAULT_PAGE, after: str | None = None
 ) -> AuditPage:
-    """A page of the audit, the newest entries first. Those of a bulk action are sorted by command id.
+    """A page of the audit, the newest entries first. A bulk action is sorted by command id.
 
     Raises:
         InvalidQuery: the limit is out of bounds, or the cursor is invalid or of another filter.

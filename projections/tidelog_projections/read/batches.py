@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
 MAX_MEMBERS_LEFT: Final = 10_000
-"""The most members to count that have not ended."""
+"""The count of unfinished members stops at this number."""
 _MAX_NAMED: Final = 16
 _MAX_WAITING: Final = 10_000
 """The most jobs to check for a cycle."""

@@ -64,7 +64,7 @@ class LastError:
     """Why the newest attempt in the history failed, or was returned.
 
     Attributes:
-        type: of the transition, such as `returned`.
+        type: the type of the transition, such as `returned`.
         traceback: None if it had none.
     """
 
@@ -86,9 +86,9 @@ class JobDiagnostics:
         children: how many jobs name it as a parent.
         last_error: None if no attempt failed, or no history is kept.
         pause: who paused the job, and when. None if it is not paused.
-        cancel_requests: to the worker that runs it, oldest first.
+        cancel_requests: the requests to the worker that runs it, oldest first.
         leased_at: when the current attempt began. None if the job is not running.
-        worker: the one that runs it.
+        worker: the worker that runs it.
         queue: None if Postgres does not have the queue.
         leased: how many jobs of the queue are running.
         leased_with_key: how many running jobs of the queue have the same `concurrency_key`.
@@ -96,7 +96,7 @@ class JobDiagnostics:
         members: for a batch that waits, the members that have not ended.
         line: the jobs with its order key. None if it has none, or is resolved.
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
-        hanging: those of the queue, if the job is scheduled.
+        hanging: the hanging handlers of the queue, if the job is scheduled.
         timed_out: if the job is dead-lettered, the last signal that its handler has waited for in vain.
     """
 
@@ -155,7 +155,7 @@ _HOLDERS: Final = (
     f" WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]} AND queue = $1"
     f" ORDER BY lease_expiry, job_id LIMIT {MAX_HOLDERS}"
 )
-# $2 is the job's due time, minus `PRIORITY_STEP` for each step of its priority.
+# $2 is the job's due time, minus `PRIORITY_STEP` for each level of its priority.
 _AHEAD_BY_PRIORITY: Final = " UNION ALL ".join(
     f"(SELECT FROM tidelog.jobs WHERE state_ordinal = {STATE_ORDINALS[JobState.SCHEDULED]} AND queue = $1"
     f" AND priority = {priority} AND due_time <= now() AND NOT paused"
@@ -190,7 +190,7 @@ async def diagnose(connection: Connection, job_id: JobId) -> JobDiagnostics:
 
 
 async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagnostics:
-    # The record comes from Postgres, so its texts are storable.
+    # The record comes from Postgres, so its strings are storable.
     queue = await connection.fetchrow(QUEUE_QUERY, job.queue)
     owner = job.lease_owner
     ahead = 0

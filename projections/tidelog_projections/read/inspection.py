@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 _HOUR: Final = 3_600 * SECOND
 RECENT_SECONDS: Final = 600
-"""The time of `Inspection.recent`."""
+"""The period that `Inspection.recent` covers."""
 MIN_FAILURES: Final = 10
 """Fewer failures in `RECENT_SECONDS` are not a burst."""
 USUAL_SECONDS: Final = 23 * 3_600
-"""The time of `Inspection.usual`, which ends an hour ago."""
+"""The period that `Inspection.usual` covers. It ends an hour ago."""
 _SERVER_VERSION: Final = "SELECT split_part(current_setting('server_version'), ' ', 1)"
-"""Without a packager's suffix, as in `16.2 (Debian …)`."""
+"""Reads the version without a packager's suffix, such as that in `16.2 (Debian …)`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,24 +44,24 @@ class Inspection:
     The fields from `positions` on are empty if the schema is missing or older than this release.
 
     Attributes:
-        address: of the server, without the password.
+        address: the server's address, without the password.
         server_version: such as `16.2`.
         schema_version: 0 if there is no schema.
         clock_ahead: seconds by which the server's clock is ahead of this host's. Negative if it is behind.
         clock_within: the possible error of `clock_ahead`, in seconds: half the round trip.
-        positions: of each partition.
+        positions: the position in each partition.
         rejects: how many records are in `projection_rejects`.
         newest_reject: why the newest of them was rejected.
-        queues: all that have jobs or settings, or had jobs in the last ten minutes.
+        queues: all queues that have jobs or settings, or had jobs in the last ten minutes.
         recent: what happened in the last ten minutes, by queue and job type.
         usual: what happened in the day before the last hour, by queue and job type. Only read if jobs are
             late, or a type has failed `MIN_FAILURES` times.
         failing: why jobs fail, by job type. Read when `usual` is.
         broken_schedules: with the reason why each creates no more jobs.
-        skipping_schedules: those that skip runs, with the time of the newest job.
-        hanging: of all queues.
-        idle_batches: those that have been open for a day without a new member.
-        stopped_keys: the order keys whose first job has failed for good.
+        skipping_schedules: the schedules that skip runs, with the time of the newest job.
+        hanging: the hanging handlers of all queues.
+        idle_batches: the batches that have been open for a day without a new member.
+        stopped_keys: the order keys whose first job is dead-lettered or quarantined.
         dropped: how many jobs of each queue missed their deadline in the last hour, if any did.
         ignoring_keys: the queues whose jobs have concurrency keys to no effect.
     """

@@ -4,7 +4,7 @@
 |---|---|
 | `page` | the jobs of any filter, in pages |
 | `count` | how many there are |
-| `tabs` | the same for each tab above a list |
+| `tabs` | how many each tab above a list has |
 | `values` | payloads and outputs of some jobs |
 | `states` | their states |
 
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 MAX_SCANNED: Final = 5_000
 """The most jobs to check for one page."""
 _MAX_SCANNED_FOR_TAGS: Final = 1_500
-"""The same if the tags of each job have to be read."""
+"""The most jobs to check for one page if the tags of each have to be read."""
 _FEW: Final = 1_000
-"""A tag that no more jobs have is the most selective filter."""
+"""A tag with at most this many jobs is the most selective filter."""
 MAX_COUNTED: Final = 10_000
 """The most jobs to count one by one."""
 
@@ -95,7 +95,7 @@ class JobSummary(Message):
 
     Attributes:
         at: when the job is due (Scheduled, AwaitingParent), was started (Leased) or ended.
-        max_attempts: of its retry policy.
+        max_attempts: the limit in its retry policy.
         leased_at: when the newest attempt began. None if that is not known.
         last_error: why the last attempt failed, in one line. None after a success, cancel or requeue.
         failure_group: identifies the jobs of this type that failed for the same reason.
@@ -156,7 +156,7 @@ class JobCount:
         return cls(sum(count.number for count in each), all(count.is_exact for count in each))
 
     def of(self, noun: str) -> str:
-        """`1 job`, `10,000+ jobs`."""
+        """Format the number with a noun: `1 job`, `10,000+ jobs`."""
         return f"{self} {noun}{'' if self.number == 1 else 's'}"
 
 
@@ -164,7 +164,7 @@ class JobCount:
 
 _COMPUTED: Final = {
     "max_attempts": "(j.retry ->> 'max_attempts')::integer",
-    # The cause may have 8 KB. That of a dead-lettered job is its last error.
+    # The cause may have 8 KB. For a dead-lettered job, it is the last error.
     "terminal_cause": "CASE WHEN j.terminal_at IS NOT NULL"
     " THEN coalesce(j.last_error, left(j.terminal_cause, 200)) END",
 }
@@ -178,7 +178,7 @@ SUMMARY_TAGS: Final = (
     "ARRAY(SELECT ARRAY[t.key, t.value] FROM tidelog.job_tags t WHERE t.job_id = found.job_id"
     " ORDER BY t.position) AS tags"
 )
-"""The other column that it needs. `found` has the columns above."""
+"""The tags that `read_summary` needs. `found` has the columns above."""
 
 
 def read_summary(row: asyncpg.Record) -> JobSummary:
@@ -192,7 +192,7 @@ def read_summary(row: asyncpg.Record) -> JobSummary:
 _SELECTIVE: Final = ("job_id", "failure_group", "workflow_id", "member_of", "schedule_id", "retrying")
 """Filters with an index, the most selective first. Queue and type follow."""
 _WITHOUT_STATE: Final = frozenset({"job_id", "workflow_id", "member_of", "schedule_id", "retrying"})
-"""Those whose index does not have the state."""
+"""The filters whose index does not have the state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +200,7 @@ class Scan:
     """How to find the jobs of a filter.
 
     Attributes:
-        arguments: of the query.
+        arguments: the query's arguments.
         indexed: conditions that an index covers.
         ordinals: the states to look up one after another. Empty if the index does not have the state.
         rest: conditions to check for each job found.
@@ -450,7 +450,7 @@ async def tabs(connection: Connection, filters: JobFilter, now: Instant) -> dict
     if filters != JobFilter(queue=filters.queue, wire_name=filters.wire_name, order=filters.order):
         return {}
     found = {tab: await count(connection, tab.narrow(filters, now)) for tab in JobTab}
-    # Due and later jobs together are the Scheduled ones. So the exact number of one gives that of the other.
+    # Due and later jobs together are the Scheduled ones. So one exact count gives the other.
     scheduled = await count(connection, replace(filters, states=(JobState.SCHEDULED,)))
     for tab, other in ((JobTab.DUE, JobTab.LATER), (JobTab.LATER, JobTab.DUE)):
         if scheduled.is_exact and found[other].is_exact and not found[tab].is_exact:

@@ -25,7 +25,7 @@ class OrderLine:
 
     Attributes:
         first_id, first_state: the job whose turn it is, or that stops the key.
-        ahead: how many come before that one of them, at most `MAX_IN_LINE`.
+        ahead: how many jobs come before this one, at most `MAX_IN_LINE`.
         is_erased: whether the first job has failed because its data key was erased, so that no requeue helps.
     """
 

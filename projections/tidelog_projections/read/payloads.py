@@ -41,7 +41,7 @@ PayloadTest: TypeAlias = Callable[[bytes], bool | None]
 
 @dataclass(slots=True)
 class PayloadSearch:
-    """What a search has found, and how far it came.
+    """What a search has found, and how far it got.
 
     Attributes:
         after: the cursor to go on with. None if the search reached the end of the list.
@@ -60,7 +60,7 @@ class PayloadSearch:
 async def page(
     connection: Connection, filters: JobFilter, test: PayloadTest | None, *, limit: int, after: str | None
 ) -> JobPage:
-    """As `search`, or without a test as `jobs.page`."""
+    """Call `search`, or `jobs.page` if there is no test."""
     if test is None:
         return await jobs.page(connection, filters, limit=limit, after=after)
     found = await search(connection, filters, test, limit=limit, after=after)
@@ -114,7 +114,7 @@ async def search(
 async def _scan(
     connection: Connection, filters: JobFilter, start: list[int | str] | None
 ) -> AsyncGenerator[asyncpg.Record]:
-    """The jobs that the index of a filter finds, in order. Those that the filter rejects have no payload."""
+    """The jobs that the index of a filter finds, in order. Rejected jobs have no payload."""
     comparison, direction = ("<", "DESC") if filters.order is JobOrder.LATEST else (">", "ASC")
     plan = await plan_scan(connection, filters)
     key = f"${len(plan.arguments) + 1}, ${len(plan.arguments) + 2}"

@@ -129,7 +129,7 @@ async def job(connection: Connection, job_id: JobId) -> JobRecord | None:
 async def page_with_records(
     connection: Connection, filters: JobFilter, test: PayloadTest | None, *, limit: int, after: str | None
 ) -> tuple[JobPage, dict[JobId, JobRecord]]:
-    """As `payloads.page`, with the whole record of each job, from the same snapshot."""
+    """Like `payloads.page`, with the whole record of each job, from the same snapshot."""
     async with connection.transaction(isolation="repeatable_read", readonly=True):
         found = await page(connection, filters, test, limit=limit, after=after)
         rows = await connection.fetch(_JOBS, [summary.job_id for summary in found.jobs])
@@ -143,7 +143,7 @@ async def members(connection: Connection, batch: JobRecord, *, after: Sequence) 
 
 
 async def history(connection: Connection, job_id: JobId) -> list[HistoryStep]:
-    """The newest 64 steps of a job, oldest first. Empty if the job does not exist."""
+    """The newest 64 transitions of a job, oldest first. Empty if the job does not exist."""
     rows = await connection.fetch(_HISTORY, storable(job_id))
     return [HistoryStep(**{**dict(row), "state": JobState(row["state"])}) for row in rows]
 
@@ -178,12 +178,12 @@ def _read_related(row: asyncpg.Record) -> RelatedJob:
 
 
 async def positions(connection: Connection) -> dict[Partition, ProjectionPosition]:
-    """The position in each partition of which something was read."""
+    """The position in each partition that the projection has begun to read."""
     return {row["partition"]: read_position(row) for row in await connection.fetch(_POSITIONS)}
 
 
 async def ended_jobs(connection: Connection, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
-    """Those of the given jobs that have ended."""
+    """Find which of these jobs have ended."""
     rows = await connection.fetch(_ENDED_JOBS, list(map(storable, job_ids)), _TERMINAL_ORDINALS)
     return {record.job_id: record for record in map(read_record, rows)}
 

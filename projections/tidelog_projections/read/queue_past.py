@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class JobExtent:
-    """A job, and between which events its time depended on others.
+    """A job, and the span of events during which its timing depended on other jobs.
 
     Attributes:
         due: its first due time, if it was delayed and nothing happened to it until then.
@@ -96,7 +96,7 @@ _KEYS: Final = "SELECT job_id, concurrency_key FROM tidelog.jobs WHERE job_id = 
 
 
 async def job_extent(connection: Connection, job_id: JobId) -> JobExtent | None:
-    """None if there is no such job, not even in the archive. Without a history, all its events matter."""
+    """Find a job's span of events: all of them if it has no history. None if even the archive lacks it."""
     async with connection.transaction(isolation="repeatable_read", readonly=True):
         job = await queries.job(connection, job_id)
         if job is None:

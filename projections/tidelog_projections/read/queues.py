@@ -28,18 +28,18 @@ _BATCH: Final = 200
 _MAX_OLDEST: Final = 2_000
 """How many of the jobs that have been due for longest tell which queues are busiest."""
 RECENT_MINUTES: Final = 5
-"""`enqueued` and `ended` are the numbers of this time."""
+"""The period that `QueueLoad.enqueued` and `QueueLoad.ended` count."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueLoad:
-    """A queue.
+    """The settings and the load of a queue.
 
     Attributes:
         depths: how many jobs are in each state.
         due: how many jobs could run now. It includes paused jobs.
         oldest_due: since when the oldest of them is due.
-        enqueued, ended: how many jobs were in the last five minutes.
+        enqueued, ended: how many jobs were enqueued and have ended in the last five minutes.
     """
 
     settings: QueueRow
@@ -134,7 +134,7 @@ async def loads(
 async def loads_of(
     connection: Connection, queues: Iterable[QueueName], now: Instant | None = None
 ) -> list[QueueLoad]:
-    """Those of some queues that exist, by name. `now` is the time of the server by default."""
+    """The loads of these queues, by name, if they exist. `now` is the time of the server by default."""
     if now is None:
         now = await connection.fetchval("SELECT now()")
     since = Instant(now - RECENT_MINUTES * 60 * SECOND)
@@ -165,7 +165,7 @@ async def loads_of(
 async def _due(
     connection: Connection, now: Instant, scheduled: Mapping[QueueName, int]
 ) -> dict[QueueName, tuple[JobCount, Instant | None]]:
-    """How many jobs are due, and since when, of the queues that have any Scheduled ones."""
+    """For each queue with Scheduled jobs: how many are due, and since when."""
     queues = [queue for queue, count in scheduled.items() if count]
     found = {}
     for start in range(0, len(queues), _BATCH):
@@ -187,7 +187,7 @@ class Busiest(NamedTuple):
 async def busiest(
     connection: Connection, now: Instant, *, limit: int = 500, patterns: Iterable[str] = ("*",)
 ) -> Busiest:
-    """The `listed` queues whose names match a pattern, in which `*` stands for any text.
+    """The `listed` queues whose names match a pattern, in which `*` stands for any string.
 
     If there are more than `limit`, those of the jobs that have been due for longest, and then those with the
     most Scheduled and Leased jobs.

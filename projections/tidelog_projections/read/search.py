@@ -20,7 +20,7 @@ _MAX_QUEUES: Final = 500
 
 @dataclass(frozen=True, slots=True)
 class FoundJob:
-    """A job whose id begins with the text."""
+    """A job whose id begins with the search string."""
 
     job_id: JobId
     wire_name: str
@@ -68,7 +68,7 @@ _SCHEDULES: Final = (
 
 
 async def search(connection: Connection, text: str) -> Hits:
-    """Search for a text.
+    """Search for a string.
 
     Jobs are found by the start of their id or of its key, all others by any part of their name.
     """

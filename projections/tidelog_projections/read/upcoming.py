@@ -44,7 +44,7 @@ class FutureRun:
 
     Attributes:
         cron: the expression for the runs that are not listed. None if all are.
-        time_zone: of the schedule.
+        time_zone: the schedule's time zone.
         interval_seconds: the time between these runs. None if it varies.
     """
 
@@ -62,7 +62,7 @@ class Later(NamedTuple):
 
     Attributes:
         last_job: the last job in `entries` if there was no space for later ones. Otherwise None.
-        last_run: the same for the runs of schedules.
+        last_run: the last run of a schedule in `entries`, under the same condition.
     """
 
     entries: list[JobSummary | FutureRun]
@@ -156,7 +156,7 @@ def _runs(schedule: asyncpg.Record, until: Instant) -> Iterator[FutureRun]:
         time_zone=schedule["time_zone"],
     )
     cron = _cron(schedule["cron"], schedule["time_zone"])
-    # Those after the first one, which is `run`.
+    # The ticks after the first one, which is `run`.
     last = [] if cron is None else cron.last_ticks(run.at, Instant(until - 1), _MAX_RUNS)
     if cron is None or len(last) < _MAX_RUNS:  # these are all
         yield run

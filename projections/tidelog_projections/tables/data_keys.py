@@ -31,7 +31,7 @@ _ADD: Final = """
 INSERT INTO tidelog.data_keys (name, key_id, wrapped)
 SELECT * FROM unnest($1::text[], $2::text[], $3::text[]) ORDER BY 1 ON CONFLICT (name) DO NOTHING
 """
-# A key that was erased since it was read stays so, also if its name has a new one.
+# A key that was erased since it was read stays erased, even if its name has a new key.
 _REPLACE: Final = """
 UPDATE tidelog.data_keys k SET wrapped = c.after
 FROM unnest($1::text[], $2::text[], $3::text[]) c (name, before, after)
@@ -71,7 +71,7 @@ async def find(connection: Connection, names: Sequence[str]) -> dict[str, list[S
 
 
 async def add(connection: Connection, keys: Mapping[str, StoredKey]) -> None:
-    """Store the keys whose names have none."""
+    """Store each key, unless its name already has one."""
     rows = [(name, key.key_id, key.wrapped.decode()) for name, key in keys.items()]
     async with connection.transaction(isolation="read_committed"):
         await connection.execute(_DURABLY)
@@ -90,7 +90,7 @@ def key_name(row_name: str) -> str:
 
 
 async def replace(connection: Connection, changes: Sequence[tuple[str, bytes, bytes]]) -> int:
-    """For each row, replace one wrapping of its key by another. Returns how many still had the first."""
+    """Replace the old wrapping of each row's key with a new one. Returns how many rows were changed."""
     rows = [(name, before.decode(), after.decode()) for name, before, after in changes]
     async with connection.transaction(isolation="read_committed"):
         await connection.execute(_DURABLY)

@@ -43,7 +43,7 @@ _ELLIPSES: Final = re.compile(r"…(?:[\s,;]*…)+")
 
 
 def error_key(error: str) -> str:
-    """What an error has in common: exception and message, without numbers, ids and quoted parts."""
+    """What similar errors share: exception and message, without numbers, ids and quoted parts."""
     if is_lease_expiry(error):
         return LEASE_EXPIRED
     exception = _EXCEPTION.match(error)
@@ -196,10 +196,10 @@ class FailureGroup:
     Attributes:
         failure_group: for `JobFilter`.
         error: exception and message, without numbers, ids and quoted parts.
-        first_at: when the first attempt failed so.
+        first_at: when the first attempt failed for this reason.
         last_at: when the last job was dead-lettered or quarantined. In the list of `retrying` jobs: when the
             last attempt failed.
-        queues: those that have such jobs now.
+        queues: the queues that have such jobs now.
         retrying: how many jobs get another attempt.
         sample_job_id, sample_error: the job whose state changed last. Its history has the stack trace. None
             if the group has too many newer jobs in other queues.

@@ -135,9 +135,9 @@ class JobChange(Struct, gc=False):
         stored_tags: how many of its tags `job_tags` has. New ones are appended.
         is_new: write the whole row, payload included. Otherwise only the columns that can change.
         output: None unless it has to be written.
-        counted: by what the tables count the job. None if they do not.
+        counted: the counters that include the job. None if they do not.
         deletion: applied before the other changes.
-        history: steps to add, other than `first`.
+        history: transitions to add, other than `first`.
     """
 
     record: JobRecord | None = None
@@ -181,7 +181,7 @@ class Changes:
         jobs: the stored jobs that the events name. Payload and output are not needed, tags only for jobs to
             which an event adds some.
         queues: the stored settings of the queues that the events change.
-        history: which steps to keep.
+        history: which transitions to keep.
         schedules: the stored records of the schedules that the events name.
         due_or_leased_at, now: see `ActivityChanges`. By default, the times are those of `jobs`.
         names: limits the rows of statistics and failures.
@@ -327,7 +327,7 @@ class Changes:
             self.queues[event.queue] = _with_setting(settings, event)
 
     def count(self) -> None:
-        """Count each job by what it is now instead of what it was. Call this once, after the last event."""
+        """Move each job from its old counters to its new ones. Call this once, after the last event."""
         numbers: defaultdict[_Counted | None, int] = defaultdict(int)
         first_at: dict[str | None, Instant] = {}
         for change in self.jobs.values():

@@ -1,4 +1,4 @@
-"""The history of jobs: which steps are kept (contract section 11), and where."""
+"""The history of jobs: which transitions are kept (contract section 11), and where."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tidelog_events.transitions import (
 from tidelog_projections.postgres.statements import storable
 
 STORED_STEPS: Final = "stored_transitions"
-"""The table of the steps that are not `FirstSteps`."""
+"""The table of the transitions that are not `FirstSteps`."""
 ALL_STEPS: Final = "job_transitions"
-"""A view of both. If users had built on the table of 0.2.0, it is still that table, with all steps."""
+"""The view of all transitions. If users had built on the table of 0.2.0, it is still that table."""
 
 
 class History(StrEnum):
@@ -49,9 +49,9 @@ class History(StrEnum):
 
 
 class FirstSteps(Struct, gc=False):
-    """The steps of a job that is enqueued, leased and succeeds: the columns `first_…` of its row.
+    """The transitions of a job that is enqueued, leased and succeeds: the columns `first_…` of its row.
 
-    The view in `functions.sql` turns them back into steps. None leaves a column as it is.
+    The view in `functions.sql` turns them back into rows. None leaves a column as it is.
     """
 
     due_time: Instant | None = None
@@ -62,7 +62,7 @@ class FirstSteps(Struct, gc=False):
     worker_id: str | None = None
 
     def take(self, event: JobTransition) -> bool:
-        """Keep a step of this job, if the view can show it exactly. Returns whether it was kept."""
+        """Keep a transition of this job, if the view can show it exactly. Returns whether it was kept."""
         if event.actor is not None:
             return False
         if type(event) is Enqueued and (event.ordinal, event.attempt, event.state, event.worker_id) == (

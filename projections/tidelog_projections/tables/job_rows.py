@@ -1,4 +1,4 @@
-"""Reads and writes the rows of jobs for the projector: `jobs`, their tags, parents and steps."""
+"""Reads and writes the rows of jobs for the projector: `jobs`, their tags, parents and history."""
 
 from __future__ import annotations
 

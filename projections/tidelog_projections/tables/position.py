@@ -69,7 +69,7 @@ class ProjectionPosition:
     """How much of a partition has been written to Postgres.
 
     Attributes:
-        sequence: of the last event; -1 before the first.
+        sequence: the sequence of the last event; -1 before the first.
         next_offset: where to continue reading.
         unread: records without a readable sequence since that event. Each may have been an event, so a gap
             of up to this many sequences is allowed.

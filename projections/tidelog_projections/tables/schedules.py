@@ -324,7 +324,7 @@ class ScheduleSummary(Message):
 
     Attributes:
         skips_runs: whether its last tick was skipped, and it has created no job in the hour before.
-        runs: its last ones, the oldest first.
+        runs: its last runs, the oldest first.
     """
 
     schedule_id: ScheduleId

@@ -139,7 +139,7 @@ class Histogram(tuple[int, ...]):
     __slots__ = ()
 
     def percentile(self, share: float) -> float | None:
-        """The seconds that a share (0 to 1) stays within, as the SQL function `percentile` computes them."""
+        """The percentile in seconds for a share from 0 to 1, as the SQL function `percentile` computes it."""
         wanted, shortest = share * sum(self), 0.0
         for count, longest in zip(self, (*BUCKET_SECONDS, BUCKET_SECONDS[-1]), strict=True):
             if count and count >= wanted:
@@ -156,7 +156,7 @@ class Activity:
     Attributes:
         queue, wire_name: None if it is the sum of several.
         wait: from due to lease. None if it was not asked for.
-        run: from lease to success or failure. The same.
+        run: from lease to success or failure. None if it was not asked for.
     """
 
     start: Instant

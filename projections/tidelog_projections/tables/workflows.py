@@ -3,7 +3,7 @@
 | query | result |
 |---|---|
 | `page` | workflows, the newest first, in pages |
-| `workflow` | one workflow with its steps |
+| `workflow` | one workflow with its jobs |
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class WorkflowPage:
     after: str | None
 
 
-# A workflow is listed where its first share is. It has at most one for each partition.
+# A workflow is listed at its earliest row in `workflow_shares`. It has at most one for each partition.
 _PAGE: Final = f"""
 SELECT s.workflow_id, s.first_at, total.* FROM tidelog.workflow_shares s CROSS JOIN LATERAL (
     SELECT {", ".join(f"sum({name})::bigint AS {name}" for name in _NUMBERS)}

@@ -1,1 +1,4 @@
-"""The append-only log: what it must do (`port`), the adapters that do it, `address.open_log` to open one."""
+"""Owns: the append-only log: its port, its topics, and the adapters for Postgres and Kafka.
+May use: `util`, the messages, and `tidelog_projections.postgres`.
+Start at: `port.py`, then `address.py`, which opens a log.
+"""

@@ -94,7 +94,7 @@ def topic_mismatch(spec: TopicSpec, partitions: int, cleanup: str) -> TopicMisma
 
     Args:
         spec: the topic to create.
-        partitions, cleanup: those of the existing topic.
+        partitions, cleanup: the settings of the existing topic.
     """
     return TopicMismatch(
         f"The topic {spec.name!r} exists with {partitions} partitions and cleanup {cleanup!r}. Tidelog is"
@@ -187,7 +187,7 @@ class SignalledReader(Reader):
             raise ValueError(f"max_records must be at least 1, not {max_records}")
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        await asyncio.sleep(0)  # lets other tasks run, also if `_take` always succeeds or fails at once
+        await asyncio.sleep(0)  # lets other tasks run, even if `_take` always succeeds or fails at once
         while True:
             self._signal.clear()  # before `_take`: records that come after it set the signal again
             records = await self._take(max_records)

@@ -12,7 +12,7 @@ from tidelog_projections.postgres.address import is_postgres
 
 _BROKERS: Final = re.compile(r"//[^\s,/@:]+:\d{1,5}(,[^\s,/@:]+:\d{1,5})*")
 _WITHOUT_SECRETS: Final = re.compile(r"(\w*:)?([\w./,-]|:(?=\d{0,5}(,|$)))*")
-"""Names and ports only."""
+"""Matches an address that has only names and ports, so that a message may quote it."""
 
 
 class UnusableAddress(LogError):

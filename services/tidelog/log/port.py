@@ -61,7 +61,7 @@ class LogNotFound(LogError):
 
 
 class LogOutdated(LogError):
-    """The schema of the log is that of an earlier release, or lacks something."""
+    """The log's schema is from an earlier release, or lacks something."""
 
 
 class LogNotMoved(LogError):
@@ -413,13 +413,13 @@ class Member(ABC):
         Args:
             offsets: by partition.
             timeout: in seconds.
-            notes: by partition, a text for people who look at the group, such as why it is not advancing. It
-                is truncated to `MAX_NOTE_BYTES`. The next commit of the partition replaces or removes it. A
-                log may drop notes, so nothing may depend on them.
+            notes: by partition, a string for people who look at the group, such as why it is not advancing.
+                It is truncated to `MAX_NOTE_BYTES`. The next commit of the partition replaces or removes it.
+                A log may drop notes, so nothing may depend on them.
         """
 
     def decline(self, partitions: frozenset[int]) -> None:  # noqa: ARG002
-        """Ask the group to give these partitions to other members, instead of those of the last call.
+        """Ask the group to give these partitions to other members. Each call replaces the one before.
 
         It may take more partitions away. If no other member can take them, they stay assigned.
         """
@@ -441,7 +441,7 @@ class Log(ABC):
     """A connection to a log. It opens producers, writers, readers and members.
 
     Attributes:
-        is_shared: whether other programs than Tidelog read it.
+        is_shared: whether programs other than Tidelog read it.
     """
 
     is_shared = False
@@ -534,7 +534,7 @@ class Log(ABC):
 
     @abstractmethod
     async def end_offset(self, tp: TopicPartition, isolation: Isolation = Isolation.COMMITTED) -> int:
-        """The offset after the last record. With `COMMITTED`, that of the first open transaction, if any."""
+        """The offset after the last record. With `COMMITTED`, it stops at the first open transaction."""
 
     @abstractmethod
     async def offset_at(self, tp: TopicPartition, at: float) -> int:

@@ -83,8 +83,8 @@ async def scan_events(
 async def _find_event(log: Log, source: TopicPartition, sequence: int, end: int) -> int:
     """An offset at or before an event.
 
-    Each step goes back by as many records as events are missing. In Kafka, transaction markers and aborted
-    transactions take offsets, too, so one step is not always enough.
+    Each jump goes back by as many records as events are missing. In Kafka, transaction markers and aborted
+    transactions take offsets, too, so one jump is not always enough.
     """
     start = await log.start_offset(source)
     distance = missing = 1
@@ -107,7 +107,7 @@ async def _scan_events(
 
 
 def event_in(record: Record) -> Transition | None:
-    """None if the record is no event, or one of a type that this release does not know."""
+    """The event in a record. None if it has none, or if this release does not know its type."""
     with suppress(Undecodable):
         return decode_transition(record.value)
     return None

@@ -104,7 +104,7 @@ class Topics:
     def specs_beside(
         self, existing: Mapping[str, TopicDescription], partitions: int, reply_partitions: int | None = None
     ) -> list[TopicSpec]:
-        """All topics. Unless a count for `replies` is given, that of the existing topic is right."""
+        """All topics. If no partition count for `replies` is given, the existing topic keeps its own."""
         replies = existing[self.replies].partitions if self.replies in existing else DEFAULT_PARTITIONS
         return self.specs(partitions, reply_partitions or replies)
 

@@ -13,10 +13,10 @@ from typing import Final
 from tidelog.log.port import Log, OffsetOutOfRange
 
 _CHECK_SECONDS: Final = 0.5
-"""A request after each read would slow every job down. A topic that is deleted, created and filled beyond the
-reader's offset within this time is noticed at the next check."""
+"""The interval between checks: a request after each read would slow every job down. A topic that is deleted,
+created and filled beyond the reader's offset within this time is noticed at the next check."""
 _IDLE_CHECK_SECONDS: Final = 30.0
-"""For a reader without records, which can do no harm."""
+"""The interval for a reader without records, which can do no harm."""
 
 
 class TopicReplaced(OffsetOutOfRange):
@@ -37,7 +37,7 @@ class TopicWatch:
         self._checked_at = -inf
 
     async def check(self, *, is_idle: bool = False) -> None:
-        """Call it after a read, before its records are used. Raises `TopicReplaced`, `LogUnavailable`."""
+        """Check the ids before the records of a read are used. Raises `TopicReplaced`, `LogUnavailable`."""
         now = time.monotonic()
         if not self._ids or now - self._checked_at < (_IDLE_CHECK_SECONDS if is_idle else _CHECK_SECONDS):
             return

@@ -1,4 +1,7 @@
-"""The log on Kafka. `tidelog.log.kafka.log` needs aiokafka; this package and its options do not."""
+"""Owns: the log on Kafka.
+May use: the rest of `log`, `util`, the messages, and aiokafka, which `options.py` must not import.
+Start at: `log.py`.
+"""
 
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity
 

@@ -78,8 +78,8 @@ from tidelog.util.clock import gather
 
 _RETRY_SECONDS: Final = 0.05
 _FENCED: Final = "currently fenced"
-"""Part of the message for a broker that is rejoining the cluster and cannot hold new topics yet. It has the
-same error code as a wrong replication factor."""
+"""Part of the message for a broker that is rejoining the cluster and cannot hold new topics yet. Kafka gives
+it the error code of a wrong replication factor, so only the message tells the two apart."""
 _NO_ERROR: Final = 0
 _UNKNOWN_TOPIC: Final = frozenset({UnknownTopicOrPartitionError.errno, InvalidTopicError.errno})
 _REFUSED: Final = frozenset(
@@ -193,7 +193,7 @@ class KafkaAdmin:
         return created
 
     async def describe(self) -> LogDescription:
-        """The cluster."""
+        """Describe the cluster."""
         return LogDescription("kafka", brokers=await self._count_brokers())
 
     async def describe_topics(self, names: Sequence[str]) -> dict[str, TopicDescription]:
@@ -312,7 +312,7 @@ class KafkaAdmin:
     async def _choose_replication(self, specs: Sequence[TopicSpec]) -> tuple[int, int]:
         """The replication factor and `min.insync.replicas` of new topics.
 
-        Brokers that are down count, or the topics would have too few replicas for good. Metadata omits
+        Brokers that are down count, or the topics would have too few replicas forever. Metadata omits
         them, but a KRaft controller places replicas on them. So it is asked which factor it would accept.
         """
         running = await self._count_brokers()
@@ -323,7 +323,7 @@ class KafkaAdmin:
         return self._replication.for_brokers(running)
 
     async def _keep_accepted(self, wanted: _NewTopics, factor: int) -> _NewTopics:
-        """The settings without those that the cluster refuses, as managed services do."""
+        """Drop the topic settings that the cluster refuses, as managed services often do."""
         required = {CLEANUP, RETENTION} | ({MIN_INSYNC} if self._replication.min_insync else set())
         accepted = {
             spec: {key: value for key, value in configs.items() if key in required}
@@ -407,7 +407,7 @@ class KafkaAdmin:
         )
 
     async def _request_metadata(self, names: Sequence[str]) -> dict[str, _Topic]:
-        """The topics that exist, also those with errors."""
+        """The topics that exist, even if they have errors."""
         response = await self._send(MetadataRequest(list(names), allow_auto_topic_creation=False))
         topics: list[_Topic] = response.to_object()["topics"]
         return {topic["topic"]: topic for topic in topics if topic["error_code"] not in _UNKNOWN_TOPIC}

@@ -76,7 +76,7 @@ class StickyAssignor:
 def _assign_to_able(
     count: int, declined: Mapping[str, list[int]], current: Mapping[int, str]
 ) -> dict[int, str]:
-    """A member that has declined partitions keeps its others, and gets no new ones, which may fail as well.
+    """A member that has declined partitions keeps the rest. It gets no new ones, which may fail too.
 
     If all members have declined some, the fault is not theirs, and they share the partitions as usual.
     """

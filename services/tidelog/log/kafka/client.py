@@ -60,11 +60,11 @@ _MARKER_SECONDS: Final = 0.001
 _CANCEL_SECONDS: Final = 1.0
 _NEXT_BROKER_SECONDS: Final = 0.5
 _REFUSAL_SECONDS: Final = 3.0
-"""aiokafka repeats a refused request sooner. After an older answer, the broker has gone silent."""
+"""How long a refusal counts. aiokafka retries sooner, so an older one means that the broker is silent."""
 _WATCH_SECONDS: Final = 1.0
-"""Longer than a short fetch waits for records."""
+"""How often to look for silent brokers. It is longer than a short fetch waits for records."""
 _LONG_FETCH_MS: Final = 4_500
-"""A broker that does not answer it counts as slow within 6 s. Kafka needs 7 s or more to replace a leader."""
+"""The wait of an idle fetch. A silent broker is noticed within 6 s; Kafka needs 7 s to replace a leader."""
 
 _logger: Final = logging.getLogger("aiokafka")
 
@@ -200,7 +200,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         )
 
     def _end_outdated_fetches(self) -> None:
-        """A fetch can only be ended by closing its connection."""
+        """End the outdated fetches by closing their connections, which is the only way."""
         for key, asked in list(self._long_fetches.items()):
             if not self._is_all_wanted(key[0], asked):
                 del self._long_fetches[key]
@@ -295,7 +295,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             return False
         if metadata.brokers:
             cluster.update_metadata(metadata)
-            self._end_outdated_fetches()  # a partition may have moved to a broker at which one waits
+            self._end_outdated_fetches()  # a partition may have moved to a broker at which a fetch waits
         return bool(metadata.brokers)
 
     async def _watch(self) -> None:

@@ -23,7 +23,7 @@ _LOGGERS: Final = (
     "aiokafka.consumer.group_coordinator",
     "aiokafka.producer.sender",
 )
-"""Those that log failed requests. A filter does not apply to the children of its logger."""
+"""The loggers that report failed requests. A filter does not apply to the children of its logger."""
 
 _is_own_client: Final = ContextVar("is_own_client", default=False)
 

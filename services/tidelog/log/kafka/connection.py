@@ -31,7 +31,7 @@ REQUEST_SECONDS = 10.0
 CLOSE_SECONDS = 4.0
 """The longest wait for a client to deliver what was sent and to leave its group."""
 _REQUEST_TIMEOUT_MS = 15_000
-"""After which aiokafka replaces a connection that does not respond."""
+"""aiokafka replaces a connection that has not responded for this long."""
 
 ACCESS_DENIED = (
     ClusterAuthorizationFailedError,
@@ -107,7 +107,7 @@ class Connection:
         Args:
             action: what was tried, such as "reading records".
             error: the cause.
-            client: the one that tried it, which may have been refused until the time was up.
+            client: the client that tried it. A broker may have refused it until the timeout.
         """
         if isinstance(error, ACCESS_DENIED):
             denied = LogUnavailable(f"{self.address} denied access while {action}: {error}. {GRANT_ACCESS}")
@@ -144,7 +144,7 @@ class Connection:
     async def request(
         self, action: str, seconds: float | None = None, client: Client | None = None
     ) -> AsyncIterator[None]:
-        """As `explain_errors`, with a timeout: by default `REQUEST_SECONDS`."""
+        """Like `explain_errors`, with a timeout: by default `REQUEST_SECONDS`."""
         with self.explain_errors(action, client):
             async with asyncio.timeout(seconds or REQUEST_SECONDS):
                 yield

@@ -24,10 +24,10 @@ _HEARTBEAT_MS = 500
 """How soon a member learns of a rebalance."""
 _REBALANCE_TIMEOUT_MS = 10_000
 _HUNG_SECONDS = 60.0
-"""After which a member leaves the group because its caller's event loop hangs."""
+"""A member leaves the group if its caller's event loop hangs for this long."""
 _POLL_SECONDS = 1.0
 _REPORT_SECONDS = 5.0
-"""Between two commits for `report_offsets`, as often as Kafka's own consumers commit."""
+"""The interval between commits for `report_offsets`. Kafka's own consumers commit as often."""
 _METADATA_MS = 2_000
 """How old the group leader's metadata may be. A broker that has just started reports no topics for a moment.
 A leader that sees this assigns no partitions until it reloads the metadata."""
@@ -42,7 +42,7 @@ async def _serve_until(end: asyncio.Event) -> None:
 
 
 def _ignore_abandoned_requests(loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-    """A commit that has timed out continues in a task of aiokafka. Its caller already has an error."""
+    """Ignore the error of a timed-out commit that continues in aiokafka. Its caller already has one."""
     if not isinstance(context.get("exception"), KafkaError):
         loop.default_exception_handler(context)
 
@@ -114,7 +114,7 @@ class KafkaMember(SignalledMember):
         self._reporting = asyncio.create_task(self._report(offsets))
 
     async def _report(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
-        """Commit unchanged offsets too: Burrow takes a group that does not commit for stopped."""
+        """Commit unchanged offsets too: Burrow reports a group that does not commit as stopped."""
         has_warned = False
         while True:
             await asyncio.sleep(_REPORT_SECONDS)

@@ -33,7 +33,7 @@ class KafkaSecurity:
 
     Attributes:
         protocol: Kafka's `security.protocol`.
-        ca_file: a PEM file with trusted certificate authorities. Default: those of the system.
+        ca_file: a PEM file with trusted certificate authorities. Default: the system's.
         certificate_file, key_file: PEM files with a client certificate and its key, if the brokers require
             one.
         mechanism, username, password: for the SASL protocols.

@@ -35,7 +35,7 @@ MAX_BATCH_BYTES = 1_000_000
 """A batch of this size takes no more records. A single record may be larger."""
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
 _COMPRESSED_BYTES = 4_096
-"""Fewer bytes for a partition are not compressed: it would delay single commands, and save a quarter."""
+"""Smaller batches are not compressed: that would delay single commands, and save only a quarter."""
 _NO_CODEC, _GZIP = 0, 1
 _LENGTH_AT, _CRC_AT, _ATTRIBUTES_AT, _RECORDS_AT = 8, 17, 21, 61
 """Where the fields of a record batch begin, in Kafka's format 2."""
@@ -207,9 +207,9 @@ def append_error(address: str, client: str, error: KafkaError) -> LogError:
     """Translate aiokafka's error for an append.
 
     Args:
-        address: of the log.
+        address: the log's address.
         client: who appended, for the message.
-        error: aiokafka's.
+        error: what aiokafka raised.
     """
     match error:
         case ProducerFenced() | InvalidProducerEpoch():

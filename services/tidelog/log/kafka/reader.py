@@ -26,11 +26,11 @@ _FETCH_BYTES = 4 * 1024 * 1024
 """The most that one fetch returns for a partition."""
 _FETCH_ALL_BYTES = 16 * 1024 * 1024
 _FETCH_WAIT_MS = 500
-"""Of a fetch that leaves out partitions, which wait for it to end. `BrokerClient` lets others wait longer."""
+"""The wait of a fetch that leaves out partitions, and so delays them. `BrokerClient` extends other waits."""
 _WAKE_MS = 5_000
 """How often aiokafka looks for something to fetch without a reason. By default five times a second."""
 _POSITION_SECONDS = 0.05
-"""How often a reader looks whether its position has advanced without records."""
+"""How often a reader checks whether its position has advanced without records."""
 _SILENT_SECONDS = 20.0
 """A broker responds to a fetch within a few seconds. After this long without a response it counts as
 unavailable; aiokafka retries without an error."""
@@ -168,7 +168,7 @@ class KafkaReader(Reader):
             await self._update_positions()
         except OffsetOutOfRangeError as error:
             raise await self._out_of_range(error) from error
-        except ConsumerStoppedError:  # closed while reading; it is no KafkaError
+        except ConsumerStoppedError:  # closed while reading; it is not a KafkaError
             raise self._connection.closed() from None
         except KafkaError as error:
             raise self._connection.unavailable("reading records", error) from error

@@ -95,5 +95,5 @@ def _load(name: str) -> TokenProvider:
 
 
 def _described(error: Exception) -> str:
-    """A provider's error often quotes its request. So it is redacted, and never chained as a cause."""
+    """Describe a provider's error. It often quotes the request, so it is redacted and never chained."""
     return f"{type(error).__name__}: {DEFAULT_REDACTOR(str(error))}"

@@ -1,4 +1,4 @@
-"""Kafka's settings of a topic: those that new topics get, and what those of existing topics mean."""
+"""Kafka's topic settings: which ones new topics get, and how to read them from existing topics."""
 
 from __future__ import annotations
 

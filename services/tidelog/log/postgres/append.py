@@ -70,7 +70,7 @@ def _packed(topic: Topic, partition_id: int, records: list[NewRecord]) -> Iterat
 
 
 def _share_blocks(topic: Topic, records: list[NewRecord]) -> bool:
-    """Such blocks need consecutive ids, which they rarely get where many processes append."""
+    """Whether to pack these records together. A block needs consecutive ids, so it needs a single writer."""
     return len(records) >= _MANY_RECORDS and topic.has_one_writer
 
 

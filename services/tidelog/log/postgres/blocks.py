@@ -28,7 +28,7 @@ from tidelog.log.port import LogError
 
 BLOCK_BYTES: Final = 256 * 1024
 BLOCK_RECORDS: Final = 1_000
-"""A block takes no more records once it has reached one of these. A reader decodes it whole."""
+"""A block takes no more records once it has reached one of these limits. A reader decodes it whole."""
 _LEVEL: Final = 1
 """Higher levels take longer, and do not make events smaller."""
 _SKIPPABLE: Final = struct.pack("<II", 0x184D2A50, 8)

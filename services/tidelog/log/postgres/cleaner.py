@@ -125,7 +125,7 @@ class Cleaner:
 
     async def _round(self, now: int, *, is_forced: bool) -> bool:
         """Give each partition that is due one turn. Returns whether work is left."""
-        # The epoch comes first: everything that is read after it is valid as long as it is.
+        # The epoch comes first: whatever is read afterwards is valid while the epoch lasts.
         ((epoch, ids),) = await self._session.fetch(
             "SELECT tidelog_log.cleaner_epoch(), ARRAY(SELECT id FROM tidelog_log.partitions)"
         )
@@ -157,7 +157,7 @@ class Cleaner:
         return has_more
 
     async def _delete(self, now: int, *, is_forced: bool) -> bool:
-        """Do all that needs no decoding of blocks. Returns whether there was something."""
+        """Do the cleaning that runs in SQL alone, such as retention. Returns whether anything changed."""
         steps = 0
         while (await self._session.fetch(_DELETE, now, 0 if is_forced else _COMPACT_AFTER))[0][0]:
             steps += 1

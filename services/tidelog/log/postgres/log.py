@@ -96,7 +96,7 @@ class PostgresLog(Log):
             address: `postgresql://…`, or `embedded:FOLDER` to run a server in that folder.
             create: whether to create or upgrade the schema.
             clock: what retention goes by, in seconds since 1970.
-            purpose: what messages call it.
+            purpose: whether messages call it a log or an outbox.
 
         Raises:
             LogNotFound: the schema or the folder is missing, and `create` is False.

@@ -118,9 +118,9 @@ class MovingLog(PostgresLog):
         connected can append commands while `save_forwarded` is called at least every few `seconds`.
 
         Args:
-            address: of the new log.
+            address: the address of the new log.
             topics: all topics of the installation.
-            writers: of the engines, which must be paused.
+            writers: the transactional ids of the engines, which must be paused.
             commands: the topic of the commands.
             forwarded: how far they are forwarded, by partition.
             seconds: how long commands are accepted until the next `save_forwarded`.
@@ -180,7 +180,7 @@ class MovingLog(PostgresLog):
     async def ends(self, topic: str) -> dict[int, int]:
         """The end offsets of all partitions at one instant.
 
-        So if a record is before these ends, then everything is that was committed before it.
+        So if a record is before these ends, so is everything that was committed before it.
         """
         ids = (await self._topics.find(topic)).partition_ids
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection, Session
 
 _FORWARD_SECONDS: Final = 20.0
-"""For one batch. The server ends the transaction after 30 s without a statement."""
+"""The timeout of one batch. The server ends the transaction after 30 s without a statement."""
 _BATCH_RECORDS: Final = 1_000
 _BATCH_BYTES: Final = 4 * 1024 * 1024
 
@@ -79,7 +79,7 @@ class Outbox:
         Args:
             address: `postgresql://…` or `embedded:FOLDER`.
             commands: the topic of the commands.
-            create: whether to create the outbox, or to upgrade that of an earlier release.
+            create: whether to create the outbox, or to upgrade an older one.
 
         Raises:
             LogNotFound: there is no outbox, and `create` is False.
@@ -133,7 +133,7 @@ class Outbox:
         return await self._session.run(work, timeout=_FORWARD_SECONDS)
 
     async def status(self) -> OutboxStatus:
-        """What waits."""
+        """Count the jobs that wait to be forwarded."""
         ((jobs, oldest),) = await self._session.fetch(_WAITING, self._topic.partition_ids)
         return OutboxStatus(self.address, jobs, None if oldest is None else Instant(oldest * 1_000))
 

@@ -17,7 +17,7 @@ from tidelog.log.postgres.session import Session
 
 _FULL_BYTES: Final = BLOCK_BYTES // 4
 _FULL_RECORDS: Final = BLOCK_RECORDS // 2
-"""A block that has reached one of these would gain little from joining its neighbours."""
+"""A block that has reached one of these limits would gain little from joining its neighbours."""
 _LONE_BYTES: Final = 1_024
 """A smaller row does not get a block of its own."""
 _LISTED_RECORDS: Final = 5_000

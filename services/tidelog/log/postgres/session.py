@@ -37,7 +37,7 @@ SCHEMA: Final = "tidelog_log"
 MOVED: Final = "moved to "
 """The prefix of the notification that `tidelog move-log` sends to readers. The new address follows."""
 _AGAIN: Final = "again"
-"""The notification of a transaction for several others, which may commit later: see `notify_at_commit`."""
+"""A notification that also stands for transactions that may commit later: see `notify_at_commit`."""
 STATEMENT_SECONDS: Final = 10.0
 _PREPARE_SECONDS: Final = 60.0
 _MAX_CONNECTIONS: Final = 8
@@ -47,11 +47,11 @@ _POLL_SECONDS: Final = 5.0
 """How often readers look even without a notification: one is lost if its sender dies after the commit."""
 _POLL_SECONDS_WITHOUT_NOTIFICATIONS: Final = 0.2
 _QUIET_SECONDS: Final = 1.0
-"""After so long without statements, the next ones do not keep other connections open."""
+"""After this long without statements, the next one runs on the listener, so that other connections close."""
 _LONGEST_PAUSE_SECONDS: Final = 2.0
 _FIRST_REPEAT_SECONDS: Final = 0.01
 _VERSION_OF_0_2_0: Final = 9
-"""Its workers do not start if `schema_version` has a row with a later one."""
+"""Workers of 0.2.0 do not start if `schema_version` has a row with a higher version."""
 _LACKS_ENQUEUE: Final = """
 SELECT NOT EXISTS (SELECT FROM pg_proc WHERE proname = 'enqueue'
     AND pronamespace = to_regnamespace('tidelog'))
@@ -81,7 +81,7 @@ _warned: Final[set[str]] = set()
 T = TypeVar("T")
 
 Callback: TypeAlias = Callable[[str], object]
-"""Gets what a notification says about the new records; an empty text if the reader must look."""
+"""Gets what a notification says about the new records; an empty string if the reader must look."""
 
 
 class Purpose(NamedTuple):
@@ -104,7 +104,7 @@ def read_schema() -> Schema:
 
 
 def channel_of(partition_id: int) -> str:
-    """Where the readers of a partition hear of new records."""
+    """The NOTIFY channel for the new records of a partition."""
     return f"{SCHEMA}_{partition_id}"
 
 
@@ -115,7 +115,7 @@ class Session:
         connector: opens connections.
         listener: the first one. None behind a connection pooler, which passes on no notifications.
         server: the embedded server. It is started again if it dies.
-        purpose: for messages.
+        purpose: whether messages call it a log or an outbox.
     """
 
     def __init__(
@@ -129,11 +129,11 @@ class Session:
         self._connector = connector
         self._places = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._connections: set[Connection] = set()
-        """All but the listener."""
+        """All connections except the listener."""
         self._free: list[Connection] = []
-        """Those that run no statement. The one used last is at the end, and is taken first."""
+        """The idle connections. The one used last is at the end, and is taken first."""
         self._unused = 0
-        """How many of them have not been used since `_close_unused`."""
+        """How many idle connections have not been used since `_close_unused`."""
         self._closing: asyncio.TimerHandle | None = None
         self.address = connector.address.shown
         self._server = server
@@ -349,7 +349,7 @@ class Session:
         self._has_work.set()
 
     def unsubscribe(self, channels: Iterable[str], callback: Callback) -> None:
-        """Stop calling it."""
+        """Stop calling `callback` for these channels."""
         for channel in channels:
             self._callbacks[channel].discard(callback)
             if not self._callbacks[channel]:
@@ -460,7 +460,7 @@ class Session:
         self._call(channel, news)
 
     def _repeat(self, channel: str, seconds: float) -> None:
-        """Call now, after some seconds, after twice as many …, until readers look without a call anyway."""
+        """Wake readers with exponential backoff, until the delay reaches their polling interval."""
         self._call(channel)
         if (timer := self._repeats.pop(channel, None)) is not None:
             timer.cancel()

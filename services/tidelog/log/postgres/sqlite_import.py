@@ -83,7 +83,7 @@ async def import_file(
     is_named: bool,
     progress: Callable[[int, int], None],
 ) -> int | None:
-    """Import these topics with their consumer groups. Returns the number of records; None if it was not due.
+    """Import these topics with their consumer groups. Returns the number of records; None if none was needed.
 
     Args:
         session: the log in Postgres.
@@ -92,7 +92,7 @@ async def import_file(
         is_named: whether the settings name the file. If it was only found, it may be left over from a trial.
             So it is imported only once, and only into the database that has its tables, or into the embedded
             one.
-        progress: called with the number of records that are copied, and that of all.
+        progress: called with the number of copied records and the total.
 
     Raises:
         NotImported: the file is damaged or in use, or Postgres has a log with jobs.

@@ -90,7 +90,7 @@ class TopicCatalog:
         self._known: dict[str, Topic] = {}
 
     async def find(self, name: str) -> Topic:
-        """Raises `UnknownTopic` or `LogMoved`."""
+        """Find a topic by name. Raises `UnknownTopic` or `LogMoved`."""
         self._session.check_open()
         topic = self._known.get(name)
         if topic is None:

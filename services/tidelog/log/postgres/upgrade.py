@@ -13,7 +13,7 @@ from tidelog.log.port import LogUnavailable, OldReleaseRuns
 from tidelog.log.postgres.session import Session
 
 _QUIET_SECONDS: Final = 12.0
-"""A process of 0.2.0 that reads the log is seen every 5 s."""
+"""How long no process of 0.2.0 must have been seen. One that reads the log is seen every 5 s."""
 _LOOK_SECONDS: Final = 0.5
 
 # It does not call `is_finalized`, because `tidelog doctor` also asks before `tidelog init` has run.
@@ -36,12 +36,12 @@ class UpgradeStatus(NamedTuple):
 
     @property
     def has_old_processes(self) -> bool:
-        """Whether one may still be running."""
+        """Whether a process of 0.2.0 may still be running."""
         return self.seen_ago is None or self.seen_ago < _QUIET_SECONDS * 1_000
 
 
 async def upgrade_status(session: Session) -> UpgradeStatus:
-    """Read the status."""
+    """Read how far the upgrade from 0.2.0 is."""
     (row,) = await session.fetch(_STATUS)
     return UpgradeStatus(*row)
 
