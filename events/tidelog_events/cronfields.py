@@ -216,23 +216,14 @@ def _reject_zone(fields: Sequence[str]) -> None:
 def _parse(fields: Sequence[str]) -> CronSim:
     try:
         return CronSim(" ".join(fields), _ANY_DAY)
-    except CronSimError as error:
-        reason = str(error)
-    for name, field in zip(_FIELDS, fields, strict=True):
-        if reason == f"Bad {name}":
-            if name == "day-of-month" and _is_valid_alone(field):
-                raise NotACron("never fires: none of its months has a day of the day-of-month field")
-            raise NotACron(_invalid_field(name, field))
-    raise NotACron(f"is not valid: {reason}")
-
-
-def _is_valid_alone(day_of_month: str) -> bool:
-    """Whether the field is valid without the others. If so, cronsim rejected a day that never occurs."""
-    try:
-        CronSim(f"0 0 {day_of_month} * *", _ANY_DAY)
     except CronSimError:
-        return False
-    return True
+        pass  # only its message says which field is wrong, so try each one alone
+    for name, field in zip(_FIELDS, fields, strict=True):
+        try:
+            CronSim(" ".join(field if each == name else "*" for each in _FIELDS), _ANY_DAY)
+        except CronSimError:
+            raise NotACron(_invalid_field(name, field)) from None
+    raise NotACron("never fires: none of its months has a day of the day-of-month field")
 
 
 _VALID_VALUES: Final = {

@@ -500,6 +500,10 @@ def _is_rolled_back(error: Exception) -> bool:
 
     Only an ERROR of the server does. FATAL and PANIC end the connection, and may come after the commit. Class
     08 is a lost connection: between client and server, or between a pooler and the server.
+
+    An append is a procedure that commits and then notifies, and no field of an error says on which side of
+    the commit it arose. So this function, and no other, reads the call stack in `context`. It looks only for
+    Tidelog's own SQL, which Postgres does not translate. Without an INSERT there, the outcome is unknown.
     """
     if not isinstance(error, asyncpg.PostgresError) or getattr(error, "severity_en", None) != "ERROR":
         return False
