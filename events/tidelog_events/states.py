@@ -84,7 +84,7 @@ class CatchUp(StrEnum):
     """The latest one creates a job, and the others are skipped."""
 
 
-LEGAL_STEPS: frozenset[tuple[JobState | None, JobState]] = frozenset(
+LEGAL_TRANSITIONS: frozenset[tuple[JobState | None, JobState]] = frozenset(
     {
         (None, JobState.SCHEDULED),
         (None, JobState.AWAITING_PARENT),

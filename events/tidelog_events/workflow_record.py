@@ -15,7 +15,7 @@ from tidelog_events.wire import Message
 
 JOIN_WIRE_NAME: Final = "tidelog.join"
 """The type of jobs that do nothing. A job with many parents waits for them instead."""
-MAX_WORKFLOW_STEPS: Final = 10_000
+MAX_WORKFLOW_JOBS: Final = 10_000
 """The most jobs to show. `counts` includes all."""
 
 
@@ -41,13 +41,17 @@ class WorkflowJob(Message):
 
 
 @dataclass(slots=True)
-class StepGroup:
+class JobGroup:
     """A job of a workflow, or several similar ones. `parents` and `children` are numbers of groups."""
 
     name: str
     jobs: list[WorkflowJob]
     parents: set[int]
     children: dict[int, None] = field(default_factory=dict)
+
+
+StepGroup = JobGroup
+"""Its name up to release 0.3.0."""
 
 
 class WorkflowRecord(Message):
@@ -86,9 +90,9 @@ class WorkflowRecord(Message):
             if job.wire_name == JOIN_WIRE_NAME:
                 joined[job.job_id] = job.parents
             else:
-                steps[_step_name(workflow_id, job.job_id)] = job
+                steps[_name_of(workflow_id, job.job_id)] = job
         if counts is None:
-            counts = Counter(step.state for step in steps.values())
+            counts = Counter(job.state for job in steps.values())
         return cls(
             workflow_id=workflow_id, counts={state: counts.get(state, 0) for state in JobState}, steps=steps
         )
@@ -98,12 +102,12 @@ class WorkflowRecord(Message):
         """Whether all jobs have ended, successfully or not."""
         return not any(self.counts[state] for state in LIVE_STATES)
 
-    def groups(self, *, merge_similar: bool) -> list[StepGroup]:
+    def groups(self, *, merge_similar: bool) -> list[JobGroup]:
         """The jobs in groups, parents first.
 
         With `merge_similar`, jobs of the same type that wait for the same jobs are one group.
         """
-        groups: list[StepGroup] = []
+        groups: list[JobGroup] = []
         by_job: dict[JobId, int] = {}
         known: dict[object, int] = {}
         for name, job in self.steps.items():
@@ -111,7 +115,7 @@ class WorkflowRecord(Message):
             key = (job.wire_name, frozenset(parents)) if merge_similar else name
             number = known.setdefault(key, len(groups))
             if number == len(groups):
-                groups.append(StepGroup(name, [], parents))
+                groups.append(JobGroup(name, [], parents))
                 for parent in parents:
                     groups[parent].children[number] = None
             group = groups[number]
@@ -133,7 +137,7 @@ def _parents_first(jobs: Mapping[JobId, WorkflowJob]) -> Iterable[WorkflowJob]:
         return jobs.values()
 
 
-def _step_name(workflow_id: str, job_id: JobId) -> str:
+def _name_of(workflow_id: str, job_id: JobId) -> str:
     """The name that a job has in its id, which is `<queue>/<workflow id>:<name>`."""
     key = job_id.partition("/")[2]
     prefix = f"{workflow_id}:"

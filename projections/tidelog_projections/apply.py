@@ -19,7 +19,7 @@ from tidelog_projections.postgres.statements import execute_rows, insert, keep_n
 from tidelog_projections.read.archive import ARCHIVE, split_for_archive
 from tidelog_projections.tables.failures import PUT_FAILURES
 from tidelog_projections.tables.fold import Changes, QueueRow
-from tidelog_projections.tables.history import ALL_STEPS, STORED_STEPS, History
+from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS, History
 from tidelog_projections.tables.job_rows import LiveJobs, read_jobs, write_jobs
 from tidelog_projections.tables.position import EventBatch, ProjectionPosition, advance
 from tidelog_projections.tables.rows import (
@@ -66,7 +66,7 @@ _SETTINGS: Final = {
 _SET: Final = ", ".join(f"set_config('{name}', '{value}', true)" for name, value in _SETTINGS.items())
 _BEGIN: Final = (
     f"SELECT set_config('search_path', $1, true), {_SET},"
-    f" pg_advisory_xact_lock_shared($2), to_regclass($1 || '.{STORED_STEPS}') IS NOT NULL AS has_view"
+    f" pg_advisory_xact_lock_shared($2), to_regclass($1 || '.{STORED_TRANSITIONS}') IS NOT NULL AS has_view"
 )
 _LOCK_POSITION: Final = (
     f"SELECT {POSITION_COLUMNS}, updated_at FROM projection_position WHERE partition = $1 FOR UPDATE"
@@ -157,7 +157,7 @@ async def apply(
 
     async def write(live: LiveJobs | None) -> ProjectionPosition:
         async with connection.transaction():
-            steps_table = await begin(connection, schema)
+            history_table = await begin(connection, schema)
             start, written_at = await _lock_position(connection, batch.partition)
             new = advance(start, batch)
             if new.position == start:
@@ -173,7 +173,7 @@ async def apply(
                     due_or_leased_at,
                     now,
                     names,
-                    steps_table,
+                    history_table,
                 )
                 for event in events:
                     changes.add(event)
@@ -211,7 +211,7 @@ async def begin(connection: Connection, schema: str) -> str:
     Returns the table to which transitions are written.
     """
     [row] = await connection.fetch(_BEGIN, schema, SWAP_LOCK)
-    return STORED_STEPS if row["has_view"] else ALL_STEPS
+    return STORED_TRANSITIONS if row["has_view"] else ALL_TRANSITIONS
 
 
 async def end_batches(connection: Connection) -> None:

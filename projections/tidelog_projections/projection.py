@@ -24,7 +24,7 @@ from tidelog_projections.read import payloads, queries, queues
 from tidelog_projections.read.diagnostics import JobDiagnostics, diagnose
 from tidelog_projections.read.jobs import JobFilter, JobPage
 from tidelog_projections.read.payloads import PayloadTest
-from tidelog_projections.read.queries import ControlRequest, HistoryStep
+from tidelog_projections.read.queries import ControlRequest, TransitionRow
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables import failures, idempotency, schedules, statistics, workers, workflows
 from tidelog_projections.tables.history import History
@@ -247,7 +247,7 @@ class Projection:
 
         await self._postgres.run(delete)
 
-    async def history(self, job_id: JobId) -> list[HistoryStep]:
+    async def history(self, job_id: JobId) -> list[TransitionRow]:
         """The newest 64 transitions of a job, oldest first. Empty if the job does not exist."""
         return await self._find(lambda connection: queries.history(connection, job_id))
 

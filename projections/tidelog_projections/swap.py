@@ -22,7 +22,7 @@ from tidelog_projections.postgres.attachments import (
 from tidelog_projections.postgres.connection import SCHEMA
 from tidelog_projections.postgres.migration import PROJECTION, migrate
 from tidelog_projections.read.archive import keep_archive
-from tidelog_projections.tables.history import ALL_STEPS, STORED_STEPS
+from tidelog_projections.tables.history import ALL_TRANSITIONS, STORED_TRANSITIONS
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 NEW_SCHEMA: Final = "tidelog_rebuild"
 _ARCHIVE: Final = "jobs_archive"
 _NOT_IN_THE_LOG: Final = ("used_links", "idempotency_keys", "data_keys", "erasures")
-_OF_THE_VIEW_OF_STEPS: Final = frozenset({STORED_STEPS, "write_transition"})
+_BEHIND_THE_HISTORY_VIEW: Final = frozenset({STORED_TRANSITIONS, "write_transition"})
 _STATEMENT_SECONDS: Final = 3_600.0
 """Timeout of a statement that reads or writes a whole table."""
 
@@ -118,10 +118,12 @@ async def _plan(connection: Connection, address: str) -> _Plan:
     missing = absent((each for each in new if each.category in {"subject", "column", "type", "key"}), old)
     needed = [each for each in missing if each.kind != "INDEX"]
     successors = new
-    if ALL_STEPS in _names(old, "TABLE"):  # it is still the table of 0.2.0, which serves as well as the view
-        needed = [each for each in needed if each.parent not in _OF_THE_VIEW_OF_STEPS]
-        needed = [each for each in needed if (each.subject, each.category) != (ALL_STEPS, "subject")]
-        successors = [*(_as_of_0_2_0(each) for each in new if each.subject == STORED_STEPS), *new]
+    if ALL_TRANSITIONS in _names(
+        old, "TABLE"
+    ):  # it is still the table of 0.2.0, which serves as well as the view
+        needed = [each for each in needed if each.parent not in _BEHIND_THE_HISTORY_VIEW]
+        needed = [each for each in needed if (each.subject, each.category) != (ALL_TRANSITIONS, "subject")]
+        successors = [*(_as_of_0_2_0(each) for each in new if each.subject == STORED_TRANSITIONS), *new]
     lost = unrestorable(old, successors) if missing else []
     if needed and lost:
         gone = {each.subject for each in needed if each.category == "subject"}
@@ -139,7 +141,9 @@ async def _plan(connection: Connection, address: str) -> _Plan:
 
 
 def _as_of_0_2_0(fact: Attachment) -> Attachment:
-    return fact._replace(subject=ALL_STEPS, description=fact.description.replace(STORED_STEPS, ALL_STEPS))
+    return fact._replace(
+        subject=ALL_TRANSITIONS, description=fact.description.replace(STORED_TRANSITIONS, ALL_TRANSITIONS)
+    )
 
 
 def _names(facts: list[Attachment], *kinds: str) -> list[str]:
@@ -150,7 +154,7 @@ async def _merge(connection: Connection, plan: _Plan) -> None:
     tables = [name for name in _names(plan.old, "TABLE") if name != "schema_version"]
     for table in tables:
         columns = {name: is_key for name, is_key in await connection.fetch(_COLUMNS, table)}  # noqa: C416
-        if table == "jobs" and ALL_STEPS in tables:  # that table has the first transitions too
+        if table == "jobs" and ALL_TRANSITIONS in tables:  # that table has the first transitions too
             columns = {name: is_key for name, is_key in columns.items() if not name.startswith("first_")}
         old, new = f"{SCHEMA}.{table} o", f"{NEW_SCHEMA}.{table} n"
         same_key = " AND ".join(f"o.{name} = n.{name}" for name, is_key in columns.items() if is_key)

@@ -28,7 +28,7 @@ from tidelog_events.identity import (
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.specs import BatchCounts
-from tidelog_events.states import LEGAL_STEPS, WAITING_STATES, DependencyMode, JobState
+from tidelog_events.states import LEGAL_TRANSITIONS, WAITING_STATES, DependencyMode, JobState
 from tidelog_events.transitions import (
     BatchClosed,
     Cancelled,
@@ -258,7 +258,7 @@ class LogChecker:
 
     def _see_new_job(self, event: Enqueued) -> None:
         assert event.job_id not in self.jobs, "an id is free only after its job was purged"
-        assert (None, event.state) in LEGAL_STEPS
+        assert (None, event.state) in LEGAL_TRANSITIONS
         assert (event.ordinal, event.attempt) == (0, 0)
         parents = [self.jobs[parent] for parent in event.parents if self._is_local(parent)]
         remote = [parent for parent in event.parents if not self._is_local(parent)]
@@ -353,7 +353,7 @@ class LogChecker:
         if record.state is JobState.LEASED and record.lease_expiry is not None and not may_come_between:
             assert (record.lease_expiry <= event.at) is isinstance(event, LeaseExpired), "leases expire"
         if isinstance(event, JobTransition):
-            assert (record.state, event.state) in LEGAL_STEPS, f"{record.state} to {event.state}"
+            assert (record.state, event.state) in LEGAL_TRANSITIONS, f"{record.state} to {event.state}"
             assert event.ordinal == job.ordinal + 1, "ordinals have no gaps"
             job.ordinal = event.ordinal
         else:

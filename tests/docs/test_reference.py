@@ -14,7 +14,7 @@ from tidelog.explain.why import TimeKind
 from tidelog.testing import Harness
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.replies import Result
-from tidelog_events.states import LEGAL_STEPS
+from tidelog_events.states import LEGAL_TRANSITIONS
 from tidelog_events.transitions import TRANSITION_CLASSES, JobTransition
 from tidelog_projections.projection import Projection
 
@@ -56,7 +56,7 @@ async def test_tables_page_matches_postgres(postgres_dsn: str) -> None:
 
 
 def test_state_diagram_shows_exactly_the_legal_steps() -> None:
-    assert set(state_diagram.ARROWS) == LEGAL_STEPS
+    assert set(state_diagram.ARROWS) == LEGAL_TRANSITIONS
     named = {name for arrow in state_diagram.ARROWS.values() for name in arrow.types}
     assert named == {cls.TYPE for cls in TRANSITION_CLASSES if issubclass(cls, JobTransition)}
     assert state_diagram.FILE.read_text(encoding="utf-8") == state_diagram.draw()

@@ -8,7 +8,7 @@ from tidelog.monitor.rendering.drawing import Outcomes, activity_chart, attempts
 from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
-from tidelog_projections.read.queries import HistoryStep
+from tidelog_projections.read.queries import TransitionRow
 from tidelog_projections.tables.statistics import Activity
 
 MINUTE = 60 * SECOND
@@ -56,8 +56,8 @@ def test_the_scale_is_round_and_changes_in_one_column_share_a_flag():
 
 def step(
     seconds: int, kind: str, state: JobState, attempt: int = 0, *, due: int | None = None
-) -> HistoryStep:
-    return HistoryStep(
+) -> TransitionRow:
+    return TransitionRow(
         job_id=JobId("mail/k"),
         ordinal=seconds,
         at=Instant(seconds * SECOND),

@@ -5,12 +5,12 @@ from __future__ import annotations
 from itertools import combinations
 
 from tidelog.monitor.rendering.graph import HEIGHT, WIDTH, draw
-from tidelog_events.workflow_record import StepGroup
+from tidelog_events.workflow_record import JobGroup
 
 
 def test_steps_are_right_of_what_they_wait_for_and_do_not_overlap() -> None:
     parents: list[set[int]] = [set(), set(), {0}, {0, 1}, {1}, {2, 3}, {0, 5}, {4}, {6, 7}]
-    groups = [StepGroup(str(number), [], each) for number, each in enumerate(parents)]
+    groups = [JobGroup(str(number), [], each) for number, each in enumerate(parents)]
     for number, each in enumerate(parents):
         for parent in each:
             groups[parent].children[number] = None

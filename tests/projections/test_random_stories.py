@@ -19,7 +19,7 @@ from tidelog_events.wire import Tags
 from tidelog_projections.projection import Projection
 from tidelog_projections.read.jobs import JobFilter, page
 from tidelog_projections.tables.job_steps import job_steps
-from tidelog_projections.tables.rows import step_row
+from tidelog_projections.tables.rows import transition_row
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -135,7 +135,7 @@ def _histories(events):
         if isinstance(event, Purged):
             del histories[event.job_id]
         elif isinstance(event, JobTransition):
-            histories.setdefault(event.job_id, []).append(step_row(event))
+            histories.setdefault(event.job_id, []).append(transition_row(event))
     return {job_id: steps[-64:] for job_id, steps in histories.items()}
 
 

@@ -8,13 +8,13 @@ from textwrap import fill
 from tests.simulation.conditions import Fault
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
-from tidelog_events.states import LEGAL_STEPS
+from tidelog_events.states import LEGAL_TRANSITIONS
 from tidelog_events.transitions import TRANSITION_CLASSES
 
 _DAY = 86_400
 _POSSIBLE = {
     "events": [cls.TYPE for cls in TRANSITION_CLASSES],
-    "changes of state": sorted(f"{before} to {after}" for before, after in LEGAL_STEPS),
+    "changes of state": sorted(f"{before} to {after}" for before, after in LEGAL_TRANSITIONS),
     "commands": list(COMMANDS_BY_TYPE),
     "faults": list(Fault),
 }

@@ -14,7 +14,7 @@ from tests.torture.journal import Ending, Line, Run
 
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, Micros
-from tidelog_events.states import LEGAL_STEPS, DependencyMode, JobState
+from tidelog_events.states import LEGAL_TRANSITIONS, DependencyMode, JobState
 from tidelog_events.transitions import (
     CursorSaved,
     DeadLettered,
@@ -135,7 +135,7 @@ def _check_step(event: JobEvent, state: JobState | None, ordinal: int, attempt: 
         if event.state is not state:
             yield f"the state changed from {state} to {event.state}"
         return
-    if (state, event.state) not in LEGAL_STEPS:
+    if (state, event.state) not in LEGAL_TRANSITIONS:
         yield f"a job cannot go from {state} to {event.state}"
     if event.ordinal != ordinal:
         yield f"the ordinal is {event.ordinal}, not {ordinal}"

@@ -18,7 +18,7 @@ from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.rows import (
     JOB_COLUMN_NAMES,
     POSITION_COLUMNS,
-    STEP_COLUMNS,
+    TRANSITION_COLUMNS,
     read_position,
     read_record,
 )
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryStep:
+class TransitionRow:
     """A row of `job_transitions` (contract section 10)."""
 
     job_id: JobId
@@ -50,6 +50,10 @@ class HistoryStep:
     terminal_cause: str | None
     partition: Partition
     sequence: Sequence
+
+
+HistoryStep = TransitionRow
+"""Its name up to release 0.3.0."""
 
 
 class ControlRequest(NamedTuple):
@@ -86,7 +90,7 @@ _TAGS: Final = (
 _RECORD: Final = f"SELECT {', '.join(f'j.{name}' for name in JOB_COLUMN_NAMES)}, {_TAGS} FROM tidelog.jobs j"
 _JOB: Final = f"{_RECORD} WHERE j.job_id = $1"
 _HISTORY: Final = (
-    f"SELECT {names(STEP_COLUMNS)} FROM tidelog.job_transitions WHERE job_id = $1 ORDER BY ordinal"
+    f"SELECT {names(TRANSITION_COLUMNS)} FROM tidelog.job_transitions WHERE job_id = $1 ORDER BY ordinal"
 )
 # The audit table has every cancel that had an effect. This leaves out those of earlier jobs with this id,
 # which are older than its enqueue, and the cancel of a job that was not running, which is its last event.
@@ -142,10 +146,10 @@ async def members(connection: Connection, batch: JobRecord, *, after: Sequence) 
     return [read_record(row) for row in rows]
 
 
-async def history(connection: Connection, job_id: JobId) -> list[HistoryStep]:
+async def history(connection: Connection, job_id: JobId) -> list[TransitionRow]:
     """The newest 64 transitions of a job, oldest first. Empty if the job does not exist."""
     rows = await connection.fetch(_HISTORY, storable(job_id))
-    return [HistoryStep(**{**dict(row), "state": JobState(row["state"])}) for row in rows]
+    return [TransitionRow(**{**dict(row), "state": JobState(row["state"])}) for row in rows]
 
 
 async def cancel_requests(connection: Connection, job_id: JobId) -> list[ControlRequest]:

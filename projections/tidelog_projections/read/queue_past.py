@@ -102,17 +102,17 @@ async def job_extent(connection: Connection, job_id: JobId) -> JobExtent | None:
         if job is None:
             archived = await archive.newest_archived(connection, job_id)
             return None if archived is None else JobExtent(archived.record, None, archived.record.sequence)
-        steps = await queries.history(connection, job_id)
+        history = await queries.history(connection, job_id)
         due = None
-        if steps and steps[0].type == "enqueued" and steps[0].state is JobState.SCHEDULED:
-            first = steps[0].due_time or job.enqueued_at
-            is_delayed = first > job.enqueued_at and len(steps) > 1 and steps[1].at >= first
+        if history and history[0].type == "enqueued" and history[0].state is JobState.SCHEDULED:
+            first = history[0].due_time or job.enqueued_at
+            is_delayed = first > job.enqueued_at and len(history) > 1 and history[1].at >= first
             if is_delayed and not await connection.fetchval(_TOUCHED, job_id, job.enqueued_at, first):
                 due = first
     if not job.state.is_terminal and job.state is not JobState.LEASED:
         return JobExtent(job, due, NO_SEQUENCE)
     # No other event affects an attempt, so the span may end where the last one begins.
-    leases = [step for step in steps[-2:] if step.state is JobState.LEASED]
+    leases = [row for row in history[-2:] if row.state is JobState.LEASED]
     return JobExtent(job, due, leases[-1].sequence if leases else job.sequence)
 
 

@@ -61,7 +61,7 @@ from tidelog_events.wire import NO_TAGS, Tags, encode, to_wire
 from tidelog_events.workflow_record import JOIN_WIRE_NAME
 from tidelog_projections.postgres.statements import storable, storable_tags
 from tidelog_projections.tables.failures import FailureChanges, JobFailure
-from tidelog_projections.tables.history import STORED_STEPS, FirstSteps, History
+from tidelog_projections.tables.history import STORED_TRANSITIONS, FirstTransitions, History
 from tidelog_projections.tables.job_steps import JobStepChanges
 from tidelog_projections.tables.schedules import ScheduleChanges
 from tidelog_projections.tables.statistics import ActivityChanges, NameLimit
@@ -141,7 +141,7 @@ class JobChange(Struct, gc=False):
     """
 
     record: JobRecord | None = None
-    first: FirstSteps = field(default_factory=FirstSteps)
+    first: FirstTransitions = field(default_factory=FirstTransitions)
     leased_at: Instant | None = None
     failure: JobFailure | None = None
     stored_tags: int = 0
@@ -164,7 +164,7 @@ class JobChange(Struct, gc=False):
         self.history.clear()
         if self.record is not None and self.record.sequence < event.sequence:
             self.record = None
-            self.first = FirstSteps()
+            self.first = FirstTransitions()
             self.is_new = self.is_changed = False
             self.leased_at = self.failure = self.output = None
             self.stored_tags = 0
@@ -185,7 +185,7 @@ class Changes:
         schedules: the stored records of the schedules that the events name.
         due_or_leased_at, now: see `ActivityChanges`. By default, the times are those of `jobs`.
         names: limits the rows of statistics and failures.
-        steps_table: `STORED_STEPS` or `ALL_STEPS`.
+        history_table: `STORED_TRANSITIONS` or `ALL_TRANSITIONS`.
     """
 
     def __init__(
@@ -197,14 +197,14 @@ class Changes:
         due_or_leased_at: dict[JobId, Instant] | None = None,
         now: Instant | None = None,
         names: NameLimit | None = None,
-        steps_table: str = STORED_STEPS,
+        history_table: str = STORED_TRANSITIONS,
     ) -> None:
         for change in jobs.values():
             change.counted = _counted(change)
         self.jobs = jobs
-        self.steps_table = steps_table
+        self.history_table = history_table
         self._history = history
-        self._has_first_steps = history is not History.OFF and steps_table == STORED_STEPS
+        self._has_first_transitions = history is not History.OFF and history_table == STORED_TRANSITIONS
         self._now = Instant(0)
         self.queues: dict[QueueName, QueueRow] = dict(queues or {})
         self.schedules = ScheduleChanges(schedules or {})
@@ -298,10 +298,10 @@ class Changes:
             self.activity.reschedule(event)
         if isinstance(event, JobTransition):
             self.activity.add(event)
-            if is_of_row and self._has_first_steps and change.first.take(event):
+            if is_of_row and self._has_first_transitions and change.first.take(event):
                 change.is_changed = True
-            elif (step := self._history.kept(event)) is not None:
-                change.history.append(step)
+            elif (kept := self._history.kept(event)) is not None:
+                change.history.append(kept)
 
     def _add_enqueue(self, change: JobChange, event: Enqueued) -> None:
         if change.record is not None:

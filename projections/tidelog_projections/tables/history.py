@@ -21,9 +21,9 @@ from tidelog_events.transitions import (
 )
 from tidelog_projections.postgres.statements import storable
 
-STORED_STEPS: Final = "stored_transitions"
-"""The table of the transitions that are not `FirstSteps`."""
-ALL_STEPS: Final = "job_transitions"
+STORED_TRANSITIONS: Final = "stored_transitions"
+"""The table of the transitions that are not `FirstTransitions`."""
+ALL_TRANSITIONS: Final = "job_transitions"
 """The view of all transitions. If users had built on the table of 0.2.0, it is still that table."""
 
 
@@ -48,7 +48,7 @@ class History(StrEnum):
                 return event
 
 
-class FirstSteps(Struct, gc=False):
+class FirstTransitions(Struct, gc=False):
     """The transitions of a job that is enqueued, leased and succeeds: the columns `first_…` of its row.
 
     The view in `functions.sql` turns them back into rows. None leaves a column as it is.

@@ -21,17 +21,17 @@ from tidelog_projections.postgres.statements import (
 )
 from tidelog_projections.tables.failures import JobFailure
 from tidelog_projections.tables.fold import JobChange
-from tidelog_projections.tables.history import ALL_STEPS, FirstSteps
+from tidelog_projections.tables.history import ALL_TRANSITIONS, FirstTransitions
 from tidelog_projections.tables.rows import (
     CHANGING_COLUMNS,
     JOB_COLUMNS,
     READ_COLUMNS,
-    STEP_COLUMNS,
+    TRANSITION_COLUMNS,
     job_arrays,
     read_changing,
     read_tags,
-    step_row,
     tag_parts,
+    transition_row,
 )
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class LiveJobs:
             is_due = record.state is JobState.SCHEDULED and record.due_time <= record.updated_at
             if record.state is JobState.LEASED or (is_due and len(jobs) < room):
                 record.payload, record.tags = NULL, NO_TAGS
-                first = FirstSteps(worker_id=change.first.worker_id)
+                first = FirstTransitions(worker_id=change.first.worker_id)
                 jobs[job_id] = JobChange(record, first, change.leased_at, change.failure)
 
 
@@ -120,7 +120,9 @@ async def read_jobs(
             record = read_changing(row)
             worker_id, leased_at, group, error = row[len(READ_COLUMNS) :]
             failure = None if group is None else JobFailure(group, error)
-            stored[record.job_id] = JobChange(record, FirstSteps(worker_id=worker_id), leased_at, failure)
+            stored[record.job_id] = JobChange(
+                record, FirstTransitions(worker_id=worker_id), leased_at, failure
+            )
     tagged = {event.job_id for event in named if type(event) in _ADD_TAGS and event.add_tags is not NO_TAGS}
     if tagged := tagged & stored.keys():
         for job_id, keys, values in await connection.fetch(_READ_TAGS, list(tagged)):
@@ -136,7 +138,7 @@ _DELETE: Final = f"""
 WITH deleted AS (SELECT * FROM {unnest(DELETIONS)}),
 kept AS (SELECT d.job_id FROM deleted d JOIN jobs j ON j.job_id = d.job_id AND j.sequence >= d.sequence),
 gone AS (SELECT job_id FROM deleted EXCEPT SELECT job_id FROM kept),
-steps AS (DELETE FROM {{steps}} t USING deleted d WHERE t.job_id = d.job_id),
+history AS (DELETE FROM {{history}} t USING deleted d WHERE t.job_id = d.job_id),
 tags AS (DELETE FROM job_tags t USING gone WHERE t.job_id = gone.job_id),
 recorded AS (DELETE FROM job_steps s USING gone WHERE s.job_id = gone.job_id),
 parents AS (DELETE FROM job_dependencies d USING gone WHERE d.job_id = gone.job_id)
@@ -173,14 +175,14 @@ _INSERT_PARENTS: Final = insert(
     "job_dependencies", (("job_id", "text"), ("parent_id", "text"), ("position", "integer")), "DO NOTHING"
 )
 _TRIM_STEPS: Final = (
-    f"DELETE FROM {ALL_STEPS} t USING unnest($1::text[], $2::integer[]) AS newest (job_id, ordinal)"
+    f"DELETE FROM {ALL_TRANSITIONS} t USING unnest($1::text[], $2::integer[]) AS newest (job_id, ordinal)"
     f" WHERE t.job_id = newest.job_id AND t.ordinal <= newest.ordinal - {MAX_HISTORY_ROWS}"
 )
 
 
 async def write_jobs(connection: Connection, changes: Changes) -> None:
     """Write the changes of jobs, in the caller's transaction."""
-    await execute_rows(connection, _DELETE.format(steps=changes.steps_table), changes.deletions)
+    await execute_rows(connection, _DELETE.format(history=changes.history_table), changes.deletions)
     written = [change for change in changes.jobs.values() if change.record is not None]
     if new := [change for change in written if change.is_new]:
         await copy_columns(connection, "jobs", _INSERTED, _arrays(new, _FIELDS))
@@ -222,8 +224,9 @@ async def _write_tags_and_parents(connection: Connection, changes: Changes) -> N
 
 async def _write_steps(connection: Connection, changes: Changes) -> None:
     histories = [change.history[-MAX_HISTORY_ROWS:] for change in changes.jobs.values() if change.history]
-    steps = [list(column) for column in zip(*map(step_row, chain.from_iterable(histories)), strict=True)]
-    await copy_columns(connection, changes.steps_table, STEP_COLUMNS, steps, may_exist=True)
+    rows = map(transition_row, chain.from_iterable(histories))
+    columns = [list(column) for column in zip(*rows, strict=True)]
+    await copy_columns(connection, changes.history_table, TRANSITION_COLUMNS, columns, may_exist=True)
     newest = (history[-1] for history in histories)
     trimmed = ((event.job_id, event.ordinal) for event in newest if event.ordinal >= MAX_HISTORY_ROWS)
     await execute_rows(connection, _TRIM_STEPS, trimmed)

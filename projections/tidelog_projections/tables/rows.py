@@ -94,7 +94,7 @@ def job_arrays(records: Sequence[JobRecord], columns: Sequence[JobColumn]) -> li
     return arrays
 
 
-STEP_COLUMNS: Final = (
+TRANSITION_COLUMNS: Final = (
     ("job_id", "text"),
     ("ordinal", "integer"),
     ("at", "timestamptz"),
@@ -114,8 +114,8 @@ STEP_COLUMNS: Final = (
 """The columns of `job_transitions`."""
 
 
-def step_row(event: JobTransition) -> Row:
-    """A transition as a row of `STEP_COLUMNS`. Fields that its type does not have are null."""
+def transition_row(event: JobTransition) -> Row:
+    """A transition as a row of `TRANSITION_COLUMNS`. Fields that its type does not have are null."""
     return (
         event.job_id,
         event.ordinal,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog_events.identity import Partition
 from tidelog_events.instants import Instant
 from tidelog_events.states import LIVE_STATES, STATE_ORDINALS, JobState
-from tidelog_events.workflow_record import JOIN_WIRE_NAME, MAX_WORKFLOW_STEPS, WorkflowJob, WorkflowRecord
+from tidelog_events.workflow_record import JOIN_WIRE_NAME, MAX_WORKFLOW_JOBS, WorkflowJob, WorkflowRecord
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
 from tidelog_projections.postgres.statements import Row, storable, unnest
 
@@ -153,7 +153,7 @@ async def workflow(connection: Connection, workflow_id: str) -> WorkflowRecord |
     async with connection.transaction(isolation="repeatable_read", readonly=True):
         rows = await connection.fetch(_COUNTS, storable(workflow_id))
         counts = {JobState(row["state"]): row["count"] for row in rows}
-        jobs = await workflow_jobs(connection, workflow_id, frozenset(JobState), MAX_WORKFLOW_STEPS)
+        jobs = await workflow_jobs(connection, workflow_id, frozenset(JobState), MAX_WORKFLOW_JOBS)
     return WorkflowRecord.of(workflow_id, jobs, counts) if counts else None
 
 

@@ -19,7 +19,7 @@ from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.wire import WireObject, encode, to_wire
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.diagnostics import JobDiagnostics
-from tidelog_projections.read.queries import ControlRequest, HistoryStep
+from tidelog_projections.read.queries import ControlRequest, TransitionRow
 from tidelog_projections.read.queues import QueueLoad
 from tidelog_projections.tables.statistics import Activity
 
@@ -170,7 +170,7 @@ class DoctorView:
 
 
 def history_view(
-    job_id: str, transitions: Sequence[HistoryStep], requests: Sequence[ControlRequest]
+    job_id: str, transitions: Sequence[TransitionRow], requests: Sequence[ControlRequest]
 ) -> WireObject:
     """The transitions of a job and the requests to stop it, as plain JSON values."""
     cancel_requests = [request._asdict() for request in requests]

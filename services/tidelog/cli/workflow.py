@@ -15,7 +15,7 @@ from tidelog.runtime.connections import open_client, open_projection
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 
 if TYPE_CHECKING:
-    from tidelog_events.workflow_record import StepGroup, WorkflowRecord
+    from tidelog_events.workflow_record import JobGroup, WorkflowRecord
 
 _MAX_ROWS: Final = 30
 _MAX_LANES: Final = 12
@@ -100,13 +100,13 @@ def draw(workflow: WorkflowRecord) -> list[str]:
     return [*lines, f"… and {hidden} more jobs"] if hidden > 0 else lines
 
 
-def _graph(rows: list[StepGroup]) -> list[tuple[StepGroup, str]]:
+def _graph(rows: list[JobGroup]) -> list[tuple[JobGroup, str]]:
     """The rows, each with the lines that connect it, as `git log --graph` draws commits.
 
     A row is drawn as soon as its parents are, so that chains stay together. Its column stays open until all
     its children are drawn.
     """
-    graph: list[tuple[StepGroup, str]] = []
+    graph: list[tuple[JobGroup, str]] = []
     columns: list[set[int]] = []  # for each column, the children that are still to be drawn
     undrawn_parents = [len(row.parents) for row in rows]
     ready = [number for number, row in enumerate(rows) if not row.parents][::-1]
@@ -150,12 +150,12 @@ def _lanes(columns: list[set[int]], own: int, joined: list[int], symbol: str) ->
     return text.rstrip()
 
 
-def _symbol(row: StepGroup) -> str:
+def _symbol(row: JobGroup) -> str:
     states = {job.state for job in row.jobs}
     return next(symbol for state, symbol in _SYMBOLS.items() if state in states)
 
 
-def _status(row: StepGroup) -> str:
+def _status(row: JobGroup) -> str:
     """The states of the jobs, and why one was dead-lettered or quarantined."""
     states = Counter(job.state for job in row.jobs)
     text = ", ".join(

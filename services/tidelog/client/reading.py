@@ -20,7 +20,7 @@ from tidelog_projections.read.payloads import PayloadTest
 
 if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
-    from tidelog_projections.read.queries import HistoryStep
+    from tidelog_projections.read.queries import TransitionRow
     from tidelog_projections.tables.position import ProjectionPosition
 
 ProjectionOpener: TypeAlias = Callable[[], Awaitable["Projection"]]
@@ -33,7 +33,7 @@ class ReadModel(Protocol):
         """A job. None if it does not exist."""
         ...
 
-    async def history(self, job_id: JobId) -> list[HistoryStep]:
+    async def history(self, job_id: JobId) -> list[TransitionRow]:
         """The transitions of a job, oldest first."""
         ...
 

@@ -50,7 +50,7 @@ from tidelog_events.specs import DEFAULT_PRIORITY
 from tidelog_events.spellings import in_seconds
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import queues
-from tidelog_projections.read.queries import HistoryStep
+from tidelog_projections.read.queries import TransitionRow
 
 _ONCE: Final = Retry(max_attempts=1)
 _OPTIONS: Final = ("retry", "timeout")
@@ -244,8 +244,8 @@ def _send(job: NewJob) -> Transaction:
     return transaction
 
 
-def _read(wanted: ResultId | str) -> tuple[JobRecord | None, list[HistoryStep]]:
-    async def read(client: Client) -> tuple[JobRecord | None, list[HistoryStep]]:
+def _read(wanted: ResultId | str) -> tuple[JobRecord | None, list[TransitionRow]]:
+    async def read(client: Client) -> tuple[JobRecord | None, list[TransitionRow]]:
         if isinstance(wanted, ResultId) and wanted.has_unknown_queue:
             model = await client.reads.model()
             for queue in await model.read(queues.listed) if isinstance(model, Projection) else ():

@@ -24,7 +24,7 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 
 if TYPE_CHECKING:
-    from tidelog_projections.read.queries import HistoryStep
+    from tidelog_projections.read.queries import TransitionRow
 
 _ID: Final = re.compile(r"(?P<queue>[\w.-]+)-(?P<key>[0-9a-f]{32})-(?P<task>[0-9a-f]{8})", re.ASCII)
 _MAX_QUEUE: Final = 21
@@ -130,7 +130,7 @@ def _using(task: Any, **changes: object) -> Any:
     return changed
 
 
-def result_of(task: Any, job: JobRecord, history: Sequence[HistoryStep]) -> Any:
+def result_of(task: Any, job: JobRecord, history: Sequence[TransitionRow]) -> Any:
     """The result of a job. Postgres may keep only a part of the history, or none.
 
     If the job is guarded, so are the arguments and the return value that cannot be decrypted.

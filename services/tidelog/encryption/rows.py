@@ -26,7 +26,7 @@ from tidelog_events.specs import JobSignal
 from tidelog_events.steps import StepValue
 from tidelog_events.wire import plain
 from tidelog_projections.read.diagnostics import LastError
-from tidelog_projections.read.queries import HistoryStep
+from tidelog_projections.read.queries import TransitionRow
 
 T = TypeVar("T")
 StructT = TypeVar("StructT", bound=Struct)
@@ -42,7 +42,7 @@ ENCRYPTED_FIELDS: Final[Mapping[type, Mapping[str, str]]] = {
     JobSignal: {"payload": "signal"},
     ScheduleRecord: {"payload": "payload"},
     StepValue: {"value": "step"},
-    HistoryStep: {"failure_detail": "traceback"},
+    TransitionRow: {"failure_detail": "traceback"},
     LastError: {"traceback": "traceback"},
     events.Enqueued: {"payload": "payload"},
     events.Succeeded: {"output": "output"},

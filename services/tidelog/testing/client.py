@@ -34,7 +34,7 @@ from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections.postgres.paging import check_limit, read_cursor, write_cursor
 from tidelog_projections.read.jobs import EQUALITIES, JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
-from tidelog_projections.read.queries import HistoryStep
+from tidelog_projections.read.queries import TransitionRow
 from tidelog_projections.tables.failures import FailureChanges
 from tidelog_projections.tables.position import ProjectionPosition
 from tidelog_projections.tables.statistics import NameLimit
@@ -97,14 +97,14 @@ class VirtualReadModel:
     async def job(self, job_id: JobId) -> JobRecord | None:
         return self._engine.ledger.job(job_id)
 
-    async def history(self, job_id: JobId) -> list[HistoryStep]:
-        steps: list[HistoryStep] = []
+    async def history(self, job_id: JobId) -> list[TransitionRow]:
+        steps: list[TransitionRow] = []
         for ordinal, step in enumerate(self._engine.ledger.history(job_id)):
             row: dict[str, Any] = {
-                field.name: getattr(step, field.name, None) for field in fields(HistoryStep)
+                field.name: getattr(step, field.name, None) for field in fields(TransitionRow)
             }
             row.update(ordinal=ordinal, type=step.TYPE)
-            steps.append(HistoryStep(**row))
+            steps.append(TransitionRow(**row))
         return steps
 
     async def steps(self, job_id: JobId) -> list[StepRecord]:

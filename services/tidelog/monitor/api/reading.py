@@ -39,7 +39,7 @@ from tidelog_events.schedule_record import ScheduleView
 from tidelog_events.steps import StepRecord
 from tidelog_events.wire import to_wire
 from tidelog_projections.read import queries
-from tidelog_projections.read.queries import ControlRequest, HistoryStep, RelatedJob
+from tidelog_projections.read.queries import ControlRequest, RelatedJob, TransitionRow
 from tidelog_projections.read.upcoming import ticks_from
 
 # --- One job
@@ -68,7 +68,7 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})
 
 
-@describes(HistoryStep)
+@describes(TransitionRow)
 class StepView:
     """A transition in the history of a job: a row of `job_transitions` (contract section 10)."""
 

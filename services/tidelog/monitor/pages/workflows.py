@@ -12,7 +12,7 @@ from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.security.access import Scope
 from tidelog.util.formatting import plural
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
-from tidelog_events.workflow_record import StepGroup
+from tidelog_events.workflow_record import JobGroup
 from tidelog_projections.tables import workflows
 
 _MAX_NODES: Final = 60
@@ -73,7 +73,7 @@ def _start_of_part(states: list[JobState], size: int) -> int:
     return max(min(current - _BEFORE, len(states) - size), 0)
 
 
-def _state_of(group: StepGroup) -> JobState:
+def _state_of(group: JobGroup) -> JobState:
     states = {job.state for job in group.jobs}
     return next(state for state in _STATES if state in states)
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from tidelog_projections.read.audit import AuditEntry
-    from tidelog_projections.read.queries import HistoryStep
+    from tidelog_projections.read.queries import TransitionRow
     from tidelog_projections.tables.statistics import Activity
 
 _WIDTH: Final = 1_000.0
@@ -151,7 +151,7 @@ class AttemptBars:
     start: Instant
     end: Instant
     worker_id: str | None
-    ended_by: HistoryStep | None
+    ended_by: TransitionRow | None
 
     @property
     def began_wait(self) -> bool:
@@ -160,18 +160,18 @@ class AttemptBars:
         return end is not None and end.type == "returned" and not end.error and (end.due_time or 0) > end.at
 
 
-def _axis(history: Sequence[HistoryStep], now: Instant) -> tuple[Instant, int]:
+def _axis(history: Sequence[TransitionRow], now: Instant) -> tuple[Instant, int]:
     """The beginning and the length of a job's life."""
     return history[0].at, max((history[-1].at if history[-1].state.is_terminal else now) - history[0].at, 1)
 
 
-def marks(history: Sequence[HistoryStep], times: Iterable[Instant], now: Instant) -> list[float]:
+def marks(history: Sequence[TransitionRow], times: Iterable[Instant], now: Instant) -> list[float]:
     """The positions of times on the axis of `attempts`. Times before the history are left out."""
     begin, length = _axis(history, now)
     return [min(_WIDTH * (at - begin) / length, _WIDTH) for at in times if at >= begin]
 
 
-def attempts(history: Sequence[HistoryStep], now: Instant) -> list[AttemptBars]:
+def attempts(history: Sequence[TransitionRow], now: Instant) -> list[AttemptBars]:
     """The attempts in a job's history, and the wait for the next one."""
     if not history:
         return []

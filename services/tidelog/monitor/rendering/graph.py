@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from tidelog_events.workflow_record import StepGroup
+from tidelog_events.workflow_record import JobGroup
 
 WIDTH: Final = 172
 HEIGHT: Final = 44
@@ -20,7 +20,7 @@ _SWEEPS: Final = 8
 class Node:
     """A group of jobs. `x` and `y` are its upper left corner."""
 
-    group: StepGroup
+    group: JobGroup
     x: float
     y: float
 
@@ -35,11 +35,11 @@ class Graph:
     height: int
 
 
-def part_of(groups: Sequence[StepGroup], start: int, size: int) -> list[StepGroup]:
+def part_of(groups: Sequence[JobGroup], start: int, size: int) -> list[JobGroup]:
     """Some consecutive groups, numbered from 0, without their links to the others."""
     kept = range(start, min(start + size, len(groups)))
     return [
-        StepGroup(
+        JobGroup(
             group.name,
             group.jobs,
             {parent - start for parent in group.parents if parent in kept},
@@ -49,7 +49,7 @@ def part_of(groups: Sequence[StepGroup], start: int, size: int) -> list[StepGrou
     ]
 
 
-def draw(groups: Sequence[StepGroup]) -> Graph:
+def draw(groups: Sequence[JobGroup]) -> Graph:
     """Place groups that come in the order of `WorkflowRecord.groups`.
 
     Each group is to the right of its parents. A column is sorted by the mean position of the neighbours.

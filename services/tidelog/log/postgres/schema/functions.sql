@@ -929,7 +929,7 @@ BEGIN
                 )
                 ELSE true
             END
-        ) THEN 'each tag must be a text or an object with one pair of texts, of 1 to 200 characters'
+        ) THEN 'each tag must be a string or an object with one pair of strings, of 1 to 200 characters'
         WHEN (SELECT count(DISTINCT tag::jsonb) FROM json_array_elements(tags) tag) > 32 THEN
             'there are more than 32 tags'
         WHEN max_attempts NOT BETWEEN 1 AND 1000 THEN

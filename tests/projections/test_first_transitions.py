@@ -14,7 +14,7 @@ from tidelog.roles.projector import rebuild
 from tidelog_projections.postgres.migration import PROJECTION, ensure_schema
 from tidelog_projections.postgres.statements import execute_rows, insert
 from tidelog_projections.projection import Projection
-from tidelog_projections.tables.rows import STEP_COLUMNS, step_row
+from tidelog_projections.tables.rows import TRANSITION_COLUMNS, transition_row
 
 STORED = "SELECT job_id, type FROM stored_transitions ORDER BY sequence"
 FILES = "SELECT pg_relation_filenode('jobs'), pg_relation_filenode('{}')"
@@ -49,9 +49,9 @@ async def test_only_steps_that_the_row_cannot_show_are_stored(projection, tables
     story.do("reschedule", job_id="default/late")
     for event in story.events:  # each from its row
         await Projection(projection.postgres).apply(batch_of([event]))
-    assert await history(projection) == [step_row(event) for event in story.events[:3]]
-    assert await history(projection, "default/odd") == [step_row(event) for event in story.events[3:6]]
-    assert await history(projection, "default/late") == [step_row(story.events[6])]
+    assert await history(projection) == [transition_row(event) for event in story.events[:3]]
+    assert await history(projection, "default/odd") == [transition_row(event) for event in story.events[3:6]]
+    assert await history(projection, "default/late") == [transition_row(story.events[6])]
     assert await tables.tuples(STORED) == [("default/odd", "enqueued"), ("default/odd", "cancelled")]
 
     await tables.rows("SET enable_seqscan = off")
@@ -75,8 +75,8 @@ async def test_a_projector_does_not_read_back_the_jobs_that_it_has_written(dsn):
 
 async def test_an_upgrade_keeps_steps_and_grants_and_a_projector_of_0_2_0_continues(postgres_dsn):
     story, role = short_job(), f"reader_{uuid4().hex}"
-    enqueued, leased, succeeded = map(step_row, story.events)
-    old_insert = insert("job_transitions", STEP_COLUMNS, "DO NOTHING")
+    enqueued, leased, succeeded = map(transition_row, story.events)
+    old_insert = insert("job_transitions", TRANSITION_COLUMNS, "DO NOTHING")
     async with Tables.of(postgres_dsn) as tables:
         await create_tables_of_0_2_0(tables)
         await tables.connection.execute(
@@ -139,5 +139,5 @@ async def test_a_view_of_a_user_gets_all_steps_and_a_rebuild_without_it_saves_sp
             assert await tables.tuples("TABLE public.report") == [("enqueued",), ("leased",), ("succeeded",)]
             await tables.rows("DROP VIEW public.report")
             await rebuild(await log_of(story), TOPICS, projection, clock=at_start)
-            assert await history(projection) == [step_row(event) for event in story.events]
+            assert await history(projection) == [transition_row(event) for event in story.events]
             assert await tables.tuples(STORED) == []
