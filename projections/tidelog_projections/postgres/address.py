@@ -6,20 +6,23 @@ quote nothing but the names of known options.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote, unquote_plus, urlencode
 
 from tidelog_projections.errors import InvalidAddress
-from tidelog_projections.postgres.service_file import read_service
 
 _URL: Final = re.compile(r"(postgres(?:ql)?)(?:\+\w+)?://(.*)", re.DOTALL | re.IGNORECASE)
 _AUTHORITY: Final = re.compile(r"[^/?]*")
 _HOST: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(.*))?", re.DOTALL)
 _KEYWORD: Final = re.compile(r"(\w+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)(?:[^\s\\]|\\.)*|$))\s*")
+# Releases up to 0.3.0 read service files as INI files, so blanks around `=`, a colon and `[DEFAULT]` work.
+_SERVICE_OPTION: Final = re.compile(r"(\w+)\s*[=:]\s*(.*)")
 _STRAY_PASSWORD: Final = re.compile(r"(?:password|passwd|pwd)\s*[=:]", re.IGNORECASE)
 _ENCODE: Final = "In a user name or password, write / as %2F, ? as %3F, @ as %40, & as %26 and % as %25"
 _FORMS: Final = "postgresql://user:password@host:5432/database or host=… dbname=…"
@@ -104,7 +107,7 @@ class PostgresAddress:
             name, label = os.environ.get("PGSERVICE"), "the service in PGSERVICE"
         if not name:
             return address
-        service, file = read_service(name, _KNOWN - {"service"}, label)
+        service, file = _read_service(name, _KNOWN - {"service"}, label)
         if "sslmode" in address.options:  # perhaps as `ssl=`, which would give way to this
             service.pop("sslmode", None)
         try:
@@ -163,6 +166,24 @@ def shown(address: str) -> str:
 def is_postgres(address: str) -> bool:
     """Whether this is meant as the address of a Postgres server, valid or not."""
     return re.match(r"\s*(postgres(ql)?(\+\w+)?://|\w+\s*=)", address, re.IGNORECASE) is not None
+
+
+_providers: Final[dict[str, Callable[[], str]]] = {}
+"""Addresses that are looked up for each new connection, for example because their password expires."""
+
+
+def provide(address: str, provider: Callable[[], str]) -> None:
+    """In this process, connections to `address` use what the provider returns. It may block.
+
+    If it fails, it must raise an `OSError` without secrets.
+    """
+    _providers[address] = provider
+
+
+async def provided(address: str) -> str:
+    """The address for a new connection, or for a child process. Raises `OSError`."""
+    provider = _providers.get(address)
+    return address if provider is None else await asyncio.to_thread(provider)
 
 
 def _read_url(rest: str) -> tuple[list[tuple[str, str]], bool]:
@@ -320,3 +341,46 @@ def _show(scheme: str, hosts: tuple[Host, ...], options: Mapping[str, str]) -> s
     database = f"/{quote(options['dbname'], safe='')}" if "dbname" in options else ""
     rest = f"?{urlencode(query, safe='/', quote_via=quote)}" if query else ""
     return f"{scheme}://{user}{places}{database}{rest}"
+
+
+def _read_service(name: str, known: Container[str], label: str) -> tuple[dict[str, str], str]:
+    """The options of a service, and the file that has them. Raises `InvalidAddress`.
+
+    No message quotes a line of the file, which may have a password.
+
+    Args:
+        name: the service.
+        known: the options that it may have.
+        label: what messages call it.
+    """
+    named, system = os.environ.get("PGSERVICEFILE"), os.environ.get("PGSYSCONFDIR")
+    files = [named or os.path.expanduser("~/.pg_service.conf")]  # noqa: PTH111  never raises
+    files += [f"{system}/pg_service.conf"] if system else []
+    for file in files:
+        try:
+            text = Path(file).read_text(encoding="utf-8")
+        except (OSError, UnicodeDecodeError) as error:
+            if isinstance(error, FileNotFoundError) and file != named:
+                continue
+            reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
+            raise InvalidAddress(f"the service file {file} cannot be read ({reason})") from None
+        if (options := _section(text, name, known, file)) is not None:
+            return (_section(text, "DEFAULT", known, file) or {}) | options, file
+    advice = "" if system else ". For the system's pg_service.conf, set PGSYSCONFDIR to its folder"
+    raise InvalidAddress(f"{label} is not defined in {' or '.join(files)}{advice}")
+
+
+def _section(text: str, name: str, known: Container[str], file: str) -> dict[str, str] | None:
+    """Read a section of the file. As in libpq, the first section and the first value of a name count."""
+    options: dict[str, str] | None = None
+    for number, line in enumerate(map(str.strip, text.split("\n")), 1):
+        if options is None:
+            options = {} if line.startswith(f"[{name}]") else None
+        elif line.startswith("["):
+            break
+        elif line and not line.startswith(("#", ";")):
+            found = _SERVICE_OPTION.fullmatch(line)
+            if found is None or found[1].lower() not in known or "\0" in line:
+                raise InvalidAddress(f"line {number} of {file} is not name=value with an option of a service")
+            options.setdefault(found[1].lower(), found[2])
+    return options

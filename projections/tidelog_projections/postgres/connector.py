@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 import asyncpg
 
 from tidelog_projections.errors import InvalidAddress
+from tidelog_projections.postgres.address import provided
 from tidelog_projections.postgres.asyncpg_driver import ERRORS, lose, open_connection
-from tidelog_projections.postgres.providers import provided
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.address import Host, PostgresAddress

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from tidelog_events.extras import install_hint
+from tidelog_events.errors import install_hint
 from tidelog_projections.errors import EmbeddedPostgresError
 
 if TYPE_CHECKING:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from tidelog.runtime.supervisor import EXIT_RETIRED, ProcessFailed
-from tidelog_events.errors import TidelogError
-from tidelog_events.extras import install_hint
+from tidelog_events.errors import TidelogError, install_hint
 
 
 class ExitCode(IntEnum):

@@ -19,7 +19,7 @@ from django.urls import NoReverseMatch, get_script_prefix, reverse
 
 from tidelog.django.project import project_app
 from tidelog.monitor.security.access import Access, Grants, Scope
-from tidelog_events.extras import install_hint
+from tidelog_events.errors import install_hint
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -17,8 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from tidelog.settings import Project, Settings, SettingsError
 from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_projections.errors import InvalidAddress
-from tidelog_projections.postgres.address import PostgresAddress, is_postgres
-from tidelog_projections.postgres.providers import provide
+from tidelog_projections.postgres.address import PostgresAddress, is_postgres, provide
 
 OWN_KEYS: Final = ("app", "databases", "exclude_apps")
 """The keys of `TIDELOG` that are not fields of `Settings`."""

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from tidelog.encryption.envelope import KEY_BYTES, KEY_ID, Envelope, Key, Place, Undecryptable
 from tidelog.encryption.stores import KeyStore
-from tidelog_events.extras import install_hint
+from tidelog_events.errors import install_hint
 from tidelog_events.spellings import in_seconds
 
 _NEW_KEY: Final = "Create one with `openssl rand -base64 32`, and pass base64.b64decode(text)"

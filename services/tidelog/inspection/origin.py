@@ -13,8 +13,7 @@ from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Isolation, Log, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values
 from tidelog.log.tail import newest_records
-from tidelog.log.topics import Topics
-from tidelog.log.watch import is_another
+from tidelog.log.topics import Topics, is_another
 from tidelog.util.shell import suggest
 
 _MANUAL: Final = "(docs/how-to/restoring-kafka.md)"

@@ -7,7 +7,7 @@ from typing import Final
 
 from tidelog.log.kafka.options import KafkaOptions
 from tidelog.log.port import Log, LogError
-from tidelog_events.extras import install_hint
+from tidelog_events.errors import install_hint
 from tidelog_projections.postgres.address import is_postgres
 
 _BROKERS: Final = re.compile(r"//[^\s,/@:]+:\d{1,5}(,[^\s,/@:]+:\d{1,5})*")

@@ -37,8 +37,7 @@ from tidelog.monitor.security.sessions import Sessions
 from tidelog.monitor.static import serve_static
 from tidelog.monitor.streams import Streams
 from tidelog.settings import Settings
-from tidelog_events.errors import TidelogError
-from tidelog_events.extras import install_hint
+from tidelog_events.errors import TidelogError, install_hint
 
 if TYPE_CHECKING:
     from tidelog.monitor.security.jwt_verifier import JwtVerifier

@@ -12,7 +12,7 @@ from tidelog.monitor.problems import Problem
 from tidelog.monitor.security.access import NOTHING, Scope
 from tidelog.monitor.security.gate import refuse, visit_of
 from tidelog.monitor.security.limits import read_body, replay
-from tidelog_events.extras import install_hint
+from tidelog_events.errors import install_hint
 
 if TYPE_CHECKING:
     from fastapi import FastAPI

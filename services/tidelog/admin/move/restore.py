@@ -26,8 +26,7 @@ from tidelog.inspection.lag import sequence_and_time
 from tidelog.inspection.origin import current_origin, ids_by_topic, is_replaced
 from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size, truncate
 from tidelog.log.scan import newest_values
-from tidelog.log.topics import Topics
-from tidelog.log.watch import is_another
+from tidelog.log.topics import Topics, is_another
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
 from tidelog.roles.engine.commit_batch import MESSAGE
 from tidelog.roles.engine.intake import record_time

@@ -43,8 +43,7 @@ from tidelog.inspection.origin import (
 from tidelog.inspection.state_reader import StateReader
 from tidelog.log.port import Isolation, Log, TopicPartition, Writer
 from tidelog.log.tail import newest_records
-from tidelog.log.topics import Topics
-from tidelog.log.watch import TopicWatch, is_another
+from tidelog.log.topics import Topics, TopicWatch, is_another
 from tidelog.roles.engine.store import (
     MAX_AGE,
     Store,

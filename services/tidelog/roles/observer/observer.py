@@ -16,8 +16,7 @@ from typing import Any, Final
 
 from tidelog.encryption.cipher import Cipher
 from tidelog.log.port import Log, LogUnavailable, Member, OffsetOutOfRange, Reader, Record, TopicPartition
-from tidelog.log.topics import Topics
-from tidelog.log.watch import TopicReplaced, TopicWatch
+from tidelog.log.topics import TopicReplaced, Topics, TopicWatch
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.errors import OffsetNotInLog
 from tidelog.roles.observer.delivery import Deliveries, ObserverCounters

@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from tidelog.log.port import GroupInUse, Log, LogUnavailable, Member, TopicPartition
-from tidelog.log.topics import Topics
-from tidelog.log.watch import is_another
+from tidelog.log.topics import Topics, is_another
 from tidelog.observer.dead_letters import letters_partition
 from tidelog.observer.errors import ObserverRunning
 from tidelog.observer.status import stopped_group

@@ -14,7 +14,7 @@ from typing import Final
 
 from tidelog.log.port import LogUnavailable, Member, OffsetOutOfRange, OutcomeUnknown, Record, TopicPartition
 from tidelog.log.scan import scan
-from tidelog.log.watch import TopicWatch
+from tidelog.log.topics import TopicWatch
 from tidelog.observer.dead_letters import DeadLetter, RedriveProgress, RedriveRequest, letters_partition
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import rebuild_job

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
-from tidelog.log.watch import TopicWatch
+from tidelog.log.topics import TopicWatch
 from tidelog.roles.projector.batching import READ_SECONDS, Batcher
 from tidelog.roles.projector.records import entry_of, store
 from tidelog.util.clock import Backoff, Clock, unless_stopped, wall_clock
