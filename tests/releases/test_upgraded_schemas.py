@@ -24,14 +24,26 @@ SELECT oid, xmin::text FROM pg_proc WHERE pronamespace::regnamespace::text LIKE 
 UNION ALL SELECT oid, xmin::text FROM pg_class WHERE relnamespace::regnamespace::text LIKE 'tidelog%'
 ORDER BY 1
 """
+VIEWS = """
+SELECT format('CREATE OR REPLACE VIEW %I.%I AS %s', schemaname, viewname, definition)
+FROM pg_views WHERE schemaname LIKE 'tidelog%'
+"""
 ENQUEUE = """
 SELECT proargnames[pronargs], prosecdef, proconfig, proacl::text, obj_description(oid, 'pg_proc')
 FROM pg_proc WHERE proname = 'enqueue'
 """
 
 
+async def respell_views(dsn):
+    """Create each view again from its dump, as a restore does. Postgres then adds aliases to some columns."""
+    async with Tables.of(dsn) as tables:
+        for (statement,) in await tables.tuples(VIEWS):
+            await tables.rows(statement)
+
+
 async def definitions(dsn, *, sort_columns=False):
     """What pg_dump writes for each object of Tidelog's schemas, except for the sequences of topics."""
+    await respell_views(dsn)
     process = await asyncio.create_subprocess_exec(
         *(PG_DUMP, "--schema-only", "--schema=tidelog*", dsn), stdout=asyncio.subprocess.PIPE
     )
@@ -90,7 +102,10 @@ async def test_a_start_on_current_schemas_waits_for_no_upgrade_and_changes_nothi
         assert await tables.tuples(ROW_VERSIONS) == before
 
 
-async def test_an_upgrade_does_not_wait_for_the_users_of_unchanged_views_and_triggers(new_dsn):
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_an_upgrade_does_not_wait_for_the_users_of_unchanged_views_and_triggers(new_dsn, is_restored):
+    if is_restored:
+        await respell_views(new_dsn)
     async with Tables.of(new_dsn) as user, Tables.of(new_dsn) as admin, user.connection.transaction():
         await user.connection.execute(
             "LOCK workers, queue_stats, job_transitions, data_keys, tidelog_log.stored, tidelog_log.topics"

@@ -48,7 +48,7 @@ WHERE NOT has_database_privilege(current_database(), 'CREATE')
 """
 _VIEW: Final = re.compile(r"^CREATE OR REPLACE VIEW (\w+) AS$(.*?);$", re.MULTILINE | re.DOTALL)
 _IS_VIEW: Final = "SELECT relkind = 'v' FROM pg_class WHERE oid = to_regclass($1)"
-_IS_UNCHANGED: Final = "SELECT pg_get_viewdef(to_regclass($1)) = pg_get_viewdef(to_regclass('tidelog_draft'))"
+_VIEW_QUERY: Final = "SELECT pg_get_viewdef(to_regclass($1))"
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,11 +170,15 @@ async def _needs_view(connection: Connection, name: str, query: str) -> bool:
     is_view = await connection.fetchval(_IS_VIEW, name)
     if not is_view:
         return is_view is None
-    # Only Postgres can write the query in the form in which it stores it.
-    await _run(connection, f"SAVEPOINT draft; CREATE VIEW tidelog_draft AS {query}")
-    is_unchanged = await connection.fetchval(_IS_UNCHANGED, name, timeout=_MIGRATION_SECONDS)
-    await connection.execute("ROLLBACK TO draft; RELEASE draft")
-    return not is_unchanged
+    stored = await connection.fetchval(_VIEW_QUERY, name, timeout=_MIGRATION_SECONDS)
+    # Postgres respells a query when it stores it, and once more when a dump is restored. A draft shows how.
+    for _ in range(2):
+        await _run(connection, f"SAVEPOINT draft; CREATE VIEW tidelog_draft AS {query}")
+        query = await connection.fetchval(_VIEW_QUERY, "tidelog_draft")
+        await connection.execute("ROLLBACK TO draft; RELEASE draft")
+        if query == stored:
+            return False
+    return True
 
 
 async def _record_version(connection: Connection, number: int, last_row: int | None) -> None:
