@@ -21,7 +21,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Jobs of {{ $labels.queue }} have failed for good"
+          summary: "Jobs of {{ $labels.queue }} were dead-lettered or quarantined"
           description: "Run `tidelog jobs --state DeadLettered --queue {{ $labels.queue }}`."
 
       - alert: TidelogStaleReports

@@ -24,3 +24,29 @@ def test_no_two_classes_have_the_same_name():
                     homes[name].append(path)
     assert "Client" in homes
     assert {name: paths for name, paths in homes.items() if len(paths) > 1} == {}
+
+
+RETIRED = {
+    "for good": '"permanently", or the name of the state',
+    "also if": '"even if"',
+    "tools for assistants": '"MCP tools"',
+}
+
+
+def test_retired_phrases_stay_out_of_the_product_and_its_manual():
+    files = [*ROOT.glob("*.md")]
+    for folder in ("events", "projections", "services", "deploy", "docs"):
+        files += (ROOT / folder).rglob("*")
+    texts = {
+        # A phrase may continue on the next line, even in a comment or a second string.
+        file.relative_to(ROOT).as_posix(): re.sub(r'[\s#"]+', " ", file.read_text(encoding="utf-8").lower())
+        for file in files
+        if file.suffix in {".py", ".sql", ".html", ".js", ".md", ".yml", ".json"}
+    }
+    assert "services/tidelog/monitor/templates/now.html" in texts
+    assert [
+        f'{path}: write {better} instead of "{phrase}"'
+        for path, text in texts.items()
+        for phrase, better in RETIRED.items()
+        if re.search(rf"\b{phrase}\b", text)
+    ] == []

@@ -56,7 +56,7 @@ def test_only_new_failures_raise_an_alert(tmp_path: Path) -> None:
                 {
                     "exp_labels": {"queue": queue, "severity": "warning"},
                     "exp_annotations": {
-                        "summary": f"Jobs of {queue} have failed for good",
+                        "summary": f"Jobs of {queue} were dead-lettered or quarantined",
                         "description": f"Run `tidelog jobs --state DeadLettered --queue {queue}`.",
                     },
                 }

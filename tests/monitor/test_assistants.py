@@ -1,4 +1,4 @@
-"""The tools for assistants (MCP), in this process and over HTTP."""
+"""The MCP tools, in this process and over HTTP."""
 
 from __future__ import annotations
 
