@@ -460,7 +460,7 @@ class Purge(JobCommand, VersionGuard):
 
 
 class Skip(JobCommand, VersionGuard):
-    """Let the later jobs of an order key run, although this one has failed."""
+    """Let the later jobs of an order key run, although this one is dead-lettered or quarantined."""
 
     TYPE = "skip"
 
