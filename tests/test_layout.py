@@ -1,5 +1,6 @@
-"""One name, one meaning."""
+"""The layout of the source: its packages, its names, and the paths that the documentation gives."""
 
+import ast
 import re
 from collections import defaultdict
 from pathlib import Path
@@ -50,3 +51,56 @@ def test_retired_phrases_stay_out_of_the_product_and_its_manual():
         for phrase, better in RETIRED.items()
         if re.search(rf"\b{phrase}\b", text)
     ] == []
+
+
+SOURCES = [file for top in ("events", "projections", "services") for file in (ROOT / top).rglob("*.py")]
+
+
+def test_each_package_says_what_it_owns_what_it_may_use_and_where_to_start():
+    packages = [file for file in SOURCES if file.name == "__init__.py"]
+    assert ROOT / "services/tidelog/roles/engine/__init__.py" in packages
+    for file in packages:
+        docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
+        opening = re.match(r"Owns: .+\n+May use: .+\nStart at: (.+)", docstring)
+        assert opening, file
+        for start in re.findall(r"`([\w/]+(?:\.py|\.sql|/))`", opening[1]):
+            assert (file.parent / start).exists(), (file, start)
+
+
+RELEASED_LOGGERS = """
+    tidelog.attempt_log tidelog.cli tidelog.client.background tidelog.client.client
+    tidelog.client.exchange tidelog.client.inbox tidelog.client.sender tidelog.django tidelog.engine
+    tidelog.events tidelog.handler.django_connections tidelog.handler.signature tidelog.liveness
+    tidelog.log tidelog.log.postgres.cleaner tidelog.log.postgres.member tidelog.log.postgres.session
+    tidelog.log.postgres.sqlite_import tidelog.monitor.access tidelog.monitor.api.erasure
+    tidelog.monitor.api.feed tidelog.monitor.api.idempotency tidelog.monitor.app
+    tidelog.monitor.connections tidelog.monitor.live tidelog.monitor.problems tidelog.monitor.sessions
+    tidelog.move tidelog.observer tidelog.observer.faust tidelog.projector.projector
+    tidelog.projector.relay tidelog.redaction tidelog.scheduling.declared tidelog.settings
+    tidelog.testing tidelog.worker tidelog_projections.postgres.asyncpg_driver
+    tidelog_projections.postgres.embedded_server tidelog_projections.postgres.old_stats
+    tidelog_projections.postgres.wakeups
+"""
+"""Users' configurations of logging name them, so they stay when a module moves."""
+
+
+def test_released_loggers_keep_their_names():
+    names = set()
+    for file in SOURCES:
+        module = ".".join(file.relative_to(ROOT).with_suffix("").parts[1:])
+        for name in re.findall(r'getLogger\((__name__|"[\w.]+")\)', file.read_text(encoding="utf-8")):
+            names.add(module if name == "__name__" else name.strip('"'))
+    assert set(RELEASED_LOGGERS.split()) - names == set()
+
+
+def test_the_files_that_developers_are_sent_to_exist():
+    folders = ("events", "projections", "services", "tests", "bench", "scripts")
+    files = [file.as_posix() for top in folders for file in (ROOT / top).rglob("*")]
+    pages = [ROOT / "CONTRIBUTING.md", ROOT / "docs/architecture.md", *(ROOT / "docs/adr").glob("*.md")]
+    named = {
+        path.rstrip("/")
+        for page in pages
+        for path in re.findall(r"`([\w/]+\.(?:py|sql)|tests/[\w/]+)`", page.read_text(encoding="utf-8"))
+    }
+    assert "log/port.py" in named
+    assert {path for path in named if not any(file.endswith(f"/{path}") for file in files)} == set()

@@ -1,4 +1,6 @@
-"""Event-sourced background jobs (contract section 8).
+"""Owns: event-sourced background jobs, and the names that applications import (contract section 8).
+May use: `tidelog_events` and `tidelog_projections`.
+Start at: `app.py`.
 
 Names are imported when they are first used, so that `tidelog --help` does not wait for pydantic and asyncpg.
 """
