@@ -75,6 +75,16 @@ async def test_single_jobs_are_paused_rescheduled_and_purged() -> None:
             await h.purge(job_id)
 
 
+async def test_a_key_is_taken_until_ninety_days_after_the_purge_of_its_job() -> None:
+    async with Harness(app, schedules=False) as h:
+        start, runs = h.now, {}
+        for days in (0, 1, 30, 90, 100):
+            await h.advance_to(start + timedelta(days=days))
+            await h.enqueue(work.job(), key="a")
+            runs[days] = await h.run_due()
+        assert runs == {0: 1, 1: 0, 30: 0, 90: 0, 100: 1}
+
+
 async def test_a_unique_key_rejects_or_replaces() -> None:
     async with Harness(app, schedules=False) as h:
         first = await h.enqueue(work.job(), key="1", unique_key="save", delay=5)
