@@ -435,7 +435,7 @@ class PurgeRequested(JobEvent):
 
 
 class Purged(Transition):
-    """The job was deleted after its retention time. Its id may be reused."""
+    """The job was deleted after its retention time. Its id stays taken for `TIDELOG_REMEMBER`."""
 
     TYPE = "purged"
 

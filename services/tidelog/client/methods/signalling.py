@@ -86,8 +86,8 @@ class SignalMethods(ClientBase):
             timeout: seconds to wait for the reply.
 
         Returns:
-            `Ok`; `Duplicate` if the name has a value or has timed out; `NotWaiting` if the job has ended or
-            does not exist.
+            `Ok`; `Duplicate` if the name has a value or has timed out; `NotWaiting` if the job has
+            succeeded, is cancelled, or does not exist.
 
         Raises:
             InvalidCommand: an argument is malformed.
