@@ -201,6 +201,12 @@ def test_a_mock_has_the_methods_of_the_client() -> None:
         client.cancel()
 
 
+def test_a_patch_of_the_async_client_applies_too() -> None:
+    with SyncHarness(app) as h, mock.patch.object(Client, "enqueue", return_value="default/patched"):
+        assert app.sync_client().enqueue(double.job(1)) == "default/patched"
+        h.assert_not_enqueued()
+
+
 def test_a_call_times_out_while_the_event_loop_is_blocked() -> None:
     unblocked = threading.Event()
     calls = []

@@ -52,12 +52,14 @@ def without_await(
 def without_await(method: Any) -> Any:
     """Turn a function whose first argument is a `Client` into one that takes a `SyncClient`, and blocks."""
     declared = signature(method)
+    is_of_client = getattr(Client, method.__name__, None) is method
 
     @wraps(method)
     def call(self: SyncClient, /, *args: Any, **options: Any) -> Any:
         timeout = timeout_of(declared.bind(self, *args, **options).arguments, DEFAULT_TIMEOUT)
         client = self._client(timeout)
-        return call_and_wait(partial(method, client), args, options, client.wait_in_thread, timeout)
+        current = getattr(Client, method.__name__) if is_of_client else method  # a test may have patched it
+        return call_and_wait(partial(current, client), args, options, client.wait_in_thread, timeout)
 
     result = declared.return_annotation
     vars(call)["__signature__"] = declared.replace(return_annotation=_SYNC_RESULTS.get(result, result))
