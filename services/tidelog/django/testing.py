@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from inspect import iscoroutinefunction
+from inspect import iscoroutinefunction, isroutine
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -24,7 +25,23 @@ class _Awaited:
         value = getattr(self._blocking, name)
         if iscoroutinefunction(getattr(value, "__wrapped__", None)):
             return sync_to_async(lambda *args, **options: value(*args, **options))
-        return _Awaited(value) if isinstance(value, Blocking) else value
+        if isroutine(value):
+            return lambda *args, **options: _awaited(value(*args, **options))
+        return _awaited(value)
+
+    async def __aenter__(self) -> Any:
+        return _awaited(await sync_to_async(self._blocking.__enter__)())
+
+    async def __aexit__(self, *raised: object) -> bool:
+        return await sync_to_async(self._blocking.__exit__)(*raised)
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        for item in await sync_to_async(lambda: list(self._blocking))():
+            yield item
+
+
+def _awaited(value: object) -> Any:
+    return _Awaited(value) if isinstance(value, Blocking) else value
 
 
 class DjangoHarness(SyncHarness):

@@ -114,6 +114,13 @@ class Transactions:
                 await result.arefresh()
         assert [result.return_value for result in results] == ["tea", 1]
 
+        async with harness(raise_failures=True) as h:
+            async with h.batch(ship.job(order.id)) as batch:
+                member = await batch.enqueue(ship.job(order.id))
+            assert (await h.wait(batch.job_id)).output_value == "shipped tea"
+            assert [job.job_id async for job in h.members(batch.job_id)] == [member]
+            assert (await h.client.jobs(member_of=batch.job_id).purge()).done == 1
+
 
 class InTestCase(Transactions, TestCase):
     def test_an_enqueue_in_a_callback_of_the_commit(self):
