@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from tidelog import App, Client, NewJob, WaitTimeout
-from tidelog.testing import Harness, SyncHarness
+from tidelog.encryption import Encryption, Keys
+from tidelog.testing import Harness, HarnessError, SyncHarness
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -35,6 +37,12 @@ async def wait(seconds: float) -> str:
 @app.job("wait-in-thread", queue="waiting")
 def wait_in_thread(seconds: float) -> str:
     return asyncio.run(wait(seconds))
+
+
+@app.job("wait-patiently", queue="waiting")
+async def wait_patiently(seconds: float) -> str:
+    async with app.client() as client:
+        return (await client.wait(await client.enqueue(slow.job(seconds)), math.inf)).state
 
 
 NOT_FORWARDED = {
@@ -69,6 +77,16 @@ async def test_a_harness_has_the_methods_that_return_async_objects() -> None:
             member = blocking.enqueue(slow.job(5))
         assert sync.wait(blocking.job_id).state == "Succeeded"
         assert [job.job_id for job in sync.members(blocking.job_id)] == [member]
+
+
+async def test_a_harness_erases_a_data_key() -> None:
+    vault = App(encryption=Encryption(Keys({"2026-12": bytes(32)})))
+    vault.job("slow", queue="slow")(slow.__wrapped__)
+    async with Harness(vault) as h:
+        job_id = await h.enqueue("slow", {"seconds": 0}, queue="slow", data_key="user-1")
+        assert (await h.get(job_id)).payload_value == {"seconds": 0}
+        assert [await h.erase("user-1"), await h.erase("user-1")] == [True, False]
+        assert (await h.wait(job_id)).state == "Quarantined"
 
 
 async def test_enqueueing_a_failed_job_again_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
@@ -106,6 +124,18 @@ async def test_wait_lets_time_pass() -> None:
         assert record.output_value == "done"
         assert record == await h.client.get(job_id)
         assert h.now == START + timedelta(seconds=20)
+
+
+async def test_a_wait_without_a_timeout_ends() -> None:
+    async with Harness(app) as h:
+        assert (await h.wait(await h.enqueue(slow.job(3_600)), math.inf)).output_value == "done"
+        with pytest.raises(HarnessError, match="finite timeout"):
+            await h.wait("slow/absent", math.inf)
+
+
+async def test_a_handler_waits_without_a_timeout() -> None:
+    async with Harness(app, raise_failures=True) as h:
+        assert (await h.wait(await h.enqueue(wait_patiently.job(10)))).output_value == "Succeeded"
 
 
 async def test_a_handler_waits_for_another_job() -> None:

@@ -132,6 +132,15 @@ def test_jobs_follow_the_transactions_and_savepoints_of_sqlalchemy(connect):
     engine.dispose()
 
 
+async def test_the_client_of_the_async_harness_reads_a_job_that_was_committed():
+    async with Harness(App(), outbox=True) as h, AsyncSession() as session:
+        for read in (h.get, h.timeline):
+            job_id = await outbox.enqueue(session, "mail")
+            assert await read(job_id) is None
+            await session.commit()
+            assert (await read(job_id)).job_id == job_id
+
+
 async def test_the_async_harness_records_only_if_it_is_asked_to():
     async with Harness(App(), outbox=True) as h, AsyncSession() as session:
         job_id = await outbox.enqueue(session, "mail")

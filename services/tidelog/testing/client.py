@@ -95,7 +95,7 @@ class VirtualReadModel:
         self._pass_time = pass_time
 
     async def job(self, job_id: JobId) -> JobRecord | None:
-        return self._engine.ledger.job(job_id)
+        return self._engine.current_ledger().job(job_id)
 
     async def history(self, job_id: JobId) -> list[TransitionRow]:
         steps: list[TransitionRow] = []
@@ -131,17 +131,17 @@ class VirtualReadModel:
         return self._engine.ledger.schedules(queue)
 
     async def workflow(self, workflow_id: str) -> WorkflowRecord | None:
-        jobs = self._engine.ledger.workflow_jobs(workflow_id, frozenset(JobState))
+        jobs = self._engine.current_ledger().workflow_jobs(workflow_id, frozenset(JobState))
         return WorkflowRecord.of(workflow_id, jobs) if jobs else None
 
     async def workflow_jobs(self, workflow_id: str, states: Collection[JobState]) -> list[WorkflowJob]:
-        return self._engine.ledger.workflow_jobs(workflow_id, states)
+        return self._engine.current_ledger().workflow_jobs(workflow_id, states)
 
     async def page(
         self, filters: JobFilter, test: PayloadTest | None = None, *, limit: int, after: str | None
     ) -> JobPage:
         check_limit(limit)
-        ledger, is_latest = self._engine.ledger, filters.order is JobOrder.LATEST
+        ledger, is_latest = self._engine.current_ledger(), filters.order is JobOrder.LATEST
         summaries = (
             _summary(record, ledger.history(record.job_id))
             for record in ledger.jobs()

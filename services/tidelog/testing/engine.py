@@ -81,6 +81,11 @@ class VirtualEngine:
             self.outbox.remove(entry)
             self._decide(entry[1])
 
+    def current_ledger(self) -> Ledger:
+        """The ledger, including the enqueues of the outbox whose transactions have committed."""
+        self.forward()
+        return self.ledger
+
     def _decide(self, raw: bytes) -> None:
         self.pass_time(self.now)
         self.decisions += 1

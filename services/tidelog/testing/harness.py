@@ -189,8 +189,7 @@ class Harness(Assertions):
 
     @property
     def _ledger(self) -> Ledger:
-        self._simulation.engine.forward()
-        return self._simulation.engine.ledger
+        return self._simulation.engine.current_ledger()
 
     # Time
 

@@ -42,6 +42,8 @@ _LISTED = 10
 _CLOSE_SECONDS = 5.0
 _MAX_BLOCKED_SECONDS = 3_600.0
 """How long, in virtual time, a plain handler may wait in the thread of the test."""
+_MAX_WAIT_SECONDS = 86_400.0
+"""How long, in virtual time, a test may wait for a job without a timeout. Schedules would tick forever."""
 
 T = TypeVar("T")
 
@@ -129,7 +131,7 @@ class Simulation:
 
     async def _timeline(self, job_id: JobId) -> Timeline | None:
         """The ledger has all events, so nothing came before the span."""
-        job = self.engine.ledger.job(job_id)
+        job = self.engine.current_ledger().job(job_id)
         if job is None:
             return None
         span = Span(job)
@@ -142,8 +144,18 @@ class Simulation:
         )
 
     async def pass_time_until(self, holds: Callable[[], bool], seconds: float) -> None:
-        """Let time pass until a condition holds, for at most `seconds`."""
-        await self.advance(lambda: later(self.engine.now, from_seconds(seconds)), stop=holds)
+        """Let time pass until a condition holds, for at most `seconds`.
+
+        Raises:
+            HarnessError: `seconds` is infinite, and the condition does not hold after a day.
+        """
+        is_unlimited = seconds == math.inf
+        span = from_seconds(_MAX_WAIT_SECONDS if is_unlimited else seconds)
+        await self.advance(lambda: later(self.engine.now, span), stop=holds)
+        if is_unlimited and not holds():
+            raise HarnessError(
+                "The job has not ended after a day of virtual time. To wait longer, pass a finite timeout."
+            )
 
     def wait_in_thread(self, awaitable: Awaitable[T], _timeout: float = math.inf) -> T:
         """Wait for the client, without `await`: in the thread of a handler, or in the test itself.

@@ -134,7 +134,7 @@ class VirtualTimers:
 
     def instant_of(self, when: float) -> Instant:
         """The instant at which `time` returns `when`."""
-        return Instant(min(round(self._start + when * SECOND), LAST_INSTANT))
+        return Instant(round(min(self._start + when * SECOND, LAST_INSTANT)))  # `when` may be infinite
 
     def after(self, seconds: float) -> Instant:
         """The instant this many seconds from now."""
