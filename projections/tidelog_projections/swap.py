@@ -118,9 +118,8 @@ async def _plan(connection: Connection, address: str) -> _Plan:
     missing = absent((each for each in new if each.category in {"subject", "column", "type", "key"}), old)
     needed = [each for each in missing if each.kind != "INDEX"]
     successors = new
-    if ALL_TRANSITIONS in _names(
-        old, "TABLE"
-    ):  # it is still the table of 0.2.0, which serves as well as the view
+    if ALL_TRANSITIONS in _names(old, "TABLE"):
+        # It is still the table of 0.2.0, which serves as well as the view.
         needed = [each for each in needed if each.parent not in _BEHIND_THE_HISTORY_VIEW]
         needed = [each for each in needed if (each.subject, each.category) != (ALL_TRANSITIONS, "subject")]
         successors = [*(_as_of_0_2_0(each) for each in new if each.subject == STORED_TRANSITIONS), *new]
