@@ -307,6 +307,26 @@ async def test_nothing_of_an_earlier_release_counts_as_that_of_a_user(release, p
         assert await tables.rows("TABLE job_tags") == []
 
 
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "DROP TABLE earlier_queue_stats CASCADE",
+        "DROP TABLE stored_transitions CASCADE",
+        "ALTER TABLE worker_shares DROP failed CASCADE",
+    ],
+)
+async def test_damage_below_a_view_does_not_stop_the_upgrade_that_a_rebuild_needs(
+    damage, postgres_dsn, tmp_path
+):
+    await RELEASES[2].restore(postgres_dsn, tmp_path)
+    async with Tables.of(postgres_dsn) as tables:
+        await tables.connection.execute(f"DROP VIEW public.throughput; {damage}")
+        async with await Projection.connect(postgres_dsn, migrate=True) as new:
+            await rebuild(await log_of(Story()), TOPICS, new)
+        for view in ("queue_stats", "job_transitions", "workers"):
+            assert await tables.rows(f"TABLE {view}") == []
+
+
 async def test_an_upgrade_by_another_role_leaves_everything_to_the_owner(role, postgres_dsn, tmp_path):
     await RELEASES[1].restore(postgres_dsn, tmp_path)
     owned = """

@@ -16,11 +16,14 @@ row of their own: the number of the newest is in the column `extended_to`.
 
 from __future__ import annotations
 
+import logging
 import re
 from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib.resources import files
 from typing import TYPE_CHECKING, Final
+
+import asyncpg
 
 from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
 from tidelog_projections.postgres import old_stats
@@ -31,6 +34,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from tidelog_projections.postgres.connection import Connection
+
+_logger: Final = logging.getLogger(__name__)
 
 _MIGRATION_LOCK: Final = 0x71DE_0001
 """Advisory lock: held while the schema is created or changed."""
@@ -47,8 +52,9 @@ SELECT format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_u
 WHERE NOT has_database_privilege(current_database(), 'CREATE')
 """
 _VIEW: Final = re.compile(r"^CREATE OR REPLACE VIEW (\w+) AS$(.*?);$", re.MULTILINE | re.DOTALL)
-_IS_VIEW: Final = "SELECT relkind = 'v' FROM pg_class WHERE oid = to_regclass($1)"
+_IS_TABLE: Final = "SELECT relkind <> 'v' FROM pg_class WHERE oid = to_regclass($1)"
 _VIEW_QUERY: Final = "SELECT pg_get_viewdef(to_regclass($1))"
+_DROP_DRAFT: Final = "ROLLBACK TO draft; RELEASE draft"
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,15 +173,20 @@ async def _apply_functions(connection: Connection, script: str) -> None:
 
 async def _needs_view(connection: Connection, name: str, query: str) -> bool:
     """Whether a view is missing or has another query. A table with its name stays in its place."""
-    is_view = await connection.fetchval(_IS_VIEW, name)
-    if not is_view:
-        return is_view is None
+    if await connection.fetchval(_IS_TABLE, name):
+        return False
     stored = await connection.fetchval(_VIEW_QUERY, name, timeout=_MIGRATION_SECONDS)
     # Postgres respells a query when it stores it, and once more when a dump is restored. A draft shows how.
     for _ in range(2):
-        await _run(connection, f"SAVEPOINT draft; CREATE VIEW tidelog_draft AS {query}")
+        try:
+            await _run(connection, f"SAVEPOINT draft; CREATE VIEW tidelog_draft AS {query}")
+        except (asyncpg.UndefinedTableError, asyncpg.UndefinedColumnError) as error:
+            # Only a rebuild brings back what a user has dropped, and a rebuild needs the upgrade.
+            await connection.execute(_DROP_DRAFT)
+            _logger.warning("The view %s cannot be created: %s. Run `tidelog rebuild`.", name, error.message)
+            return False
         query = await connection.fetchval(_VIEW_QUERY, "tidelog_draft")
-        await connection.execute("ROLLBACK TO draft; RELEASE draft")
+        await connection.execute(_DROP_DRAFT)
         if query == stored:
             return False
     return True

@@ -136,7 +136,7 @@ $$;
 
 DO $$
 BEGIN
-    IF (SELECT relkind FROM pg_class WHERE oid = 'job_transitions'::regclass) = 'v'
+    IF (SELECT relkind FROM pg_class WHERE oid = to_regclass('job_transitions')) = 'v'
         AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = 'write_transition'::regproc)
     THEN
         CREATE TRIGGER write_transition INSTEAD OF INSERT OR DELETE ON job_transitions
