@@ -12,8 +12,10 @@ from msgspec.structs import replace
 from tests.core.playing import Script, claim, enqueue
 from tests.events.samples import TRANSITIONS
 
+import tidelog
 from tidelog import Client, NewJob
 from tidelog.client.building.newjob import JobOptions
+from tidelog.client.errors import WITHOUT_EFFECT
 from tidelog.core.state.entities import HeldCommand
 from tidelog.log.postgres.session import read_schema
 from tidelog.monitor.operations import OPERATIONS
@@ -108,6 +110,11 @@ def test_each_command_of_an_operator_has_an_event_for_the_audit():
 def test_each_command_of_an_operator_is_in_the_api_and_the_client(kind):
     assert COMMANDS_BY_TYPE[kind] in OPERATIONS
     assert hasattr(Client, {"set_key_rate_limit": "set_rate_limit"}.get(kind, kind))
+
+
+@pytest.mark.parametrize("error", WITHOUT_EFFECT.values())
+def test_applications_can_import_the_error_of_each_refusal(error):
+    assert error.__name__ in tidelog.__all__, f"add {error.__name__} to tidelog/__init__.py"
 
 
 @pytest.mark.parametrize("name", [name for name, event in EVENTS.items() if isinstance(event, QueueEvent)])
