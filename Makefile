@@ -37,9 +37,9 @@ lowest: $(READY) ## Install the lowest versions that pyproject.toml allows, and 
 django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PYTHON=… names a Python 3.12+; ARGS="-k wheel"
 	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
-test: $(READY) ## Run the tests in four processes; starts the services that it needs
+test: $(READY) ## Run the tests in three processes; starts the services that it needs
 	@$(BIN)/python -m tests.providers
-	@$(BIN)/python -m pytest --numprocesses 4 --dist worksteal -m "not long"
+	@$(BIN)/python -m pytest --numprocesses 3 --dist worksteal -m "not long"
 
 test-long: $(READY) ## Run the long tests that `make test` leaves out
 	@$(BIN)/python -m tests.providers

@@ -6,6 +6,8 @@ import gc
 import logging
 import os
 from collections.abc import AsyncIterator, Generator, Iterator
+from functools import cache
+from unittest.mock import patch
 
 import pytest
 from hypothesis import settings
@@ -15,6 +17,7 @@ from tests.providers.kafka_jars import NoBroker
 from tests.providers.packages import CommandFailed, find_program
 from tests.providers.pgbouncer import running_pgbouncer
 from tests.providers.postgres import create_database, drop_database, running_postgres
+from typer.main import get_command
 
 # Some tests start pytest in a project of their own. This run has read its options already.
 os.environ.pop("PYTEST_ADDOPTS", None)
@@ -29,6 +32,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     For several processes, `make test` has done it. One of them could not end the run with a message.
     """
     gc.freeze()  # or each full collection would visit all modules and tests
+    gc.set_threshold(10_000)
     if session.config.option.collectonly or hasattr(session.config, "workerinput"):
         return
     try:
@@ -70,6 +74,13 @@ def restore_logging() -> Iterator[None]:
     root.handlers[:] = handlers
     for logger, level in zip((root, client), levels, strict=True):
         logger.setLevel(level)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def build_commands_once() -> Iterator[None]:
+    """`CliRunner` builds all commands for each call, which takes as long as running one."""
+    with patch("typer.testing._get_command", cache(get_command)):
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -24,6 +24,7 @@ SECONDS = 30.0
 
 _POLL_SECONDS = 0.02
 """Asking again at once would take the CPU time of the processes that it waits for."""
+_LONGEST_POLL_SECONDS = 0.2
 
 SHOP = """\
 import asyncio
@@ -118,10 +119,11 @@ async def stuck(ctx: ObserverContext) -> None:
 
 def wait_until(condition: Callable[[], object]) -> None:
     """Repeat until the condition holds."""
-    deadline = time.monotonic() + SECONDS
+    began = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(_POLL_SECONDS)
+        waited = time.monotonic() - began
+        assert waited < SECONDS
+        time.sleep(min(_POLL_SECONDS + waited / 5, _LONGEST_POLL_SECONDS))
 
 
 def is_alive(pid: int) -> bool:
