@@ -40,6 +40,7 @@ def test_jobs_continue_on_the_new_primary(pair, tmp_path):
         pair.switch_over()
         # The name lags, until the processes have tried the demoted server many times.
         wait_until(lambda: (pair.standby.data / "log").read_text().count("during recovery") >= 8)
+        wait_until(lambda: any("is a standby, or read-only" in line for line in up.said))
         pair.point_to_primary()
         run_job("after-switchover")
         wait_until(lambda: pair.standby.sql(OURS) == [(0,)])
