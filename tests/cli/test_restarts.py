@@ -49,6 +49,7 @@ def test_reload_returns_running_jobs_and_survives_an_error_in_the_code(installat
     assert [json.loads(line)["message"][:16] for line in up.said].count("Received SIGTERM") == 1
 
 
+@pytest.mark.long
 def test_workers_retire_at_their_limits_and_are_replaced(running):
     (running.folder / "leaky.py").write_text(APP)
     for key in "abc":

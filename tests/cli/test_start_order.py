@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from uuid import uuid4
 
+import pytest
 from tests.cli.running import Installation, Process
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
@@ -22,6 +23,7 @@ def start_all(installation: Installation, stack: ExitStack) -> list[Process]:
     return [stack.enter_context(installation.start(*role)) for role in ROLES]
 
 
+@pytest.mark.long
 def test_roles_start_before_init(embedded: Installation, kafka: Broker | GivenBroker) -> None:
     installation = embedded.having(log=f"kafka://{kafka.address}", prefix=f"test-{uuid4().hex}")
     with ExitStack() as stack:

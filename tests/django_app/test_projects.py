@@ -14,6 +14,7 @@ def test_the_page_on_postgres(postgres_dsn, tmp_path):
     assert not (tmp_path / ".tidelog" / "postgres").exists()
 
 
+@pytest.mark.long
 async def test_a_project_whose_jobs_are_encrypted_and_in_another_database(
     postgres_server, postgres_dsn, tmp_path
 ):

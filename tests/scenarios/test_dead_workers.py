@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 
+import pytest
 from tests.cli.running import SECONDS, Installation
 from tests.providers.postgres import server_folder
 
@@ -36,6 +37,7 @@ def kill_worker_once(ctx: JobContext) -> None:
 """
 
 
+@pytest.mark.long
 def test_jobs_that_kill_their_worker_do_not_stop_others() -> None:
     retry = Retry(max_attempts=10, delays=[0])
     jobs = [

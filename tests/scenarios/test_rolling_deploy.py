@@ -6,6 +6,7 @@ import asyncio
 import signal
 from collections.abc import Callable, Iterable
 
+import pytest
 from tests.cli.running import SECONDS, Installation, Process
 from tests.providers.postgres import server_folder
 
@@ -57,6 +58,7 @@ OF_THE_NEW_SHOP = {
 OF_THE_BLOG = [NewJob("publish", {"title": "news"}) for _ in range(4)]
 
 
+@pytest.mark.long
 def test_a_rolling_deploy_quarantines_and_loses_nothing() -> None:
     with server_folder() as folder:
         for name, code in RELEASES.items():

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import pytest
 from tests.cli.running import SECONDS, Installation
 from tests.log.postgres.proxy import Proxy
 from tests.providers.postgres import server_folder
@@ -82,6 +83,7 @@ def on(system, installation):
     return replace(installation, variables={**installation.variables, **variables})
 
 
+@pytest.mark.long
 def test_the_roles_and_the_embedded_postgres_run_without_the_calls_of_linux():
     with server_folder() as folder:
         linux = Installation.at(folder)

@@ -161,6 +161,7 @@ def test_everything_continues_on_kafka(
     assert new.job("work/ended")["output"] == "worked"
 
 
+@pytest.mark.long
 def test_an_installation_that_runs_tidelog_up_moves(
     tmp_path: Path, postgres_dsn: str, kafka: Broker | GivenBroker
 ) -> None:

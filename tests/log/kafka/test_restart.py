@@ -62,6 +62,7 @@ class Journal:
                 continue
 
 
+@pytest.mark.long
 async def test_a_crash_of_the_broker_loses_and_repeats_no_transactions(
     shaky_cluster: KafkaCluster, own_kafka: Broker
 ) -> None:

@@ -27,6 +27,7 @@ def pair():
         yield pair
 
 
+@pytest.mark.long
 def test_jobs_continue_on_the_new_primary(pair, tmp_path):
     def run_job(key):
         pair.primary.sql(f"""SELECT tidelog.enqueue('greet', '{{"name": "x"}}', 'greetings', '{key}')""")
