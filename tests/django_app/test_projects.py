@@ -4,7 +4,9 @@ import json
 import re
 import signal
 
+import httpx
 import pytest
+from tests.cli.running import wait_until
 from tests.django_app.projects import Project, database, follow_page
 from tests.providers.postgres import create_database, drop_database
 
@@ -32,6 +34,19 @@ async def test_a_project_whose_jobs_are_encrypted_and_in_another_database(
         up.signal(signal.SIGTERM)
         assert "state=READY" in up.expect("waits state=")  # once, and although it has only one attempt
     await drop_database(postgres_server, jobs)
+
+
+@pytest.mark.long
+def test_the_processes_of_a_worker_answer_probes(postgres_dsn, tmp_path, unused_tcp_port):
+    project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"PARTITIONS": 1})
+    address = f"http://127.0.0.1:{unused_tcp_port}"
+    with project.start(
+        f"python manage.py tidelog worker --processes 2 --metrics {unused_tcp_port}"
+    ) as worker:
+        worker.expect("Waiting for")
+        assert [httpx.get(address + path).status_code for path in ("/healthz", "/readyz")] == [200, 503]
+        project.run("python manage.py migrate --run-syncdb")
+        wait_until(lambda: httpx.get(f"{address}/readyz").status_code == 200)
 
 
 def test_djangos_runner_in_parallel_with_psycopg_2(postgres_dsn, tmp_path):

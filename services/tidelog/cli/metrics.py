@@ -22,7 +22,11 @@ _OFF: Final = "off"
 
 MetricsOption: TypeAlias = Annotated[
     str | None,
-    typer.Option("--metrics", metavar="[HOST:]PORT", help="Serve metrics to Prometheus at this address."),
+    typer.Option(
+        "--metrics",
+        metavar="[HOST:]PORT",
+        help="Serve metrics to Prometheus, /healthz and /readyz at this address.",
+    ),
 ]
 MetricsFileOption: TypeAlias = Annotated[
     Path | None,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -54,10 +54,10 @@ def monitor(
 async def _serve(host: str, port: int, target: str | None, metrics: str | None, lifeline: int | None) -> None:
     guard_logging()
     settings, application = settings_and_app(target)
-    serve_metrics(metrics, "monitor")
+    metrics_enabled = serve_metrics(metrics, "monitor")
     async with (
         stop_on_signals(lifeline) as stop,
-        open_monitor(settings, host, port, application=application) as run,
+        open_monitor(settings, host, port, application=application, is_probed=metrics_enabled) as run,
     ):
         await run(stop)
 
@@ -70,8 +70,11 @@ async def open_monitor(
     *,
     any_port: bool = False,
     application: Application | None = None,
+    is_probed: bool = False,
 ) -> AsyncIterator[Role]:
     """Open the monitor and print its address. Raises `UsageError` or `MonitorError` if it cannot start."""
+    from tidelog.metrics.probes import probed
+
     try:
         from tidelog.monitor.serving import serve_monitor
     except ModuleNotFoundError as error:
@@ -85,7 +88,8 @@ async def open_monitor(
                 f"Port {port} is taken, so the dashboard uses {served.port}. For another link: "
                 f"{suggest('monitor link', port=served.port)}."
             )
-        yield served.run
+        async with probed("monitor", served.is_ready) if is_probed else nullcontext():
+            yield served.run
 
 
 @app.command()

@@ -252,6 +252,10 @@ class SignalledMember(Member):
     def assignment(self) -> frozenset[int]:
         return self._assignment
 
+    @property
+    def has_joined(self) -> bool:
+        return self._changes > 0
+
     async def changed(self, *, timeout: float) -> bool:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout

@@ -393,6 +393,11 @@ class Member(ABC):
     def assignment(self) -> frozenset[int]:
         """The partitions that are assigned to this member."""
 
+    @property
+    @abstractmethod
+    def has_joined(self) -> bool:
+        """Whether the first assignment has come, even an empty one. It is known after a call of `changed`."""
+
     @abstractmethod
     async def changed(self, *, timeout: float) -> bool:
         """Wait until the assignment has changed since the last call (True), or for `timeout` seconds (False).

@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Generic, TypeAlias, TypeVar
+from wsgiref.simple_server import WSGIRequestHandler
+from wsgiref.types import StartResponse, WSGIEnvironment
 
 from prometheus_client import (
     CONTENT_TYPE_PLAIN_0_0_4,
@@ -23,16 +27,18 @@ from prometheus_client import (
     Histogram,
     disable_created_metrics,
     generate_latest,
-    start_http_server,
+    make_wsgi_app,
     values,
 )
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.exposition import ThreadingWSGIServer
 from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.multiprocess import MultiProcessCollector, mark_process_dead
 from prometheus_client.registry import Collector
 
 from tidelog.log.port import Log, LogError, TopicPartition
 from tidelog.metrics.definitions import BUILD_INFO, Definition, Durations
+from tidelog.metrics.probes import forget_report, hanging, report_to_parent, unready
 from tidelog_events.instants import SECOND
 from tidelog_projections.tables.statistics import BUCKET_SECONDS, OTHER
 
@@ -44,6 +50,7 @@ Reading: TypeAlias = tuple[Definition, tuple[str, ...], float | Durations]
 ReadMetrics: TypeAlias = Callable[[], Iterable[Reading]]
 """Reads the metrics of a role. Called for each request, on a thread of its own."""
 _LOG_SECONDS: Final = 2.0
+_PROBE_PATHS: Final = {"/healthz": hanging, "/readyz": unready}
 
 
 class _Roles(Collector):
@@ -173,12 +180,15 @@ def name_role(role: str) -> None:
 
 
 def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> None:
-    """Serve the metrics until the process ends. Raises `OSError` if the address cannot be used.
+    """Serve the probes, and the metrics at all other paths, until the process ends.
 
     Args:
         host, port: where to listen.
         role: for `tidelog_build_info`.
         processes: Prometheus's multiprocess directory. The metrics of the child processes are added up.
+
+    Raises:
+        OSError: the address cannot be used.
     """
     disable_created_metrics()  # they would add two time series to each histogram
     registry = REGISTRY
@@ -187,7 +197,32 @@ def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> 
         registry.register(_ROLES)
         MultiProcessCollector(registry, str(processes))
     name_role(role)
-    start_http_server(port, host, registry)
+    metrics = make_wsgi_app(registry)
+
+    def respond(environ: WSGIEnvironment, start_response: StartResponse) -> Any:
+        find_problems = _PROBE_PATHS.get(environ["PATH_INFO"].rstrip("/"))
+        if find_problems is None:
+            return metrics(environ, start_response)
+        problems = find_problems(processes)
+        start_response(
+            "503 Service Unavailable" if problems else "200 OK",
+            [("Content-Type", "text/plain; charset=utf-8")],
+        )
+        return ["".join(f"{line}\n" for line in problems or ["ok"]).encode()]
+
+    family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+
+    class Server(ThreadingWSGIServer):
+        address_family = family
+
+    server = Server((str(address[0]), port), _QuietRequests)
+    server.set_app(respond)
+    threading.Thread(target=server.serve_forever, name="tidelog-metrics", daemon=True).start()
+
+
+class _QuietRequests(WSGIRequestHandler):
+    def log_message(self, *_: object) -> None:
+        """Log no requests."""
 
 
 def count_for_parent(file: Path) -> None:
@@ -208,10 +243,12 @@ def count_for_parent(file: Path) -> None:
 
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(file.parent)
     values.ValueClass = values.MultiProcessValue(name)
+    report_to_parent(file)
 
 
 def forget_process(file: Path) -> None:
     """Remove the gauges of a child process that has ended, such as its running jobs. Its totals stay."""
+    forget_report(file)
     for name in (file.name, f"{file.name}-*"):
         mark_process_dead(name, str(file.parent))
 

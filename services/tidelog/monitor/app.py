@@ -185,9 +185,7 @@ async def _readyz(request: Request) -> Response:
     connections: Connections = request.app.state.connections
     try:
         async with asyncio.timeout(_READY_SECONDS):
-            log = await connections.log()
-            await log.partitions(connections.settings.topics.transitions)
-            await (await connections.projection()).positions()
+            await connections.respond()
     except (TidelogError, TimeoutError) as error:
         _logger.warning("Not ready: %s", error)
         return Response("not ready\n", 503, media_type="text/plain")

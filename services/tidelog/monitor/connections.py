@@ -25,6 +25,7 @@ from tidelog.inspection.active_workers import NO_WORKERS, ActiveWorkers, WorkerS
 from tidelog.inspection.lag import FRESH_SECONDS, seconds_behind
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, LogError
+from tidelog.metrics.probes import log_responds
 from tidelog.monitor.timelines import Timelines
 from tidelog.settings import Settings, current_project
 from tidelog.util.clock import wall_clock
@@ -197,6 +198,11 @@ class Connections:
     async def projection(self) -> Projection:
         """The tables in Postgres."""
         return await self._projection.get()
+
+    async def respond(self) -> bool:
+        """True, or the error of a log or a Postgres that cannot be used."""
+        await (await self.projection()).positions()
+        return await log_responds(await self.log(), self.settings.topics)
 
     async def catch_up(self, partition: int, sequence: int) -> bool:
         """Wait until Postgres has an event of the log. False if that takes too long."""

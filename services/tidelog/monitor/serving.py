@@ -33,11 +33,13 @@ class Served:
         port: where it listens.
         link: signs its user in once.
         run: serves requests until the event is set.
+        is_ready: the check behind its `/readyz`.
     """
 
     port: int
     link: str
     run: Callable[[asyncio.Event], Awaitable[None]]
+    is_ready: Callable[[], Awaitable[bool]]
 
 
 @asynccontextmanager
@@ -108,7 +110,12 @@ async def serve_monitor(
         used_port = listener.getsockname()[1]
         address = f"http://{shown}:{used_port}{settings.monitor_prefix}"
         async with app.router.lifespan_context(app):
-            yield Served(used_port, sign_in_link(address, Signer(rules.secret), user), run)
+            yield Served(
+                used_port,
+                sign_in_link(address, Signer(rules.secret), user),
+                run,
+                app.state.connections.respond,
+            )
 
 
 class _Server(uvicorn.Server):

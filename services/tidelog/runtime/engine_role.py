@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryFile
 
+from tidelog.metrics.probes import log_responds, probed
 from tidelog.roles.engine import Engine, ProcessorSettings
 from tidelog.roles.engine.metrics import EngineMetrics
 from tidelog.runtime.connections import open_log
@@ -75,6 +76,10 @@ async def open_engine(
         from tidelog.metrics.definitions import COMMANDS_BEHIND
         from tidelog.metrics.serving import read_unread, reading
 
+        async def is_ready() -> bool:
+            return engine.is_ready and await log_responds(log, settings.topics)
+
         engine.metrics = EngineMetrics(engine)
         with reading(engine.metrics.read, read_unread(COMMANDS_BEHIND, log, lambda: engine.next_offsets)):
-            yield engine.run
+            async with probed("engine", is_ready):
+                yield engine.run

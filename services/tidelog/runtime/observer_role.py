@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 from tidelog.client.sending.encrypting import open_cipher
+from tidelog.metrics.probes import log_responds, probed
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
 from tidelog.roles.observer.offsets import start_offsets
@@ -74,5 +75,9 @@ async def _open_observer(
         from tidelog.metrics.serving import reading
         from tidelog.roles.observer.metrics import read_observer
 
+        async def is_ready() -> bool:
+            return observer is not None and observer.has_joined and await log_responds(log, settings.topics)
+
         with reading(lambda: () if observer is None else read_observer(definition.observer_id, observer)):
-            yield run
+            async with probed(f"observer {definition.observer_id}", is_ready):
+                yield run

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
+from tidelog.metrics.probes import log_responds, probed
 from tidelog.roles.projector.projector import Projector
 from tidelog.roles.projector.relay import Relay
 from tidelog.runtime.connections import open_log, open_projection
@@ -52,8 +53,13 @@ async def open_projector(settings: Settings, *, metrics_enabled: bool) -> AsyncI
             from tidelog.metrics.serving import read_unread, reading
             from tidelog.roles.projector.metrics import read_projector
 
+            async def is_ready() -> bool:
+                await projection.positions()
+                return projecting.has_joined and await log_responds(log, settings.topics)
+
             with reading(
                 partial(read_projector, projecting),
                 read_unread(EVENTS_BEHIND, log, lambda: projecting.next_offsets),
             ):
-                yield run
+                async with probed("projector", is_ready):
+                    yield run

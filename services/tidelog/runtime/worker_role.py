@@ -7,7 +7,7 @@ import gc
 import threading
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
 from tidelog.app import App
@@ -15,6 +15,7 @@ from tidelog.client.client import Client
 from tidelog.client.sending.exchange import Exchange
 from tidelog.handler.schedules import ScheduleSync
 from tidelog.log.address import open_log as open_address
+from tidelog.metrics.probes import Probe, expected
 from tidelog.roles.worker.driver import WorkerHangs
 from tidelog.roles.worker.lifespan import Lifespan
 from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
@@ -52,11 +53,11 @@ async def open_worker(
         limits: when the worker retires.
     """
 
-    metrics = None
+    metrics = probe = None
     if metrics_enabled:
         from tidelog.roles.worker.metrics import WorkerMetrics
 
-        metrics = WorkerMetrics(settings.concurrency)
+        metrics, probe = WorkerMetrics(settings.concurrency), Probe("worker")
     app_settings = app.settings
     async with open_log(app_settings) as log:
         await require_topics(log, app_settings.topics)
@@ -76,6 +77,7 @@ async def open_worker(
             state=lifespan.state,
             metrics=metrics,
             limits=limits,
+            probe=probe,
         )
         lifespan.task.add_done_callback(lambda _: worker.request_stop())
         stop.add_listener(worker.request_stop)
@@ -88,7 +90,8 @@ async def open_worker(
                 await worker.run(stopped)
             await lifespan.leave()  # here, because `tidelog up` now stops the engine
 
-        yield work
+        with nullcontext() if probe is None else expected(probe):
+            yield work
 
 
 def give_up_if_blocked(

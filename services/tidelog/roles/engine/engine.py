@@ -96,6 +96,7 @@ class Engine:
     processor_settings: ProcessorSettings = field(default_factory=ProcessorSettings)
     counters: EngineCounters = field(default_factory=EngineCounters)
     metrics: EngineMetrics | None = None
+    _member: Member | None = None
     _partitions: int = 0
     _reply_partitions: int = 0
     _served: dict[int, _Served] = field(default_factory=dict)
@@ -114,6 +115,17 @@ class Engine:
             for partition, served in self._served.items()
             if served.processor is not None and served.processor.serving
         )
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it serves all that its group has assigned to it, which for a standby is nothing.
+
+        An engine that has no partition because it failed at them is no standby.
+        """
+        if self._member is None or not self._member.has_joined or self._stop.is_set():
+            return False
+        has_declined = any(until > time.monotonic() for until in self._declined_until.values())
+        return self.serving >= self._member.assignment and (bool(self.serving) or not has_declined)
 
     @property
     def states(self) -> list[PartitionState]:
@@ -148,7 +160,7 @@ class Engine:
         """
         self._stop = stop
         await self._check_topics()
-        member = await self.log.join(self.topics.engine_group, self.topics.commands)
+        member = self._member = await self.log.join(self.topics.engine_group, self.topics.commands)
         try:
             member.report_offsets(lambda: self.next_offsets)
             while not stop.is_set():

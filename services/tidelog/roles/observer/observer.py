@@ -122,6 +122,8 @@ class Observer:
         self._backoff = Backoff()
         self._commit_due = 0.0
         self._alarm_due = 0.0
+        self.has_joined = False
+        """Whether its group has told it which partitions it has, if any."""
 
     @property
     def counters(self) -> ObserverCounters:
@@ -206,7 +208,7 @@ class Observer:
     async def _follow_assignment(self, member: Member) -> None:
         """Stop the consumers of revoked partitions, and start those of new ones."""
         await member.changed(timeout=0)
-        assigned = member.assignment
+        assigned, self.has_joined = member.assignment, member.has_joined
         for partition in sorted(self._consumers.keys() - assigned):
             # A running try may finish, but this process no longer commits it.
             revoked = self._revoked[partition] = self._consumers.pop(partition)

@@ -120,6 +120,7 @@ class Projector:
         self._batch_records = batch_records
         self._clock = clock
         self._assigned: frozenset[Partition] = frozenset()
+        self._member: Member | None = None
         self._positions: dict[Partition, ProjectionPosition] = {}
         self._watch = TopicWatch(log, {})
         self._backoff = Backoff()
@@ -128,6 +129,11 @@ class Projector:
         self.stopped: dict[Partition, TidelogError] = {}
         self.counters = ProjectorCounters()
         self.complete_until: Instant | None = None
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether its group has told it which partitions it has, if any."""
+        return self._member is not None and self._member.has_joined
 
     @property
     def next_offsets(self) -> dict[TopicPartition, int]:
@@ -150,7 +156,9 @@ class Projector:
         """
         while not stop.is_set():
             try:
-                member = await self._log.join(self._topics.projector_group, self._topics.transitions)
+                member = self._member = await self._log.join(
+                    self._topics.projector_group, self._topics.transitions
+                )
                 try:
                     member.report_offsets(lambda: self.next_offsets)
                     await self._project(member, stop)

@@ -18,6 +18,7 @@ from tidelog.client.sending.inbox import Inbox
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
 from tidelog.log.topics import Topics
+from tidelog.metrics.probes import Probe, log_responds
 from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver import Driver
 from tidelog.roles.worker.driver_port import (
@@ -70,6 +71,7 @@ class Pump:
         policy: shares free slots over the queues.
         limits: when the worker retires.
         retries: the retry policies of the handlers, by wire name.
+        probe: answers for the worker. None without `--metrics`.
 
     Attributes:
         finished: done when the pump has ended. The result has the jobs whose handlers still run.
@@ -84,6 +86,7 @@ class Pump:
         policy: DispatchPolicy,
         limits: WorkerLimits,
         retries: dict[str, RetryPolicy],
+        probe: Probe | None = None,
     ) -> None:
         self._open_log = open_log
         self._topics = topics
@@ -92,6 +95,7 @@ class Pump:
         self._policy = policy
         self._limits = limits
         self._retries = retries
+        self._probe = probe
         self._events: deque[Event] = deque()
         self._calls: CallQueue | None = None
         self._wake = asyncio.Event()
@@ -137,6 +141,12 @@ class Pump:
                 asyncio.create_task(self._stalls.run(), name="tidelog worker stalls"),
                 asyncio.create_task(report_liveness(self._worker_id), name="tidelog worker liveness"),
             ]
+
+            async def is_ready() -> bool:
+                return not driver.is_draining and await log_responds(log, self._topics)
+
+            if self._probe is not None:
+                background.append(asyncio.create_task(self._probe.run(is_ready), name="tidelog worker probe"))
             sender = _Sender(producer, self._topics.commands, partitions, self._stalls)
             try:
                 await self._drive(driver, runner, sender, reading)

@@ -25,6 +25,7 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, WorkerId
 
 if TYPE_CHECKING:
+    from tidelog.metrics.probes import Probe
     from tidelog.roles.worker.metrics import WorkerMetrics
 
 _logger = logging.getLogger("tidelog.worker")
@@ -53,6 +54,7 @@ class Worker:
         state: the `ctx.state` of handlers.
         metrics: counts attempts. None without `--metrics`.
         limits: when it retires.
+        probe: answers for the worker. None without `--metrics`.
 
     Raises:
         BadDispatch: there is no queue to serve, or a queue or weight is invalid.
@@ -69,6 +71,7 @@ class Worker:
         state: object = None,
         metrics: WorkerMetrics | None = None,
         limits: WorkerLimits = NO_LIMITS,
+        probe: Probe | None = None,
     ) -> None:
         self._registry = registry
         self._settings = settings
@@ -77,7 +80,9 @@ class Worker:
         self._metrics = metrics
         self._policy = settings.policy(registry.queues)
         self._worker_id = new_worker_id()
-        self._pump = Pump(open_log, topics, self._worker_id, settings, self._policy, limits, registry.retries)
+        self._pump = Pump(
+            open_log, topics, self._worker_id, settings, self._policy, limits, registry.retries, probe
+        )
 
     @property
     def worker_id(self) -> WorkerId:
