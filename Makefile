@@ -110,6 +110,7 @@ pictures: $(READY) ## Take the pictures of the dashboard for the documentation
 
 schemas: $(READY) ## Generate docs/schemas and docs/reference
 	@$(BIN)/python -m tidelog_events.schemas docs/schemas
+	@TIDELOG_PREFIX=tidelog $(BIN)/tidelog asyncapi > docs/schemas/asyncapi.json
 	@$(BIN)/python -m scripts.kafka_acls
 	@$(MAKE) reference
 

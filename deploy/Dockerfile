@@ -4,6 +4,7 @@
 FROM python:3.13-slim AS build
 WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./
+COPY docs/schemas docs/schemas
 COPY events events
 COPY projections projections
 COPY services services

@@ -49,6 +49,14 @@ def test_the_processes_of_a_worker_answer_probes(postgres_dsn, tmp_path, unused_
         wait_until(lambda: httpx.get(f"{address}/readyz").status_code == 200)
 
 
+@pytest.mark.long
+def test_the_asyncapi_document_has_the_jobs_and_tasks_of_the_project(postgres_dsn, tmp_path):
+    project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"PREFIX": "shop"})
+    commands = json.loads(project.run("python manage.py tidelog asyncapi"))["channels"]["commands"]
+    assert commands["address"] == "shop.commands"
+    assert {"enqueue.ship", "enqueue.orders.tasks.waits"} <= commands["messages"].keys()
+
+
 def test_djangos_runner_in_parallel_with_psycopg_2(postgres_dsn, tmp_path):
     project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"PARTITIONS": 1})
     project.variables["SHOP_DRIVER"] = "psycopg2"

@@ -22,6 +22,7 @@ COMMAND, TRANSITION, REPLY, JOB_RECORD = (
 
 def test_the_files_are_up_to_date() -> None:
     files = {file.name: file.read_text(encoding="utf-8") for file in FOLDER.iterdir()}
+    del files["asyncapi.json"]  # `test_asyncapi.py` checks it
 
     assert files == {name: as_text(schema) for name, schema in SCHEMAS.items()}, "run `make schemas`"
     for schema in SCHEMAS.values():

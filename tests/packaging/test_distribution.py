@@ -1,4 +1,4 @@
-"""What users install: three packages with their types and their SQL, and nothing else."""
+"""What users install: three packages with their types, SQL and schemas, and nothing else."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 from tests.packaging.tools import BUILD_FILES, ROOT, build
 
 PACKAGES = ("events/tidelog_events", "projections/tidelog_projections", "services/tidelog")
+SCHEMAS = list((ROOT / "docs/schemas").iterdir())
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +42,11 @@ def test_the_wheel_has_the_packages_and_is_built_from_the_files_of_the_image(
         metadata = message_from_string(wheel.read(f"{info}/METADATA").decode())
         scripts = wheel.read(f"{info}/entry_points.txt").decode()
         assert f"{info}/licenses/LICENSE" in wheel.namelist()
+        schemas = {f"tidelog_events/json_schemas/{file.name}": file.read_bytes() for file in SCHEMAS}
+        assert {name: wheel.read(name) for name in schemas} == schemas
 
+    assert {"asyncapi.json", "commands.json"} <= {file.name for file in SCHEMAS}
+    files -= schemas.keys()
     assert files == {str(PurePosixPath(*source.parts[1:])) for source in sources}
     assert {PurePosixPath(name).suffix for name in files} == {
         *(".py", ".sql", ".typed"),
@@ -59,6 +64,7 @@ def test_the_source_distribution_has_what_builds_the_wheel(
     with tarfile.open(build("sdist", ROOT, tmp_path)) as archive:
         names = [PurePosixPath(member.name) for member in archive if member.isfile()]
     files = {PurePosixPath(*name.parts[1:]) for name in names}
+    sources = sources | {PurePosixPath(file.relative_to(ROOT)) for file in SCHEMAS}
     assert sources <= files
     others = {file.parts[0] for file in files - sources}
     assert others == {"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "PKG-INFO", ".gitignore"}

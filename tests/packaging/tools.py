@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-BUILD_FILES = ("pyproject.toml", "README.md", "LICENSE", "events", "projections", "services")
+BUILD_FILES = ("pyproject.toml", "README.md", "LICENSE", "docs/schemas", "events", "projections", "services")
 """All that a build of the wheel needs. The image is built from these."""
 
 

@@ -14,6 +14,7 @@ import typer
 
 from tidelog.cli import (
     admin,
+    asyncapi,
     bulk_commands,
     check,
     compat,
@@ -168,6 +169,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "init": admin.init,
         "doctor": admin.doctor,
         "check": check.check,
+        "asyncapi": asyncapi.asyncapi,
         "workers": admin.workers,
         "retention": retention.retention,
         "rewrap": encryption.rewrap,

@@ -119,6 +119,11 @@ class HandlerSignature:
         """pydantic's core schema of the arguments."""
         return self._model.__pydantic_core_schema__
 
+    @property
+    def result_schema(self) -> Schema:
+        """pydantic's core schema of a model whose field `value` is the result."""
+        return self._result.__pydantic_core_schema__
+
     def encode_arguments(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> JsonBytes:
         """The payload for these arguments: a JSON object. Defaults are left out; the worker fills them in.
 

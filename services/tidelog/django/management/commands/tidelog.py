@@ -18,7 +18,7 @@ from tidelog.cli.exits import exit_code
 from tidelog.django.project import project_app, project_target
 from tidelog.settings import SettingsError
 
-_WITH_APP = ("up", "worker", "observe", "check", "rewrap")
+_WITH_APP = ("up", "worker", "observe", "check", "asyncapi", "rewrap")
 _WITH_KEYS = ("job", "steps", "rerun", "erase")
 
 

@@ -1,0 +1,239 @@
+"""The AsyncAPI document of the topics that other programs use, with the job types of an application.
+
+It is made from the JSON Schemas of the messages and from the handlers' type hints. AsyncAPI requires that a
+record matches exactly one message of its channel, so the general `enqueue` and `succeeded` exclude what the
+message of a job type describes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from inspect import getdoc
+from typing import Any, Final
+from zlib import crc32
+
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
+
+from tidelog.encryption.envelope import KEY_ID
+from tidelog.handler.definitions import AnyJobDefinition
+from tidelog.log.topics import Topics
+from tidelog_events.commands import COMMANDS_BY_TYPE
+from tidelog_events.fields import Schema
+from tidelog_events.identity import DEFAULT_QUEUE
+from tidelog_events.schemas import command_schema, reply_schema, transition_schema
+from tidelog_events.transitions import TRANSITION_CLASSES
+
+_INTRODUCTION: Final = """\
+The topics of Tidelog, a background-job service, if its log is in Kafka. Tidelog receives commands, and \
+sends events and replies. Values are plain JSON in UTF-8, without the framing of a schema registry. \
+Consumers must set `isolation.level=read_committed`, and ignore types and fields that they do not know."""
+_COMMANDS: Final = """\
+The key is the name of the command's queue. Use Kafka's default partitioner, murmur2 of the key; librdkafka \
+needs `partitioner=murmur2_random`. The key only selects the partition: the command must name its queue too. \
+A command in another partition is forwarded, and may be overtaken."""
+_TRANSITIONS: Final = "Every event. The key is a job id, queue or schedule id. A queue's events are in order."
+_REPLIES: Final = "Replies to commands that have a `reply_to`, which is the key. `hello` has no key."
+_REJECTS: Final = "Commands that were refused and have no usable `reply_to`, with their key and their bytes."
+_STRING: Final[Schema] = {"type": "string"}
+_ENVELOPE: Final[Schema] = {
+    "description": "An encrypted value. A producer without the keys may send a plain payload instead.",
+    "type": "object",
+    "properties": {
+        "$encrypted": {"const": 1},
+        "key": {"type": "string", "pattern": f"^{KEY_ID.pattern}$"},
+        "data_key": _STRING,
+        "data": {"type": "string", "contentEncoding": "base64"},
+    },
+    "required": ["$encrypted", "key", "data"],
+    "additionalProperties": False,
+}
+_WITH_NAMED_SCHEMAS: Final = {"properties", "patternProperties"}
+_WITH_SCHEMAS: Final = {
+    *("allOf", "anyOf", "oneOf", "not", "if", "then", "else"),
+    *("items", "additionalItems", "contains", "additionalProperties", "propertyNames", "contentSchema"),
+}
+
+
+def asyncapi(
+    topics: Topics,
+    jobs: Sequence[AnyJobDefinition] = (),
+    *,
+    title: str = "Tidelog",
+    is_encrypted: bool = False,
+) -> Schema:
+    """The document, in AsyncAPI 3.0. With `is_encrypted`, payloads and outputs may be envelopes."""
+    schemas: dict[str, Schema] = {"Envelope": _ENVELOPE} if is_encrypted else {}
+    for topic, document in (
+        ("commands", command_schema()),
+        ("transitions", transition_schema()),
+        ("replies", reply_schema()),
+    ):
+        schemas |= {f"{topic}.{name}": _adapt(each, topic) for name, each in document.pop("$defs").items()}
+        schemas[topic] = _adapt({key: value for key, value in document.items() if key[0] != "$"}, topic)
+    schemas |= _job_schemas(jobs)
+
+    commands = {
+        kind: _command(kind, _ref(f"commands.{cls.__name__}")) for kind, cls in COMMANDS_BY_TYPE.items()
+    }
+    commands["array"] = _message("array", _array(_ref("commands")), "Commands for one partition, in order.")
+    events = {cls.TYPE: _event(cls.TYPE, _ref(f"transitions.{cls.__name__}")) for cls in TRANSITION_CLASSES}
+    for job in jobs:
+        name = _name(job)
+        commands[f"enqueue.{name}"] = _enqueue(job, schemas[f"payload.{name}"], is_encrypted=is_encrypted)
+        fields = {"wire_name": {"const": job.wire_name}, "output": _value(f"output.{name}", is_encrypted)}
+        succeeded = {"allOf": [_ref("transitions.Succeeded"), _having(fields)]}
+        events[f"succeeded.{name}"] = _event("succeeded", succeeded) | {"name": f"succeeded.{name}"}
+    if jobs:
+        _exclude(commands["enqueue"], [_identity(job) for job in jobs])
+        _exclude(events["succeeded"], [_having({"wire_name": {"enum": [job.wire_name for job in jobs]}})])
+
+    reply = {"oneOf": [_ref("replies"), _array(_ref("replies"))]}
+    replies = {"reply": _message("reply", reply, key={"type": ["string", "null"]})}
+    reject = {
+        "name": "reject",
+        "contentType": "application/octet-stream",
+        "headers": _having({"reason": _STRING}),
+    }
+    channels = {
+        "commands": {"address": topics.commands, "description": _COMMANDS, "messages": commands},
+        "transitions": {"address": topics.transitions, "description": _TRANSITIONS, "messages": events},
+        "replies": {"address": topics.replies, "description": _REPLIES, "messages": replies},
+        "rejects": {"address": topics.rejects, "description": _REJECTS, "messages": {"reject": reject}},
+    }
+    return {
+        "asyncapi": "3.0.0",
+        "info": {"title": title, "version": "1", "description": _INTRODUCTION},
+        "defaultContentType": "application/json",
+        "channels": channels,
+        "operations": {
+            name: {
+                "action": "receive" if name == "commands" else "send",
+                "channel": {"$ref": f"#/channels/{name}"},
+            }
+            for name in channels
+        },
+        "components": {"schemas": schemas},
+    }
+
+
+def _message(name: str, payload: Schema, description: str | None = None, key: Schema = _STRING) -> Schema:
+    described = {"description": description} if description else {}
+    return {"name": name, **described, "payload": payload, "bindings": {"kafka": {"key": key}}}
+
+
+def _command(name: str, payload: Schema, description: str | None = None, key: Schema = _STRING) -> Schema:
+    headers = {"type": "object", "properties": {"traceparent": _STRING}}
+    return _message(name, payload, description, key) | {"headers": headers}
+
+
+def _event(kind: str, payload: Schema) -> Schema:
+    headers = {"type": "object", "properties": {"type": {"const": kind}, "traceparent": _STRING}}
+    return _message(kind, payload) | {"headers": headers}
+
+
+def _enqueue(job: AnyJobDefinition, arguments: Schema, *, is_encrypted: bool) -> Schema:
+    """The command that creates a job of this type in its declared queue."""
+    name = _name(job)
+    own = _identity(job)
+    own["properties"]["payload"] = _value(f"payload.{name}", is_encrypted)
+    if "required" in arguments:
+        own["required"].append("payload")
+    payload = {"allOf": [_ref("commands.Enqueue"), own]}
+    return _command(f"enqueue.{name}", payload, getdoc(job.function), _STRING | {"const": job.queue})
+
+
+def _identity(job: AnyJobDefinition) -> Schema:
+    """An enqueue of this type for its declared queue, which it names in `queue` or in `job_id`."""
+    identity = _having({"wire_name": {"const": job.wire_name}})
+    identity["properties"]["queue"] = {"const": job.queue}
+    identity["properties"]["job_id"] = _STRING | {"pattern": f"^{job.queue.replace('.', '[.]')}/"}
+    if job.queue != DEFAULT_QUEUE:
+        identity["anyOf"] = [{"required": ["queue"]}, {"required": ["job_id"]}]
+    return identity
+
+
+def _exclude(message: Schema, cases: list[Schema]) -> None:
+    message["payload"] = {"allOf": [message["payload"], {"not": {"anyOf": cases}}]}
+
+
+def _value(name: str, is_encrypted: bool) -> Schema:
+    return {"anyOf": [_ref(name), _ref("Envelope")]} if is_encrypted else _ref(name)
+
+
+def _having(properties: Schema) -> Schema:
+    return {"type": "object", "properties": properties, "required": list(properties)}
+
+
+def _array(item: Schema) -> Schema:
+    return {"type": "array", "items": item, "minItems": 1, "maxItems": 1_000}
+
+
+def _ref(name: str) -> Schema:
+    return {"$ref": f"#/components/schemas/{name}"}
+
+
+def _name(job: AnyJobDefinition) -> str:
+    """The wire name in the characters that AsyncAPI allows. A checksum keeps changed names apart."""
+    name = re.sub(r"[^A-Za-z0-9._-]", "_", job.wire_name)
+    return name if name == job.wire_name else f"{name}-{crc32(job.wire_name.encode()):08x}"
+
+
+def _job_schemas(jobs: Sequence[AnyJobDefinition]) -> dict[str, Schema]:
+    """The payload and the output of each job type, and their models. pydantic keeps equal names apart."""
+    inputs: list[tuple[str, JsonSchemaMode, Any]] = []
+    for job in jobs:
+        inputs.append((f"payload.{_name(job)}", "validation", job.signature.schema))
+        inputs.append((f"output.{_name(job)}", "serialization", job.signature.result_schema))
+    references, found = _AsWorkersConvert().generate_definitions(inputs)
+    models: dict[str, Schema] = {str(name): model for name, model in found.items()}
+    schemas: dict[str, Schema] = {}
+    for (name, mode), reference in references.items():
+        schema = models.pop(reference["$ref"].removeprefix("#/$defs/"))
+        if mode == "serialization":
+            schema = schema["properties"].get("value", {})
+        else:
+            for argument in schema["properties"].values():
+                argument.pop("default", None)  # it is always null, which only marks an argument as optional
+            if "required" not in schema:
+                schema["type"] = ["object", "null"]
+        schema.pop("title", None)
+        schemas[name] = _adapt(schema, "models")
+    return schemas | {f"models.{name}": _adapt(model, "models") for name, model in models.items()}
+
+
+class _AsWorkersConvert(GenerateJsonSchema):
+    """Workers read aliases, but write them only for a model with `serialize_by_alias`."""
+
+    def generate_inner(self, schema: Any) -> JsonSchemaValue:
+        outer = self.by_alias
+        if schema["type"] in {"model", "dataclass", "typed-dict"}:
+            self.by_alias = self.mode == "validation" or schema.get("config", {}).get(
+                "serialize_by_alias", False
+            )
+        try:
+            return super().generate_inner(schema)
+        finally:
+            self.by_alias = outer
+
+    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> JsonSchemaValue:  # noqa: ARG002
+        return {"description": "This type has no JSON Schema."}
+
+
+def _adapt(schema: Any, namespace: str) -> Any:
+    """Convert JSON Schema 2020-12 to AsyncAPI's dialect of draft 7, with references to its components."""
+    if isinstance(schema, list):
+        return [_adapt(each, namespace) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    adapted = {key: value for key, value in schema.items() if key != "discriminator"}  # `oneOf` says the same
+    if "prefixItems" in adapted:
+        adapted |= {"additionalItems": adapted.get("items", True), "items": adapted.pop("prefixItems")}
+    for key, value in adapted.items():
+        if key == "$ref":
+            adapted[key] = value.replace("#/$defs/", f"#/components/schemas/{namespace}.")
+        elif key in _WITH_NAMED_SCHEMAS:
+            adapted[key] = {name: _adapt(each, namespace) for name, each in value.items()}
+        elif key in _WITH_SCHEMAS:
+            adapted[key] = _adapt(value, namespace)
+    return adapted
