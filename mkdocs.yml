@@ -86,6 +86,7 @@ nav:
           - how-to/other-languages.md
           - how-to/transactions.md
           - how-to/observers.md
+          - how-to/topics.md
           - how-to/encryption.md
       - Operate:
           - how-to/dashboard.md

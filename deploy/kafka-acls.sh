@@ -8,7 +8,7 @@
 set -eu
 
 usage() {
-    echo "Usage: $0 client|engine|projector|observer|operator|admin|move PRINCIPAL OPTIONS_FOR_KAFKA_ACLS..." >&2
+    echo "Usage: $0 client|engine|projector|observer|topics|operator|admin|move PRINCIPAL OPTIONS_FOR_KAFKA_ACLS..." >&2
     exit 2
 }
 
@@ -44,6 +44,13 @@ observer)
     allow "$@" --operation Read --resource-pattern-type literal --topic "$prefix.transitions" --topic "$prefix.state" --topic "$prefix.observer-dead-letters"
     allow "$@" --operation Write --resource-pattern-type literal --topic "$prefix.observer-dead-letters"
     allow "$@" --operation Read --resource-pattern-type prefixed --group "$prefix-observer-" --group "$prefix-redrive-"
+    ;;
+topics)
+    allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix."
+    allow "$@" --operation Read --resource-pattern-type literal --topic "$prefix.transitions" --topic "$prefix.state" --topic "$prefix.observer-dead-letters" --topic "$prefix.replies"
+    allow "$@" --operation Write --resource-pattern-type literal --topic "$prefix.observer-dead-letters" --topic "$prefix.commands"
+    allow "$@" --operation Read --resource-pattern-type prefixed --group "$prefix-observer-" --group "$prefix-redrive-"
+    allow "$@" --operation Write --resource-pattern-type prefixed --transactional-id "$prefix-observer-"
     ;;
 operator)
     allow "$@" --operation Describe --resource-pattern-type prefixed --topic "$prefix."

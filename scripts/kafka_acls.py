@@ -61,6 +61,15 @@ ROLES: Final[Mapping[str, Role]] = {
         {"Read": "transitions state observer-dead-letters", "Write": "observer-dead-letters"},
         {"Read": "observer-* redrive-*"},
     ),
+    "topics": Role(
+        "`observe` with [sources or sinks](how-to/topics.md#acls)",
+        {
+            "Read": "transitions state observer-dead-letters replies",
+            "Write": "observer-dead-letters commands",
+        },
+        {"Read": "observer-* redrive-*"},
+        "observer-*",
+    ),
     "operator": Role(
         "`monitor`, `mcp`, `doctor`, all other commands, `client.why`",
         {"Read": "*", "Write": "commands observer-dead-letters", "DescribeConfigs": "*"},

@@ -129,4 +129,9 @@ def murmur2(data: bytes) -> int:
 @lru_cache(maxsize=10_000)
 def partition_of(name: str, partitions: int) -> Partition:
     """The partition of a queue, or of a client id on `replies`, as Kafka's default partitioner chooses it."""
-    return Partition((murmur2(name.encode()) & 0x7FFFFFFF) % partitions)
+    return Partition(partition_of_key(name.encode(), partitions))
+
+
+def partition_of_key(key: bytes, partitions: int) -> int:
+    """The partition that Kafka's default partitioner chooses for a key."""
+    return (murmur2(key) & 0x7FFFFFFF) % partitions

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from functools import partial
 from operator import attrgetter
 from typing import Annotated, Any, Final
@@ -34,6 +36,9 @@ from tidelog_events.wire import NO_TAGS, Message
 DEFAULT_PRIORITY: Final = 2
 PRIORITY_STEP: Final = 15 * 60 * SECOND
 """A job overtakes those of the next lower priority that became due up to this long before it."""
+
+TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
+"""A valid header `traceparent` of W3C Trace Context."""
 
 PriorityField = Annotated[
     int, whole_number(0, MAX_PRIORITY).described(f"0 (lowest) to {MAX_PRIORITY} (critical).")
@@ -111,6 +116,12 @@ def copy_job_spec(source: Any, target: Any) -> None:
         for name, default in _NAMED_DEFAULTS:
             if (value := getattr(source, name)) is not default:
                 setattr(target, name, value)
+
+
+def traceparent_in(headers: Iterable[tuple[str, bytes]]) -> str | None:
+    """The `trace_context` in the headers of a record. None without a valid one."""
+    parent = (dict(headers).get("traceparent") or b"").decode("latin-1")
+    return parent if TRACEPARENT.fullmatch(parent) else None
 
 
 class SignalSpec(Message):

@@ -59,7 +59,9 @@ if TYPE_CHECKING:
     from tidelog.handler.failure import GiveUp, TryAgain
     from tidelog.handler.recurrence import daily, every, monthly, weekly
     from tidelog.handler.signature import DefinitionError, InvalidArguments
+    from tidelog.handler.source_record import SourceRecord
     from tidelog.handler.step_gate import InvalidStep
+    from tidelog.handler.topics import Sink, Source
     from tidelog.handler.waits import SignalTimeout, Snooze
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
@@ -140,7 +142,10 @@ __all__ = [
     "SettingsError",
     "Signal",
     "SignalTimeout",
+    "Sink",
     "Snooze",
+    "Source",
+    "SourceRecord",
     "StepKind",
     "SyncClient",
     "TidelogError",
@@ -186,6 +191,8 @@ _PUBLIC_MODULES = (
     "tidelog.explain.why.timeline",
     "tidelog.handler.context",
     "tidelog.handler.signature",
+    "tidelog.handler.topics",
+    "tidelog.handler.source_record",
     "tidelog.handler.failure",
     "tidelog.handler.step_gate",
     "tidelog.handler.waits",

@@ -21,6 +21,7 @@ from tidelog.handler.definitions import JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
 from tidelog.handler.schedules import ScheduleRegistry, check_app_name
 from tidelog.handler.signature import DefinitionError
+from tidelog.handler.topics import Sink, Source, topic_option
 from tidelog.log.address import open_log
 from tidelog.observer.definition import (
     DEFAULT_TIMEOUT,
@@ -131,6 +132,8 @@ class App:
         queue: str = DEFAULT_QUEUE,
         retry: Retry | None = None,
         timeout: float | timedelta | None = None,
+        source: Source | str | None = None,
+        sink: Sink | str | None = None,
     ) -> JobDecorator:
         """Declare a function as the handler of a job type.
 
@@ -142,6 +145,8 @@ class App:
             queue: the default queue.
             retry: the default retry policy. Without it, ten attempts with increasing delays.
             timeout: seconds for one attempt. No limit by default.
+            source: a Kafka topic, each record of which becomes a job. It runs where observers run.
+            sink: a Kafka topic that gets the output of each success. It runs there too.
 
         Raises:
             DefinitionError: an argument is wrong, the wire name is taken, or the type hints of the function
@@ -153,6 +158,8 @@ class App:
             queue=queue,
             retry=retry,
             timeout=timeout,
+            source=topic_option(Source, source),
+            sink=topic_option(Sink, sink),
             encryption=self.encryption,
             register=self.registry.add,
         )

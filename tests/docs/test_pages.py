@@ -12,7 +12,7 @@ from tests.docs.page import Page, starts_role
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
 
-ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages.md"}]
+ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages.md", "topics.md"}]
 """Pages that need a Kafka broker."""
 
 WITH_CODE = [page for page in PAGES if page not in {*ON_KAFKA, *GENERATED, DJANGO_PAGE} and blocks_of(page)]

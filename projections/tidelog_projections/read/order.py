@@ -9,6 +9,7 @@ from tidelog_events.causes import is_erasure
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
+from tidelog_projections.postgres.statements import storable
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
@@ -83,3 +84,46 @@ async def stopped_keys(connection: Connection) -> tuple[StoppedKey, ...]:
         StoppedKey(queue, key, job_id, waiting, is_erasure(cause))
         for queue, key, job_id, waiting, cause in await connection.fetch(_STOPPED)
     )
+
+
+@dataclass(frozen=True, slots=True)
+class JobsInMemory:
+    """The jobs of one type and queue that an engine keeps in memory.
+
+    Attributes:
+        active: those that are Scheduled or Leased.
+        in_line: those that are AwaitingParent.
+        stopping: failed ones that stop their order key.
+        sequences: by partition, the last event that these numbers include.
+    """
+
+    active: int
+    in_line: int
+    stopping: int
+    sequences: dict[int, int]
+
+    @property
+    def total(self) -> int:
+        """All of them."""
+        return self.active + self.in_line + self.stopping
+
+
+# One statement, so that counts and positions are of the same moment.
+_IN_MEMORY: Final = """
+SELECT coalesce(sum(count) FILTER (WHERE state IN ('Scheduled', 'Leased')), 0)::bigint,
+    coalesce(sum(count) FILTER (WHERE state = 'AwaitingParent'), 0)::bigint,
+    CASE WHEN sum(count) FILTER (WHERE state IN ('DeadLettered', 'Quarantined')) > 0 THEN (
+        SELECT count(*) FROM (
+            SELECT queue, wire_name FROM tidelog.jobs
+            WHERE order_position IS NOT NULL AND state_ordinal > 2 OFFSET 0 -- only the index `jobs_stopping`
+        ) AS stopping WHERE queue = $1 AND wire_name = $2
+    ) ELSE 0 END,
+    array(SELECT array[partition, sequence] FROM tidelog.projection_position)
+FROM tidelog.job_counts WHERE queue = $1 AND wire_name = $2
+"""
+
+
+async def jobs_in_memory(connection: Connection, queue: QueueName, wire_name: str) -> JobsInMemory:
+    """Count the jobs of a type that have not ended, or that stop their key."""
+    [(active, in_line, stopping, positions)] = await connection.fetch(_IN_MEMORY, queue, storable(wire_name))
+    return JobsInMemory(active, in_line, stopping, dict(positions))

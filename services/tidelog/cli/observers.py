@@ -53,22 +53,20 @@ async def observe(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = LogFormat.TEXT,
 ) -> None:
-    """Run the observers of an application."""
-    from tidelog.runtime.observer_role import open_observers
+    """Run the observers, sources and sinks of an application."""
+    from tidelog.runtime.observer_role import open_observers, select_observers
 
     set_up_logging(log_level or LogLevel.INFO, log_format)
     guard_logging()
     application = load_app(target)
-    definitions = application.observers.select(observer or ())
-    if not definitions:
+    selected = select_observers(
+        application, observer or (), grace_seconds, metrics_enabled=metrics is not None
+    )
+    if not selected:
         raise UsageError(f"{target} has no observers. Declare one with @app.observer(…).")
-    settings = application.settings
-    metrics_enabled = serve_metrics(metrics, "observe")
+    serve_metrics(metrics, "observe")
     async with stop_on_signals(lifeline) as stop:
-        await run_when_available(
-            lambda: open_observers(settings, definitions, grace_seconds, metrics_enabled=metrics_enabled),
-            stop,
-        )
+        await run_when_available(lambda: open_observers(selected), stop)
 
 
 @app.callback()

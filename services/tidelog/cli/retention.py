@@ -82,6 +82,7 @@ async def _check_processed(log: Log, settings: Settings, wanted: float) -> None:
     from tidelog.log.port import TopicPartition
     from tidelog.observer.dead_letters import letters_partition
     from tidelog.observer.status import observer_statuses
+    from tidelog.observer.topic_groups import SOURCE
     from tidelog.util.clock import wall_clock
     from tidelog_events.instants import SECOND
 
@@ -99,7 +100,7 @@ async def _check_processed(log: Log, settings: Settings, wanted: float) -> None:
         needs.append("events that the projector has not read")
     has_old_letters = bool(await deleted(letters_partition(topics)))
     for status in await observer_statuses(log, topics):
-        if any(
+        if not status.observer_id.startswith(SOURCE) and any(  # a source reads another topic
             at.events and at.next_offset in doomed[at.partition]
             for at in status.positions
             if at.next_offset is not None

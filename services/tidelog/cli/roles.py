@@ -246,7 +246,7 @@ async def up(
         await _run_and_reload("up", options, lifeline)
         return
     from tidelog.runtime.engine_role import open_engine
-    from tidelog.runtime.observer_role import open_observers
+    from tidelog.runtime.observer_role import open_observers, select_observers
     from tidelog.runtime.projector_role import open_projector
     from tidelog.runtime.worker_role import open_worker
 
@@ -262,13 +262,12 @@ async def up(
     app = _load(target, prune=prune_schedules)
     settings = app.settings
     metrics_enabled = serve_metrics_of_up(metrics)
+    observers = select_observers(app, (), grace_seconds, metrics_enabled=metrics_enabled)
     await _initialise(settings, lifeline)
     # Handlers may block this event loop; the other roles have their own.
     async with (
         stop_on_signals(lifeline) as stop,
-        open_observers(
-            settings, list(app.observers), grace_seconds, metrics_enabled=metrics_enabled
-        ) as observe,
+        open_observers(observers) as observe,
         on_own_loop(
             "tidelog-projector", lambda: open_projector(settings, metrics_enabled=metrics_enabled)
         ) as project,

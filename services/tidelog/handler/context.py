@@ -16,6 +16,7 @@ from tidelog.client.methods.base import guarded_client
 from tidelog.encryption import DataKeyErased, KeyStoreUnavailable, Undecryptable
 from tidelog.encryption.rows import raise_error
 from tidelog.handler.failure import MAX_SCANNED_CHARS
+from tidelog.handler.source_record import SourceRecord, StoredRecord
 from tidelog.retry import is_last
 from tidelog.util.clock import wall_clock
 from tidelog.util.compat import context_attribute
@@ -244,6 +245,12 @@ class JobContext(Generic[StateT_co]):
     def schedule_id(self) -> str | None:
         """The schedule that enqueued the job."""
         return self._grant.schedule_id
+
+    @property
+    def record(self) -> SourceRecord | None:
+        """The Kafka record that a `Source` has made the job of. None for other jobs."""
+        stored = StoredRecord.parse(self._grant.payload)
+        return None if stored is None else stored.record
 
     @property
     def signal(self) -> Any:

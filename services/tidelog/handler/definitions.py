@@ -12,6 +12,7 @@ from tidelog.encryption import Encryption
 from tidelog.handler.context import JobContext
 from tidelog.handler.secrets import WithSecrets
 from tidelog.handler.signature import DefinitionError, HandlerSignature
+from tidelog.handler.topics import Sink, Source, check_topics
 from tidelog.retry import Retry, check_retry
 from tidelog_events.bounds import MAX_WIRE_NAME_CHARS
 from tidelog_events.identity import DEFAULT_QUEUE, InvalidName, QueueName, queue_name
@@ -34,6 +35,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         retry: the default retry policy.
         rules: the declared `Retry`, with what the worker applies.
         timeout: seconds for one attempt. None for no limit.
+        source, sink: the Kafka topics that it reads and writes, if any.
         function: the handler function.
         signature: converts arguments and result to JSON.
         task_signature: for a task of Django, the parameters that get the `args` and `kwargs` of the payload.
@@ -47,6 +49,8 @@ class JobDefinition(Generic[CallP, P, R_co]):
         queue: QueueName = DEFAULT_QUEUE,
         retry: Retry | None = None,
         timeout: float | None = None,
+        source: Source | None = None,
+        sink: Sink | None = None,
         encryption: Encryption | None = None,
     ) -> None:
         self.wire_name = wire_name
@@ -56,6 +60,9 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.timeout = timeout
         self.function = function
         self.signature = HandlerSignature(function, f"job {wire_name!r}", is_encrypted=encryption is not None)
+        check_topics(f"job {wire_name!r}", self.signature, source, sink)
+        self.source = source
+        self.sink = sink
         self._encryption = encryption
         self.task_signature: Signature | None = None
         update_wrapper(self, function, updated=())  # the function's attributes must not overwrite ours
@@ -103,6 +110,8 @@ def declare(
     queue: str = DEFAULT_QUEUE,
     retry: Retry | None = None,
     timeout: float | None = None,
+    source: Source | None = None,
+    sink: Sink | None = None,
     encryption: Encryption | None = None,
     register: Callable[[AnyJobDefinition], None],
 ) -> JobDecorator:
@@ -139,6 +148,8 @@ def declare(
             queue=checked_queue,
             retry=rules,
             timeout=timeout,
+            source=source,
+            sink=sink,
             encryption=encryption,
         )
         register(definition)

@@ -115,6 +115,11 @@ class HandlerSignature:
         self._checks = {field: check for field, check in checks.items() if check}
 
     @property
+    def parameters(self) -> list[inspect.Parameter]:
+        """The parameters that are arguments of the job."""
+        return list(self._signature.parameters.values())
+
+    @property
     def schema(self) -> Schema:
         """pydantic's core schema of the arguments."""
         return self._model.__pydantic_core_schema__
@@ -248,14 +253,17 @@ class HandlerSignature:
         hint = f"Did you mean {similar[0]!r}?" if similar else f"Its arguments: {', '.join(known) or 'none'}."
         raise TypeError(f"{self._what} has no argument {unknown!r}. {hint}")
 
-    def decode_arguments(self, payload: bytes) -> dict[str, object]:
-        """The arguments in a payload, by name. `null` means none.
+    def decode_arguments(self, payload: bytes | dict[str, object]) -> dict[str, object]:
+        """The arguments in a payload, or in Python values, by name. `null` means none.
 
         Raises:
             PayloadUndecodable: the payload does not match the type hints.
         """
         try:
-            model = self._read(b"{}" if payload == NULL else payload)
+            if isinstance(payload, dict):
+                model = self._model.model_validate(payload)
+            else:
+                model = self._read(b"{}" if payload == NULL else payload)
         except ValidationError as error:
             if self._is_encrypted:
                 raise PayloadUndecodable(kind_of_error(error, self._signature.parameters)) from None

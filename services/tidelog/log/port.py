@@ -267,6 +267,13 @@ class GroupDescription:
     notes: Mapping[TopicPartition, str] = field(default_factory=dict)
 
 
+class Committed(NamedTuple):
+    """The committed offset of a group in a partition, with its note; see `Member.commit`."""
+
+    offset: int
+    note: str = ""
+
+
 class Producer(ABC):
     """Appends records without a transaction. Clients send commands with it.
 
@@ -331,6 +338,20 @@ class Writer(ABC):
 
         After a cancellation the outcome is unknown, too.
         """
+
+    async def append_and_commit(
+        self,
+        records: Sequence[NewRecord],
+        group: str,
+        offsets: Mapping[TopicPartition, Committed],
+        *,
+        timeout: float,
+    ) -> None:
+        """As `append`, and commit offsets of a group in the same transaction, whoever its members are.
+
+        Only a log that `is_shared` has this.
+        """
+        raise NotImplementedError
 
     @abstractmethod
     async def close(self) -> None:
@@ -508,6 +529,10 @@ class Log(ABC):
 
         A group exists from its first member or committed offset. A log may delete one that has neither.
         """
+
+    async def committed(self, group: str, topic: str) -> dict[TopicPartition, Committed]:
+        """A group's offsets in a topic, once no open transaction has any. Only if the log `is_shared`."""
+        raise NotImplementedError
 
     @abstractmethod
     async def delete_group(self, name: str) -> None:

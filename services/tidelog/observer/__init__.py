@@ -1,4 +1,4 @@
-"""Owns: what an application's observers use: their definition and context, ready-made ones, and status.
-May use: `handler`, `encryption`, `inspection` and `log`. `roles.observer` runs them.
+"""Owns: what an application's observers use: definitions, ready-made ones and status; the records of topics.
+May use: `handler`, `client`, `encryption`, `inspection` and `log`. `roles.observer` runs them.
 Start at: `definition.py`.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, NewType, Self, TypeAlias, TypeVar, get_type_hints
@@ -187,16 +187,19 @@ class ObserverRegistry:
                 f"{_name_of(definition.function)}. Give one of them another id."
             )
 
-    def select(self, ids: Iterable[str]) -> list[ObserverDefinition]:
-        """The observers with these ids, or all observers if there are no ids. Raises `UnknownObserver`."""
-        wanted = list(dict.fromkeys(ids))
+    def select(self, ids: Iterable[str], *, others: Collection[str] = ()) -> list[ObserverDefinition]:
+        """The observers with these ids, or all observers if there are no ids. Raises `UnknownObserver`.
+
+        `others` are the ids of sources and sinks, which may be among `ids` too.
+        """
+        wanted, known = list(dict.fromkeys(ids)), [*self._definitions, *others]
         for observer_id in wanted:
-            if observer_id not in self._definitions:
+            if observer_id not in known:
                 raise UnknownObserver(
                     f"The application declares no observer {observer_id!r}. It declares: "
-                    f"{', '.join(self._definitions) or 'none'}."
+                    f"{', '.join(known) or 'none'}."
                 )
-        return [self._definitions[observer_id] for observer_id in wanted] or list(self)
+        return [self._definitions[name] for name in wanted or self._definitions if name not in others]
 
 
 def declare_observer(

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
 from tidelog.inspection.lag import committed_lag
-from tidelog.log.port import GroupDescription, Log, Record, TopicPartition
+from tidelog.log.port import GroupDescription, Isolation, Log, LogError, Record, TopicPartition, UnknownTopic
+from tidelog.log.scan import scan
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.observer.dead_letters import open_letters
 from tidelog.observer.errors import ObserverRunning, UnknownObserver
+from tidelog.observer.topic_groups import SINK, SOURCE, FollowedTopic, Halt, followed_topics, source_topic
+from tidelog.util.clock import gather
 from tidelog.util.formatting import plural
 from tidelog_events.instants import SECOND, Instant
 
@@ -46,6 +50,7 @@ class ObserverStatus:
         positions: one for each partition.
         dead_letters: how many letters were not redriven, up to `dead_letters.MAX_LETTERS`.
         last_error: the error of the newest of them.
+        note: why a source or a sink does not advance; see `Halt`.
     """
 
     observer_id: str
@@ -53,6 +58,7 @@ class ObserverStatus:
     positions: tuple[PartitionPosition, ...]
     dead_letters: int
     last_error: str | None
+    note: str | None = None
 
     @property
     def events(self) -> int:
@@ -122,20 +128,66 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
     }
     if not groups:
         return []
-    letters = await open_letters(log, topics, groups.keys())
+    letters = await open_letters(
+        log, topics, [name for name in groups if not name.startswith((SOURCE, SINK))]
+    )
+    followed = await followed_topics(log, topics) if any(name.startswith(SOURCE) for name in groups) else {}
     count = await log.partitions(topics.transitions)
     tps = [TopicPartition(topics.transitions, partition) for partition in range(count)]
     newest = await newest_records(log, tps, timeout=_READ_SECONDS)
-    return [
-        ObserverStatus(
-            observer_id,
-            members=len(group.members),
-            positions=tuple([await _position(log, group, tp, newest.get(tp)) for tp in tps]),
-            dead_letters=len(letters[observer_id]),
-            last_error=letters[observer_id][-1][1].error if letters[observer_id] else None,
+    statuses: list[ObserverStatus] = []
+    for observer_id, group in sorted(groups.items()):
+        if observer_id.startswith(SOURCE):
+            statuses.append(await _source_status(log, observer_id, group, followed.get(observer_id)))
+            continue
+        positions = tuple([await _position(log, group, tp, newest.get(tp)) for tp in tps])
+        if observer_id.startswith(SINK):
+            note = next(iter(group.notes.values()), None)
+            statuses.append(ObserverStatus(observer_id, len(group.members), positions, 0, note, note))
+        else:
+            own = letters[observer_id]
+            last_error = own[-1][1].error if own else None
+            statuses.append(ObserverStatus(observer_id, len(group.members), positions, len(own), last_error))
+    return statuses
+
+
+async def _source_status(
+    log: Log, observer_id: str, group: GroupDescription, followed: FollowedTopic | None
+) -> ObserverStatus:
+    """The topic is not Tidelog's. If it is gone or denied, that must not hide the other observers."""
+    topic, positions = source_topic(group, followed), []
+    note = min((note for tp, note in group.notes.items() if tp.topic == topic), default=None)
+    try:
+        tps = [TopicPartition(topic, number) for number in range(await log.partitions(topic))]
+        positions = await gather(_source_position(log, tp, group.committed.get(tp)) for tp in tps)
+    except LogError as error:
+        if not (error.is_denied or isinstance(error, UnknownTopic)):
+            raise
+        note = note or Halt.FAILING.note(
+            f"the topic {topic} does not exist, or this user may not describe it"
         )
-        for observer_id, group in sorted(groups.items())
-    ]
+    return ObserverStatus(observer_id, len(group.members), tuple(positions), 0, note, note)
+
+
+async def _source_position(log: Log, tp: TopicPartition, committed: int | None) -> PartitionPosition:
+    start, end = await log.start_offset(tp), await log.end_offset(tp)
+    offset = start if committed is None else committed
+    if not start <= offset <= await log.end_offset(tp, Isolation.UNCOMMITTED):
+        return PartitionPosition(tp.partition, committed, 0, None, is_in_log=False)
+    if offset >= end:
+        return PartitionPosition(tp.partition, committed, 0, None)
+    oldest: Instant | None = None
+    try:
+        async with aclosing(scan(log, tp, end, begin=offset)) as batches:
+            records, _ = await anext(batches, ([], end))
+    except LogError as error:  # operators need not have access to the records
+        if not error.is_denied:
+            raise
+    else:
+        if not records:  # only the markers of transactions are left
+            return PartitionPosition(tp.partition, committed, 0, None)
+        oldest = Instant(1_000 * written) if (written := records[0].written_at or 0) > 0 else None
+    return PartitionPosition(tp.partition, committed, end - offset, oldest)
 
 
 async def _position(

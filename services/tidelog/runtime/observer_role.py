@@ -4,42 +4,54 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
+from tidelog.app import App
 from tidelog.client.sending.encrypting import open_cipher
 from tidelog.metrics.probes import log_responds, probed
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
 from tidelog.roles.observer.offsets import start_offsets
 from tidelog.runtime.connections import open_log
-from tidelog.runtime.roles import Role, on_own_loop, require_topics
+from tidelog.runtime.roles import OpenRole, Role, on_own_loop, require_topics
+from tidelog.runtime.topic_role import check_can_run, open_source_or_sink, sources_and_sinks
 from tidelog.settings import Settings
 
 logger = logging.getLogger("tidelog.cli")
 
 
+def select_observers(
+    app: App, ids: Collection[str], grace_seconds: float, *, metrics_enabled: bool
+) -> dict[str, OpenRole]:
+    """How to open the observers, sinks and sources with these ids, or all if there are no ids.
+
+    Raises:
+        UnknownObserver: the application does not declare one of them.
+        DefinitionError: a source or a sink cannot run with these settings.
+    """
+    ends = sources_and_sinks(app)
+    selected: dict[str, OpenRole] = {
+        each.observer_id: partial(
+            _open_observer, app.settings, each, grace_seconds, metrics_enabled=metrics_enabled
+        )
+        for each in app.observers.select(ids, others=ends)
+    }
+    for name, job in ends.items():
+        if name in ids or not ids:
+            check_can_run(app, name, job)
+            selected[name] = partial(open_source_or_sink, app, name, job, metrics_enabled=metrics_enabled)
+    return selected
+
+
 @asynccontextmanager
-async def open_observers(
-    settings: Settings,
-    definitions: Sequence[ObserverDefinition],
-    grace_seconds: float,
-    *,
-    metrics_enabled: bool,
-) -> AsyncIterator[Role]:
-    """Open a role that runs all of these observers, each on its own thread and connection."""
+async def open_observers(selected: Mapping[str, OpenRole]) -> AsyncIterator[Role]:
+    """Open a role that runs all of these, each on its own thread and connection."""
     async with AsyncExitStack() as stack:
         roles = [
-            await stack.enter_async_context(
-                on_own_loop(
-                    f"tidelog-observe-{definition.observer_id}",
-                    partial(
-                        _open_observer, settings, definition, grace_seconds, metrics_enabled=metrics_enabled
-                    ),
-                )
-            )
-            for definition in definitions
+            await stack.enter_async_context(on_own_loop(f"tidelog-observe-{name}", open_role))
+            for name, open_role in selected.items()
         ]
 
         async def run_all(stop: asyncio.Event) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import wraps
@@ -22,6 +22,7 @@ from tidelog.client.sending.encrypting import encrypted_schedule
 from tidelog.client.sync import ForJedi
 from tidelog.handler.schedules import actor_of
 from tidelog.log.topics import DEFAULT_PARTITIONS
+from tidelog.observer.topic_records import SinkRecord
 from tidelog.outbox import recorders
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.settings import Duration, Settings
@@ -30,6 +31,7 @@ from tidelog.testing.engine import Ledger
 from tidelog.testing.failures import HarnessError, Raised
 from tidelog.testing.observers import ObserverFailure
 from tidelog.testing.simulation import Simulation
+from tidelog.testing.topics import VirtualTopics
 from tidelog.util.transactions import follow
 from tidelog_events.codec import encode_command
 from tidelog_events.identity import queue_name
@@ -146,6 +148,7 @@ class Harness(Assertions):
             encryption=app.encryption,
         )
         self._cipher = self._simulation.client.cipher
+        self._topics = VirtualTopics(app.registry, self._simulation.engine, self._simulation.client)
         self._has_outbox = outbox
         if schedules:
             self._put_schedules()
@@ -304,6 +307,42 @@ class Harness(Assertions):
     workflow = _of_client(Client.workflow)
     cancel_workflow = _of_client(Client.cancel_workflow)
     repair_workflow = _of_client(Client.repair_workflow)
+
+    # Sources and sinks
+
+    async def produce(
+        self,
+        topic: str,
+        value: object,
+        *,
+        key: bytes | str | None = None,
+        headers: Mapping[str, bytes | str] | None = None,
+    ) -> list[str]:
+        """Add a record to the topic of a `Source`, which enqueues it at once, whatever its `max_waiting`.
+
+        Args:
+            topic: its name.
+            value: bytes or a string as they are, None for a tombstone, and anything else as JSON.
+            key: the key of the record.
+            headers: its headers.
+
+        Returns:
+            The id of the job, for each job type that has this source.
+
+        Raises:
+            HarnessError: no job type has it.
+        """
+        with ids_from(self._simulation.ids):
+            return await self._topics.produce(topic, value, key, headers or {})
+
+    def written(self, topic: str) -> list[SinkRecord]:
+        """The records of a `Sink` so far, in order. Each has `key` and `value` as bytes, and `job_id`.
+
+        Raises:
+            HarnessError: no job type has this sink.
+            Exception: what the sink's `key` or `encode` raises.
+        """
+        return self._topics.written(topic)
 
     def _put_schedules(self) -> None:
         for schedule in self._app.schedules:

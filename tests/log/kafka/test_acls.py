@@ -48,6 +48,16 @@ async def watch(ctx: ObserverContext) -> None:
 
 app.schedule("mail/new-year", "0 0 1 1 *", "greet", {"name": "all"})
 """
+BETWEEN_TOPICS = """\
+from tidelog import App, Source
+
+app = App()
+
+
+@app.job("ship", source=Source("a", start="beginning"), sink="b")
+async def ship(order: int) -> int:
+    return order
+"""
 APPLICATION = """\
 import asyncio
 from shop import app, greet
@@ -125,7 +135,7 @@ def test_the_script_names_the_roles(arguments: list[str]) -> None:
 def authorizer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:
     """A broker with a user for each role."""
     with running_authorizer(
-        tmp_path_factory.mktemp("acls"), [*kafka_acls.ROLES, "up", "earlier", "member"]
+        tmp_path_factory.mktemp("acls"), [*kafka_acls.ROLES, "up", "earlier", "member", "TOPICS", "OPERATOR"]
     ) as broker:
         yield broker
 
@@ -256,6 +266,56 @@ def test_every_role_and_command(granted: Authorizer, postgres_dsn: str, tmp_path
         up.stop()
     succeed(roles["move"].having(prefix="restored"), "restore", PREFIX, "--observer", "watch")
     assert granted.denials() == before
+
+
+@pytest.mark.long
+def test_a_source_and_a_sink_wait_for_access_to_their_topics(
+    granted: Authorizer, postgres_dsn: str, tmp_path
+) -> None:
+    (tmp_path / "shop.py").write_text(BETWEEN_TOPICS, encoding="utf-8")
+    site = Installation(tmp_path).having(
+        log=f"kafka://{granted.address}", postgres=postgres_dsn, prefix="between", partitions="1"
+    )
+    for role in ("topics", "operator"):
+        subprocess.run(
+            [kafka_acls.SCRIPT, role, "User:" + role.upper(), "--bootstrap-server", granted.address],
+            env={**os.environ, "KAFKA_ACLS": str(granted.tool), "TIDELOG_PREFIX": "between"},
+            stdout=subprocess.DEVNULL,
+            check=True,
+        )
+    operator, options = site.having(**granted.login("OPERATOR")), {"bootstrap.servers": granted.address}
+    admin, producer = confluent_kafka.admin.AdminClient(options), confluent_kafka.Producer(options)
+    for future in admin.create_topics([confluent_kafka.admin.NewTopic(name, 1) for name in "ab"]).values():
+        future.result(SECONDS)
+    producer.produce("a", b"1", b"key")
+    assert producer.flush(SECONDS) == 0
+    succeed(site, "init")
+
+    def doctor() -> str:
+        return operator.run("doctor", "--only", "observers", "--json").stdout
+
+    with (
+        site.start("engine"),
+        site.start("projector"),
+        site.start("worker", "shop:app"),
+        site.having(**granted.login("TOPICS")).start("observe", "shop:app") as observe,
+    ):
+        assert "denied access" in observe.expect("source:ship waits")
+        granted.allow("TOPICS", "--operation=Read", "--topic=a")
+        wait_until(lambda: "the topic a does not exist, or this user may not describe it" in doctor())
+        granted.allow("OPERATOR", "--operation=Describe", "--topic=a")
+        granted.allow("TOPICS", "--operation=Describe", "--topic=b")
+        wait_until(lambda: "source:ship is up to date" in doctor())
+        wait_until(lambda: "denied access to the writer" in doctor())
+        assert "sink:ship fails" in doctor()
+        granted.allow("TOPICS", "--operation=Write", "--topic=b")
+        wait_until(lambda: "sink:ship is up to date" in doctor())
+        observe.stop()
+    consumer = confluent_kafka.Consumer({**options, "group.id": "reader"})
+    consumer.assign([confluent_kafka.TopicPartition("b", 0, 0)])
+    written = [(message.key(), message.value()) for message in consumer.consume(2, timeout=2)]
+    consumer.close()
+    assert written == [(b"key", b"1")]
 
 
 @pytest.mark.long

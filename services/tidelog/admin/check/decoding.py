@@ -19,6 +19,7 @@ from tidelog.admin.check.step_types import StepCall, step_calls
 from tidelog.client.values import UnfitValue
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.signature import PayloadUndecodable
+from tidelog.handler.source_record import StoredRecord
 from tidelog_events.jsontext import loads
 from tidelog_events.steps import StepKind, StepValue
 
@@ -54,6 +55,13 @@ class Decoder:
         self._has_converters = any(
             node.get("type") in _CONVERTERS or node.get("custom_init") for node in nodes
         )
+
+    def arguments_in(self, payload: bytes) -> bytes | None:
+        """A source's record as the payload of `handler.job(...)`. None if only a worker can decode it."""
+        source = self._definition.source
+        if source is None or (stored := StoredRecord.parse(payload)) is None:
+            return payload
+        return None if source.decode else stored.as_payload(self._definition.signature.parameters[0].name)
 
     def check_payload(self, payload: bytes, *, quotes_keys: bool) -> Misfit | None:
         """What is wrong with a decrypted payload, if anything."""

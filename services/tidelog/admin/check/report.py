@@ -128,6 +128,11 @@ class CheckTally:
 
     def check(self, job: JobShape, payload: bytes, steps: Sequence[StepValue] = ()) -> None:
         """Check a stored job with its decrypted values."""
+        decoder = self._decoder(job.wire_name, self._is_shape)
+        if (arguments := payload if decoder is None else decoder.arguments_in(payload)) is None:
+            self.skip("Records of a source that are not JSON, or that have a `decode`", job.wire_name, job)
+            return
+        payload = arguments
         if self._saves_shapes:
             self._save(job, payload, steps)
         if job.schedule_id not in self._app.schedules:

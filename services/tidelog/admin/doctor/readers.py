@@ -13,6 +13,7 @@ from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import GroupDescription, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.observer.status import ObserverStatus, observer_statuses
+from tidelog.observer.topic_groups import Halt
 from tidelog.util.clock import gather
 from tidelog.util.formatting import listed, plural
 from tidelog.util.shell import suggest
@@ -214,7 +215,8 @@ async def check_observers(context: CheckContext) -> list[Finding]:
 def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
     """One finding for the lag, and one for each other problem."""
     observer = status.observer_id
-    findings = [_judge_observer_lag(status, now)]
+    halted = _judge_halt(status)
+    findings = [halted or _judge_observer_lag(status, now)]
     if status.lost:
         findings.append(
             Finding(
@@ -237,6 +239,7 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
             title=f"The observer {observer} fails",
         )
         for position in status.failing
+        if status.note is None
     ]
     if status.dead_letters:
         findings.append(
@@ -253,6 +256,24 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
             )
         )
     return findings
+
+
+def _judge_halt(status: ObserverStatus) -> Finding | None:
+    """Why a source or a sink does not advance. A note outlasts a process that has crashed."""
+    name, behind = status.observer_id, f"{status.events:,} behind"
+    if (cause := Halt.EXPIRED.cause_in(status.note)) is not None:
+        return Finding(OBSERVERS, Health.ERROR, f"{name} is stopped", f"{cause}.", title=f"{name} is stopped")
+    if not status.members:
+        return None
+    if (cause := Halt.FAILING.cause_in(status.note)) is not None:
+        advice = "Fix the cause. It retries, and loses nothing meanwhile."
+        message = f"{name} fails, {behind}: {cause}"
+        return Finding(OBSERVERS, Health.ERROR, message, advice, error=cause, title=f"{name} fails")
+    if (cause := Halt.PAUSED.cause_in(status.note)) is not None:
+        advice = "The records wait in Kafka, and it continues as jobs end. Mind the retention of its topic."
+        message = f"{name} is paused, {behind}: {cause}"
+        return Finding(OBSERVERS, Health.WARNING, message, advice, title=f"{name} is paused")
+    return None
 
 
 def _judge_observer_lag(status: ObserverStatus, now: Instant) -> Finding:

@@ -50,6 +50,7 @@ from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaReplication
 from tidelog.log.kafka.requests import (
     DescribeLogDirsRequest,
     IncrementalAlterConfigsRequest,
+    StableOffsetsRequest,
     TopicIdsRequest,
     format_topic_id,
 )
@@ -65,6 +66,7 @@ from tidelog.log.kafka.topic_configs import (
 )
 from tidelog.log.port import (
     Cleanup,
+    Committed,
     GroupDescription,
     GroupMember,
     LogDescription,
@@ -81,6 +83,7 @@ _FENCED: Final = "currently fenced"
 """Part of the message for a broker that is rejoining the cluster and cannot hold new topics yet. Kafka gives
 it the error code of a wrong replication factor, so only the message tells the two apart."""
 _NO_ERROR: Final = 0
+_UNSTABLE_OFFSET_COMMIT: Final = 88
 _UNKNOWN_TOPIC: Final = frozenset({UnknownTopicOrPartitionError.errno, InvalidTopicError.errno})
 _REFUSED: Final = frozenset(
     {InvalidConfigurationError.errno, InvalidRequestError.errno, PolicyViolationError.errno}
@@ -172,6 +175,7 @@ class KafkaAdmin:
                         raise
                     self._policies[topic] = ""  # the broker checks it too
             if Cleanup.COMPACT.value in self._policies[topic]:
+                del self._policies[topic]  # the owner of a sink's topic may change it
                 raise missing_key(topic)
 
     def forget_topics(self, records: Sequence[NewRecord]) -> None:
@@ -270,6 +274,26 @@ class KafkaAdmin:
             return await gather(self._describe_group(name) for name in sorted(names))
 
         return await self._retry(f"describing the consumer groups {prefix}*", request)
+
+    async def committed(self, group: str, topic: str) -> dict[TopicPartition, Committed]:
+        """As `Log.committed`."""
+        numbers = range(await self.partitions(topic))
+
+        async def request() -> dict[TopicPartition, Committed]:
+            coordinator = await self._client.coordinator_lookup(CoordinationType.GROUP, group)
+            response = await self._send(StableOffsetsRequest(group, topic, numbers), coordinator)
+            _raise_for(response.error_code, group)
+            found: dict[TopicPartition, Committed] = {}
+            for _, partitions, _ in response.topics:
+                for number, offset, _, note, code, _ in partitions:
+                    if code == _UNSTABLE_OFFSET_COMMIT:  # aiokafka does not know that a retry helps
+                        raise LeaderNotAvailableError("a transaction with these offsets is open")
+                    _raise_for(code, topic)
+                    if offset >= 0:
+                        found[TopicPartition(topic, number)] = Committed(offset, note or "")
+            return found
+
+        return await self._retry(f"reading the offsets of the group {group!r}", request)
 
     async def delete_group(self, name: str) -> None:
         """As `Log.delete_group`."""

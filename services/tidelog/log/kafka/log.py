@@ -16,6 +16,7 @@ from tidelog.log.kafka.reader import KafkaOffsets, KafkaReader
 from tidelog.log.kafka.writer import KafkaWriter
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
+    Committed,
     GroupDescription,
     Isolation,
     Log,
@@ -104,6 +105,10 @@ class KafkaLog(Log):
     async def groups(self, prefix: str) -> list[GroupDescription]:
         self._check_open()
         return await self._admin.groups(prefix)
+
+    async def committed(self, group: str, topic: str) -> dict[TopicPartition, Committed]:
+        self._check_open()
+        return await self._admin.committed(group, topic)
 
     async def delete_group(self, name: str) -> None:
         self._check_open()

@@ -219,7 +219,7 @@ def append_error(address: str, client: str, error: KafkaError) -> LogError:
             )
         case MessageSizeTooLargeError() | RecordListTooLargeError():
             return RecordTooLarge(
-                f"{address} rejected records from {client} as too large. Set max.message.bytes of Tidelog's"
+                f"{address} rejected records from {client} as too large. Set max.message.bytes of the"
                 f" topics to {MAX_MESSAGE_BYTES} or more."
             )
         case _ if isinstance(error, ACCESS_DENIED):

@@ -174,6 +174,60 @@ class TopicIdsRequest(Request[_TopicIdsStruct]):
         return request_struct_class([((0, 0), name, {}) for name in self._topics], False, False, False, {})
 
 
+class _StableOffsetsResponse(Response):
+    API_KEY = 9
+    API_VERSION = 7
+    _PARTITIONS = CompactArray(
+        ("partition", Int32),
+        ("offset", Int64),
+        ("leader_epoch", Int32),
+        ("note", _COMPACT_TEXT),
+        ("error_code", Int16),
+        ("tags", TaggedFields),
+    )
+    SCHEMA = Schema(
+        ("throttle_time_ms", Int32),
+        (
+            "topics",
+            CompactArray(("name", _COMPACT_TEXT), ("partitions", _PARTITIONS), ("tags", TaggedFields)),
+        ),
+        ("error_code", Int16),
+        ("tags", TaggedFields),
+    )
+
+
+class _StableOffsetsStruct(RequestStruct):
+    API_KEY = 9
+    API_VERSION = 7
+    FLEXIBLE_VERSION = True
+    RESPONSE_TYPE = _StableOffsetsResponse
+    SCHEMA = Schema(
+        ("group", _COMPACT_TEXT),
+        (
+            "topics",
+            CompactArray(
+                ("name", _COMPACT_TEXT), ("partitions", CompactArray(Int32)), ("tags", TaggedFields)
+            ),
+        ),
+        ("require_stable", Boolean),
+        ("tags", TaggedFields),
+    )
+
+
+class StableOffsetsRequest(Request[_StableOffsetsStruct]):
+    """Asks for a group's offsets. A broker refuses while a transaction may still change them (KIP-447)."""
+
+    API_KEY = 9
+
+    def __init__(self, group: str, topic: str, partitions: Sequence[int]) -> None:
+        self._group = group
+        self._topics: list[tuple[object, ...]] = [(topic, list(partitions), {})]
+
+    def build(self, request_struct_class: type[_StableOffsetsStruct]) -> _StableOffsetsStruct:
+        """The request in a version that the broker has."""
+        return request_struct_class(self._group, self._topics, True, {})
+
+
 def format_topic_id(halves: tuple[int, int]) -> str:
     """An id as Kafka's tools print it. Empty if the broker has given the topic none."""
     return urlsafe_b64encode(struct.pack(">qq", *halves)).rstrip(b"=").decode() if any(halves) else ""

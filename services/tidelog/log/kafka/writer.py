@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 
+import aiokafka
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import InvalidProducerEpoch, KafkaError, ProducerFenced
 
@@ -15,7 +16,17 @@ from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.client import last_refusal, retrieve_errors
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, logger, stop
 from tidelog.log.kafka.producer import MAX_BATCH_BYTES, MAX_REQUEST_BYTES, append_error, confirm, send
-from tidelog.log.port import Fenced, LogError, NewRecord, OutcomeUnknown, Writer
+from tidelog.log.port import (
+    MAX_NOTE_BYTES,
+    Committed,
+    Fenced,
+    LogError,
+    NewRecord,
+    OutcomeUnknown,
+    TopicPartition,
+    Writer,
+)
+from tidelog_events.bounds import cut_text
 
 _ABORT_SECONDS = 3.0
 _RETRY_BACKOFF_MS = 2
@@ -75,8 +86,18 @@ class KafkaWriter(Writer):
         return self._state is _State.CLOSED
 
     async def append(self, records: Sequence[NewRecord], *, timeout: float) -> None:
+        await self.append_and_commit(records, "", {}, timeout=timeout)
+
+    async def append_and_commit(
+        self,
+        records: Sequence[NewRecord],
+        group: str,
+        offsets: Mapping[TopicPartition, Committed],
+        *,
+        timeout: float,
+    ) -> None:
         self._check_state()
-        if not records:
+        if not records and not offsets:
             return
         check_sizes(records)
         self._state = _State.APPENDING
@@ -90,7 +111,7 @@ class KafkaWriter(Writer):
             raise
         try:
             async with asyncio.timeout_at(deadline):
-                await self._run_transaction(records)
+                await self._run_transaction(records, group, offsets)
         except TimeoutError:
             answer = last_refusal(self._client)
             what = "did not respond to" if answer is None else "did not confirm the records of"
@@ -119,12 +140,20 @@ class KafkaWriter(Writer):
         await stop(self._client, seconds=seconds)
         retrieve_errors(self._client)
 
-    async def _run_transaction(self, records: Sequence[NewRecord]) -> None:
+    async def _run_transaction(
+        self, records: Sequence[NewRecord], group: str, offsets: Mapping[TopicPartition, Committed]
+    ) -> None:
         await self._client.begin_transaction()
         # aiokafka commits even if a broker has rejected a batch, so wait for all of them first.
         sent = await send(self._client, records, self._connection.compression, is_transactional=True)
         try:
             await confirm(sent)
+            if offsets:
+                noted = {
+                    aiokafka.TopicPartition(*tp): (offset, cut_text(note, MAX_NOTE_BYTES))
+                    for tp, (offset, note) in offsets.items()
+                }
+                await self._client.send_offsets_to_transaction(noted, group)
         except KafkaError as error:
             if not isinstance(error, ProducerFenced):
                 await self._abort()

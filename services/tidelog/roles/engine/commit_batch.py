@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from functools import cache, partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -18,6 +17,7 @@ from tidelog_events.codec import arrays_of, encode_command, encode_reply
 from tidelog_events.commands import Cancel, Command
 from tidelog_events.identity import ClientId, JobId, Partition, ScheduleId, partition_of
 from tidelog_events.replies import EnqueueReply, Hello, InvalidReply, Reply, Result, SignalReply, StepReply
+from tidelog_events.specs import TRACEPARENT
 from tidelog_events.states import JobState
 from tidelog_events.transitions import Enqueued, JobEvent, Transition
 from tidelog_events.wire import encode
@@ -28,9 +28,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger("tidelog.engine")
 
 Headers: TypeAlias = tuple[tuple[str, bytes], ...]
-
-TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
-"""A valid header `traceparent` of W3C Trace Context."""
 
 _REFUSED: Final = frozenset(
     {

@@ -11,12 +11,13 @@ from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
 from tidelog.log.topics import Topics
-from tidelog.roles.engine.commit_batch import MESSAGE, TRACEPARENT, CommitBatch
+from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch
 from tidelog.util.clock import Reminder
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim, Command, Enqueue
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
+from tidelog_events.specs import traceparent_in
 
 logger = logging.getLogger("tidelog.engine")
 
@@ -43,8 +44,7 @@ def _completed(command: Enqueue, record: Record, now: Instant) -> Enqueue:
     """Complete an enqueue from its record: with the record's time, and a valid `traceparent` header."""
     if command.expires_in is not None:
         command = command.written_at(min(record_time(record) or now, now))  # not from the future
-    parent = (dict(record.headers).get("traceparent") or b"").decode("latin-1")
-    if command.trace_context is None and TRACEPARENT.fullmatch(parent):
+    if command.trace_context is None and (parent := traceparent_in(record.headers)):
         command = replace(command, trace_context=parent)
     return command
 

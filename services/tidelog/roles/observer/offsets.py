@@ -11,6 +11,14 @@ from tidelog.log.topics import Topics, is_another
 from tidelog.observer.dead_letters import letters_partition
 from tidelog.observer.errors import ObserverRunning
 from tidelog.observer.status import stopped_group
+from tidelog.observer.topic_groups import (
+    SINK,
+    SOURCE,
+    FollowedTopic,
+    followed_topics,
+    follows_record,
+    source_topic,
+)
 from tidelog_events.instants import SECOND, from_datetime
 
 if TYPE_CHECKING:
@@ -74,15 +82,32 @@ async def reset_offsets(log: Log, topics: Topics, observer_id: str, start: Start
         ObserverRunning: a process runs it. If it was started during the reset, some offsets may be set.
         LogUnavailable: the log does not respond.
     """
-    await stopped_group(log, topics, observer_id)
-    offsets = await start_offsets(log, topics.transitions, start)
-    await set_offsets(log, topics, observer_id, offsets)
+    group = await stopped_group(log, topics, observer_id)
+    topic = topics.transitions
+    if observer_id.startswith(SOURCE):
+        topic = source_topic(group, (await followed_topics(log, topics)).get(observer_id))
+    offsets = await start_offsets(log, topic, start)
+    await set_offsets(log, topics, observer_id, offsets, topic)
+    if observer_id.startswith((SOURCE, SINK)):
+        await _follow(
+            log, topics, observer_id, FollowedTopic(topic, (await log.topic_ids([topic])).get(topic))
+        )
     return offsets
 
 
-async def set_offsets(log: Log, topics: Topics, observer_id: str, offsets: Mapping[int, int]) -> None:
+async def _follow(log: Log, topics: Topics, observer_id: str, topic: FollowedTopic | None) -> None:
+    producer = await log.producer()
+    try:
+        await producer.append([follows_record(topics, observer_id, topic)], timeout=_COMMIT_SECONDS)
+    finally:
+        await producer.close()
+
+
+async def set_offsets(
+    log: Log, topics: Topics, observer_id: str, offsets: Mapping[int, int], topic: str | None = None
+) -> None:
     """Commit the offsets of all partitions of an observer. Raises `ObserverRunning`, `LogUnavailable`."""
-    member = await log.join(topics.observer_group(observer_id), topics.transitions)
+    member = await log.join(topics.observer_group(observer_id), topic or topics.transitions)
     try:
         await _own_all_partitions(member, observer_id, len(offsets))
         await member.commit(offsets, timeout=_COMMIT_SECONDS)
@@ -114,6 +139,8 @@ async def delete_offsets(log: Log, topics: Topics, observer_id: str) -> None:
         raise ObserverRunning(
             f"The observer {observer_id!r} has just been started, so nothing was deleted. Stop it first."
         ) from None
+    if observer_id.startswith((SOURCE, SINK)):
+        await _follow(log, topics, observer_id, None)
     await _follow_present_topic(log, topics, observer_id)
 
 

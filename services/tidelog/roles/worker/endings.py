@@ -52,7 +52,8 @@ class Endings:
     def unroutable(self, grant: Grant, error: UnroutableJob | StepChanged) -> Outcome:
         """Return a job that no handler accepts, since a newer release may run it. Later, quarantine it."""
         reason = redacted(self._redact, str(error), "UnroutableJob")
-        if sum(map(_return_delay, range(_returns(grant)))) >= self._quarantine_after:
+        is_final = isinstance(error, UnroutableJob) and error.is_final
+        if is_final or sum(map(_return_delay, range(_returns(grant)))) >= self._quarantine_after:
             return _quarantined(grant, reason)
         return self._return(grant, reason, "If no other worker can run it, it will be quarantined.")
 

@@ -29,7 +29,15 @@ Middleware: TypeAlias = Callable[[JobContext[Any], CallNext], Awaitable[object]]
 
 
 class UnroutableJob(TidelogError):
-    """The application cannot run a job. The message becomes the job's terminal cause (contract section 3)."""
+    """The application cannot run a job. The message becomes the job's terminal cause (contract section 3).
+
+    Attributes:
+        is_final: whether no other worker or release can run it either.
+    """
+
+    def __init__(self, message: str, *, is_final: bool = False) -> None:
+        super().__init__(message)
+        self.is_final = is_final
 
 
 class JobRegistry:

@@ -25,8 +25,10 @@ from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.signature import PayloadUndecodable
+from tidelog.handler.source_record import StoredRecord
 from tidelog.handler.step_gate import StepChanged
 from tidelog.handler.steps import Steps
+from tidelog.handler.topics import RecordNotStored, RecordUndecodable, arguments_of
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver_port import (
     Action,
@@ -381,8 +383,14 @@ def _arguments(run: HandlerRun) -> dict[str, object]:
     signature = run.definition.signature
     if run.cipher is None:
         refuse_envelopes(run.grant)
+    source = run.definition.source
     try:
-        arguments = signature.decode_arguments(run.grant.payload)
+        if source is not None and (record := StoredRecord.parse(run.grant.payload)):
+            arguments = arguments_of(record, source, signature)
+        else:
+            arguments = signature.decode_arguments(run.grant.payload)
+    except RecordUndecodable as error:
+        raise UnroutableJob(str(error), is_final=isinstance(error, RecordNotStored)) from None
     except PayloadUndecodable as error:
         raise UnroutableJob(
             f"payload for wire name '{run.grant.wire_name}' does not fit its handler: {error}"

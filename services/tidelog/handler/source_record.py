@@ -1,0 +1,144 @@
+"""The payload of a job that a source has made of a record.
+
+The source only wraps the record. The worker decodes it, so a decoder that fails is retried like a handler,
+blocks no other key, and can be mended before a requeue.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import msgspec
+from msgspec import UNSET, Raw, UnsetType
+
+from tidelog_events.jsontext import NULL, JsonBytes, NotJson, NotStorable, dumps, loads
+
+if TYPE_CHECKING:
+    from tidelog.log.port import Record
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+@dataclass(frozen=True, slots=True)
+class SourceRecord:
+    """The Kafka record that a job was made of. Its value is the handler's argument.
+
+    Attributes:
+        topic, partition, offset: its position.
+        time: its timestamp, in UTC. None if it has no valid one.
+        key: None if it has none.
+        headers: in their order. A name may occur twice. `dict(record.headers)` has the last value of each.
+    """
+
+    topic: str
+    partition: int
+    offset: int
+    time: datetime | None
+    key: bytes | None
+    headers: tuple[tuple[str, bytes | None], ...]
+
+
+class _Binary(msgspec.Struct):
+    base64: bytes
+
+
+_Bytes: TypeAlias = str | _Binary | None
+"""Bytes in JSON. UTF-8 stays readable."""
+
+
+class _RecordHead(msgspec.Struct, omit_defaults=True):
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int | None = None
+    key: _Bytes = None
+    headers: tuple[tuple[str, _Bytes], ...] = ()
+
+
+class StoredRecord(msgspec.Struct, omit_defaults=True):
+    """A record as a payload. It has one of `value` (JSON), `raw`, and `too_large` (its size in bytes)."""
+
+    head: _RecordHead = msgspec.field(name="$record")
+    value: Raw = Raw()
+    raw: str | _Binary | UnsetType = UNSET
+    too_large: int | None = None
+
+    @staticmethod
+    def parse(payload: bytes) -> StoredRecord | None:
+        """The record in a payload. None if the job was enqueued in another way."""
+        if b'"$record"' in payload:
+            with suppress(msgspec.DecodeError):
+                return _DECODER.decode(payload)
+        return None
+
+    @property
+    def record(self) -> SourceRecord:
+        """What the handler can read."""
+        head, time = self.head, None
+        if head.timestamp is not None and head.timestamp >= 0:
+            with suppress(OverflowError):  # some producers write nanoseconds
+                time = _EPOCH + timedelta(milliseconds=head.timestamp)
+        headers = tuple((name, _bytes_of(value)) for name, value in head.headers)
+        return SourceRecord(head.topic, head.partition, head.offset, time, _bytes_of(head.key), headers)
+
+    @property
+    def position(self) -> str:
+        """Names the record in messages."""
+        return f"the record at offset {self.head.offset} of {self.head.topic}[{self.head.partition}]"
+
+    @property
+    def data(self) -> bytes:
+        """The bytes of the value. JSON has lost its whitespace."""
+        return bytes(self.value) if self.raw is UNSET else _bytes_of(self.raw) or b""
+
+    def as_payload(self, name: str) -> bytes | None:
+        """The payload with the value as the argument `name`. None if the value is not JSON."""
+        json = bytes(self.value) if self.raw is UNSET else _json(self.data)
+        return b"{%b:%b}" % (dumps(name), json) if json else None
+
+
+_DECODER: Final = msgspec.json.Decoder(StoredRecord)
+_ENCODER: Final = msgspec.json.Encoder()
+
+
+def payload_of(record: Record, max_bytes: int, *, is_json: bool) -> JsonBytes:
+    """The payload for a record. If that would have more than `max_bytes`, it has only the position."""
+    topic, partition, offset, key, value, headers, timestamp = record
+    size = len(key or b"") + len(value or b"") + sum(len(name) + len(text or b"") for name, text in headers)
+    stored_headers = tuple((name, _stored(text)) for name, text in headers)
+    stored = StoredRecord(_RecordHead(topic, partition, offset, timestamp, _stored(key), stored_headers))
+    if json := NULL if value is None else is_json and _json(value):
+        stored.value = Raw(json)
+    else:
+        stored.raw = _stored(value) or ""
+    payload = _ENCODER.encode(stored)
+    if len(payload) > max_bytes:
+        payload = _ENCODER.encode(StoredRecord(_RecordHead(topic, partition, offset), too_large=size))
+    return JsonBytes(payload)
+
+
+def _json(value: bytes) -> bytes | None:
+    """A value as compact JSON. None unless a payload can have it as a field."""
+    try:
+        return dumps([loads(value)])[1:-1]
+    except (NotJson, NotStorable):
+        return None
+
+
+def _stored(data: bytes | None) -> _Bytes:
+    if data is None:
+        return None
+    with suppress(UnicodeDecodeError):
+        text = data.decode()
+        if text.isprintable():  # in JSON, a control character takes six bytes
+            return text
+    return _Binary(data)
+
+
+def _bytes_of(stored: _Bytes) -> bytes | None:
+    if isinstance(stored, _Binary):
+        return stored.base64
+    return None if stored is None else stored.encode()

@@ -1,0 +1,147 @@
+"""`Source` and `Sink`: the Kafka topics that a job type reads and writes (contract section 8)."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final, Literal, TypeVar
+
+from tidelog.handler.signature import DefinitionError, HandlerSignature, PayloadUndecodable
+from tidelog.handler.source_record import StoredRecord
+from tidelog_events.errors import TidelogError
+from tidelog_events.jsontext import NULL
+
+_TOPIC: Final = re.compile(r"(?!\.\.?$)[A-Za-z0-9._-]{1,249}")
+
+
+class RecordUndecodable(TidelogError):
+    """The value of a source's record cannot become the handler's argument. A later release may decode it."""
+
+
+class RecordNotStored(RecordUndecodable):
+    """A source's record is too large for a job, so no worker will ever get its value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A Kafka topic whose records become jobs. The handler's first argument gets the value of a record.
+
+    Attributes:
+        topic: its name, in the cluster of the log.
+        decode: turns the bytes of a value into that argument. It runs in the worker, before each attempt.
+            By default the value is JSON. It is not called for a tombstone, whose argument is None.
+        start: where the source begins when it first runs: `"now"` or `"beginning"`.
+        ordered: whether records with the same key run one after another.
+        max_waiting: the source pauses while this many of its jobs have not ended.
+
+    Raises:
+        DefinitionError: an argument is wrong.
+    """
+
+    topic: str
+    _: KW_ONLY
+    decode: Callable[[bytes], object] | None = None
+    start: Literal["now", "beginning"] = "now"
+    ordered: bool = True
+    max_waiting: int = 10_000
+
+    def __post_init__(self) -> None:
+        _check(self, decode=self.decode)
+        if type(self.max_waiting) is not int or self.max_waiting < 1:
+            raise DefinitionError(
+                f"max_waiting of the source {self.topic} is {self.max_waiting!r}; it must be 1 or more."
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class Sink:
+    """A Kafka topic that gets the output of each success, unless that is None.
+
+    `key` and `encode` get the output as `JobRecord.output_value` has it: a model is a `dict`.
+
+    Attributes:
+        topic: its name, in the cluster of the log. Tidelog does not create it.
+        key: chooses the key of the record. By default it is the key of the source's record, if any.
+        encode: turns the output into the value of the record. By default the value is JSON.
+        start: `"now"` writes the successes after the sink first runs, `"beginning"` all in the log.
+
+    Raises:
+        DefinitionError: an argument is wrong.
+    """
+
+    topic: str
+    _: KW_ONLY
+    key: Callable[[Any], bytes | str | int | None] | None = None
+    encode: Callable[[Any], bytes | str] | None = None
+    start: Literal["now", "beginning"] = "now"
+
+    def __post_init__(self) -> None:
+        _check(self, key=self.key, encode=self.encode)
+
+
+EndT = TypeVar("EndT", Source, Sink)
+
+
+def topic_option(kind: type[EndT], given: EndT | str | None) -> EndT | None:
+    """The `source` or `sink` of a job, for which the name of a topic is enough. Raises `DefinitionError`."""
+    if given is None or isinstance(given, kind):
+        return given
+    if not isinstance(given, str):
+        name = kind.__name__
+        raise DefinitionError(f"{name.lower()} is {given!r}; pass the name of a topic, or a {name}(...).")
+    return kind(given)
+
+
+def check_topics(what: str, signature: HandlerSignature, source: Source | None, sink: Sink | None) -> None:
+    """Raise `DefinitionError` unless a handler can have this source and this sink."""
+    if source is None:
+        return
+    if sink is not None and sink.topic == source.topic:
+        raise DefinitionError(f"{what} would read its own outputs from {sink.topic} forever.")
+    parameters = signature.parameters
+    if not parameters or any(each.default is each.empty for each in parameters[1:]):
+        raise DefinitionError(
+            f"The handler of {what} must take the value of a record as one argument, such as `order: Order`. "
+            "Further arguments need defaults."
+        )
+
+
+def arguments_of(stored: StoredRecord, source: Source, signature: HandlerSignature) -> dict[str, object]:
+    """The handler's arguments for a record. Raises `RecordUndecodable`, or what `source.decode` raises."""
+    if stored.too_large is not None:
+        raise RecordNotStored(
+            f"{stored.position} has {stored.too_large:,} bytes, which do not fit into the payload of a job"
+        )
+    name, is_null = signature.parameters[0].name, bytes(stored.value) == NULL
+    given: bytes | dict[str, object] | None
+    if source.decode is not None and not is_null:
+        try:
+            given = {name: source.decode(stored.data)}
+        except Exception as error:
+            error.add_note(f"It was raised while decoding {stored.position}.")
+            raise
+    elif (given := stored.as_payload(name)) is None:
+        raise RecordUndecodable(
+            f"{stored.position} is not JSON. For other formats, give the source a `decode`"
+        )
+    try:
+        return signature.decode_arguments(given)
+    except PayloadUndecodable as error:
+        problem = "it is a tombstone or null, and the type hint does not allow None" if is_null else error
+        raise RecordUndecodable(f"{stored.position} does not fit its handler: {problem}") from None
+
+
+def _check(end: Source | Sink, **functions: object) -> None:
+    topic: object = end.topic
+    if not isinstance(topic, str) or not _TOPIC.fullmatch(topic):
+        raise DefinitionError(
+            f"{end.topic!r} is not the name of a topic. Kafka allows 1 to 249 characters of A-Z a-z 0-9 . _ -"
+        )
+    subject = f"the {type(end).__name__.lower()} {end.topic}"
+    if end.start not in ("now", "beginning"):
+        raise DefinitionError(f"start of {subject} is {end.start!r}; it must be 'now' or 'beginning'.")
+    for name, function in functions.items():
+        if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
+            raise DefinitionError(f"{name} of {subject} is {function!r}; it must be a function, not async.")

@@ -1,0 +1,82 @@
+"""The consumer groups of sources and sinks: their ids, the notes on their offsets, and their topics.
+
+Kafka deletes a group's offsets with their topic, and when the group has had no member for a week. The group
+would then look new, and skip or repeat records. So a record beside the observers' dead letters says which
+topic each group follows.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing, suppress
+from enum import Enum
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+import msgspec
+
+from tidelog.log.port import GroupDescription, Isolation, Log, NewRecord
+from tidelog.log.scan import scan
+from tidelog.log.topics import Topics
+from tidelog.observer.dead_letters import letters_partition
+
+SOURCE: Final = "source:"
+SINK: Final = "sink:"
+"""How the ids of sources and sinks begin. An observer's id has no colon."""
+_FOLLOWS: Final = ("kind", b"follows")
+
+
+def group_id(kind: str, wire_name: str) -> str:
+    """The id of a job type's source or sink among the observers."""
+    return kind + quote(wire_name, safe="")
+
+
+class Halt(Enum):
+    """Why a source or a sink does not advance. Its offsets have a note: this word, a colon, the cause."""
+
+    PAUSED = "paused"
+    FAILING = "failing"
+    EXPIRED = "expired"
+
+    def note(self, cause: str) -> str:
+        """The note to commit."""
+        return f"{self.value}: {cause}"
+
+    def cause_in(self, note: str | None) -> str | None:
+        """The cause in a note of this kind, or None."""
+        kind, _, cause = (note or "").partition(": ")
+        return cause if kind == self.value else None
+
+
+class FollowedTopic(NamedTuple):
+    """The topic that the offsets of a group belong to. `id` is None if it did not exist yet."""
+
+    name: str
+    id: str | None
+
+
+_DECODER: Final = msgspec.json.Decoder(FollowedTopic | None)
+
+
+def follows_record(topics: Topics, observer_id: str, topic: FollowedTopic | None) -> NewRecord:
+    """The record which says that a group follows a topic from now on. With None, the group is new again."""
+    value = msgspec.json.encode(topic)
+    return NewRecord(*letters_partition(topics), observer_id.encode(), value, (_FOLLOWS,))
+
+
+async def followed_topics(log: Log, topics: Topics) -> dict[str, FollowedTopic]:
+    """The topic that each source and sink follows, by id. Raises `LogUnavailable`."""
+    tp = letters_partition(topics)
+    found: dict[str, FollowedTopic | None] = {}
+    # The committed end would hide the records behind the open transaction of another group.
+    async with aclosing(scan(log, tp, await log.end_offset(tp, Isolation.UNCOMMITTED))) as batches:
+        async for records, _ in batches:
+            for record in records:
+                if _FOLLOWS in record.headers:
+                    with suppress(ValueError, msgspec.DecodeError):
+                        found[(record.key or b"").decode()] = _DECODER.decode(record.value or b"")
+    return {observer_id: topic for observer_id, topic in found.items() if topic is not None}
+
+
+def source_topic(group: GroupDescription, followed: FollowedTopic | None) -> str:
+    """The topic of a source, or an empty string. Its group may also have offsets of an earlier one."""
+    return next((tp.topic for tp in group.committed), "") if followed is None else followed.name

@@ -1,0 +1,149 @@
+"""What a source and a sink have in common: a consumer group that knows where to start, and never gives up."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import Final
+
+from tidelog.encryption.cipher import Cipher
+from tidelog.handler.definitions import AnyJobDefinition
+from tidelog.handler.failure import failure_text
+from tidelog.log.port import Committed, Log, LogError, Member, TopicPartition, UnknownTopic
+from tidelog.log.topics import Topics, is_another
+from tidelog.observer.definition import Start
+from tidelog.observer.topic_groups import FollowedTopic, Halt, followed_topics, follows_record
+from tidelog.roles.observer.offsets import start_offsets
+from tidelog.util.clock import Backoff
+from tidelog.util.formatting import escape
+from tidelog.util.redaction import Redact
+from tidelog.util.shell import suggest
+from tidelog_events.errors import TidelogError
+
+logger: Final = logging.getLogger("tidelog.observer")
+
+READ_RECORDS: Final = 1_000
+READ_SECONDS: Final = 0.25
+COMMIT_SECONDS: Final = 1.0
+"""The time between commits that only show progress."""
+REQUEST_SECONDS: Final = 10.0
+_STOP_SECONDS: Final = 5.0
+"""How long a batch may take to finish after a stop. An interrupted one is repeated without harm."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobTopics:
+    """What the source and the sink of a job type work with. `redact` removes secrets from errors."""
+
+    job: AnyJobDefinition
+    log: Log
+    topics: Topics
+    cipher: Cipher | None
+    redact: Redact
+
+
+class TopicConsumer(ABC):
+    """Keeps a membership in a group, and starts again from the committed offsets after any failure."""
+
+    def __init__(self, using: JobTopics, observer_id: str, topic: str, start: Start) -> None:
+        self.observer_id = observer_id
+        self._using = using
+        self._log = using.log
+        self._topic = topic
+        self._start = start
+        self._group = using.topics.observer_group(observer_id)
+        self._backoff = Backoff()
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Work until `stop` is set."""
+        work = asyncio.create_task(self._keep_working(stop))
+        stopped = asyncio.create_task(stop.wait())
+        try:
+            await asyncio.wait([work, stopped], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([work], timeout=_STOP_SECONDS)
+        finally:
+            work.cancel()
+            stopped.cancel()
+            await asyncio.wait([work])
+
+    async def prepare(self) -> str:
+        """Give the group its offsets, unless it has them. Returns the id of its topic. Raises `LogError`."""
+        log, topics = self._log, self._using.topics
+        present = FollowedTopic(self._topic, (await log.topic_ids([self._topic])).get(self._topic))
+        known = (await followed_topics(log, topics)).get(self.observer_id)
+        if known != present or (present.id is not None and not await self._read_committed()):
+            writer = await log.writer(self._group)  # so that only one process chooses
+            try:
+                known = (await followed_topics(log, topics)).get(self.observer_id)
+                record = follows_record(topics, self.observer_id, present)
+                if present.id is not None:
+                    offsets = await self._first_offsets(known, present.id)
+                    await writer.append_and_commit([record], self._group, offsets, timeout=REQUEST_SECONDS)
+                elif known is None or known.name != self._topic:
+                    await writer.append([record], timeout=REQUEST_SECONDS)
+            finally:
+                await writer.close()
+        if present.id is None:
+            raise UnknownTopic(f"The topic {self._topic} does not exist. Create it, or correct its name.")
+        return present.id
+
+    async def _first_offsets(
+        self, known: FollowedTopic | None, topic_id: str
+    ) -> dict[TopicPartition, Committed]:
+        start, note = self._start, ""
+        is_known = known is not None and known.name == self._topic
+        if known is not None and is_known and is_another(known.id, topic_id):
+            logger.warning("%s was created again. %s reads it from the start.", self._topic, self.observer_id)
+            start = "beginning"
+        elif await self._read_committed():  # an operator or a restore has set them
+            return {}
+        elif known is not None and is_known:
+            start = "beginning"
+            if known.id is not None:
+                seek = suggest("observers seek", self.observer_id, "now")
+                note = Halt.EXPIRED.note(
+                    "Kafka has deleted its offsets, so it would skip or repeat records. Stop it, and set "
+                    f"where it resumes with {seek}; or `beginning`, or a time"
+                )
+        offsets = await start_offsets(self._log, self._topic, start)
+        return {TopicPartition(self._topic, number): Committed(at, note) for number, at in offsets.items()}
+
+    async def _read_committed(self) -> dict[TopicPartition, Committed]:
+        return await self._log.committed(self._group, self._topic)
+
+    async def _keep_working(self, stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            member: Member | None = None
+            try:
+                topic_id = await self.prepare()
+                member = await self._log.join(self._group, self._topic)
+                logger.info("%s has joined the consumer group %s.", self.observer_id, self._group)
+                for committed in (await self._read_committed()).values():
+                    if cause := Halt.EXPIRED.cause_in(committed.note):
+                        logger.critical("%s is stopped: %s.", self.observer_id, cause)
+                        await stop.wait()
+                        return
+                while not stop.is_set():
+                    await member.changed(timeout=READ_SECONDS)
+                    await self._consume(member, topic_id, stop)
+            except Exception as error:  # noqa: BLE001  neither a bug nor an outage may end it
+                await self._back_off(self._cause(error), stop, is_expected=isinstance(error, TidelogError))
+            finally:
+                if member is not None:
+                    await member.close()
+
+    @abstractmethod
+    async def _consume(self, member: Member, topic_id: str, stop: asyncio.Event) -> None:
+        """Work from the committed offsets until this member's assignment changes, or `stop` is set."""
+
+    def _cause(self, error: Exception) -> str:
+        return str(error) if isinstance(error, LogError) else failure_text(error, self._using.redact).error
+
+    async def _back_off(self, cause: str, stop: asyncio.Event, *, is_expected: bool = True) -> None:
+        level = self._backoff.log_level
+        logger.log(
+            level, "%s waits, and retries: %s", self.observer_id, escape(cause), exc_info=not is_expected
+        )
+        await self._backoff.pause(stop)

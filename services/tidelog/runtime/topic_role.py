@@ -1,0 +1,74 @@
+"""Opens the sources and sinks of an application."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from tidelog.client.reading import LazyProjection
+from tidelog.client.sending.encrypting import open_cipher
+from tidelog.handler.signature import DefinitionError
+from tidelog.log.kafka.options import KAFKA_SCHEME
+from tidelog.log.port import LogError
+from tidelog.metrics.probes import log_responds, probed
+from tidelog.observer.topic_groups import SINK, SOURCE, group_id
+from tidelog.roles.observer.sink import SinkConsumer
+from tidelog.roles.observer.source import SourceConsumer
+from tidelog.roles.observer.topic_consumer import JobTopics, TopicConsumer
+from tidelog.runtime.connections import open_log
+from tidelog.runtime.roles import Role, require_topics
+from tidelog.util.redaction import WithoutMessages
+from tidelog_projections.projection import Projection
+
+if TYPE_CHECKING:
+    from tidelog.app import App
+    from tidelog.handler.definitions import AnyJobDefinition
+
+
+def sources_and_sinks(app: App) -> dict[str, AnyJobDefinition]:
+    """The job type of each source and sink, by its id among the observers."""
+    return {
+        group_id(kind, job.wire_name): job
+        for job in app.registry
+        for kind, end in ((SINK, job.sink), (SOURCE, job.source))
+        if end is not None
+    }
+
+
+def check_can_run(app: App, observer_id: str, job: AnyJobDefinition) -> None:
+    """Raise `DefinitionError` if a source or a sink does not fit the installation."""
+    settings, end = app.settings, job.source if observer_id.startswith(SOURCE) else job.sink
+    if not settings.log.startswith(KAFKA_SCHEME):
+        raise DefinitionError(
+            f"{observer_id} needs the log in Kafka, but it is in Postgres. Set "
+            "TIDELOG_LOG=kafka://HOST:PORT, or try the job with `tidelog.testing.Harness`."
+        )
+    if end is not None and end.topic in {spec.name for spec in settings.topics.specs()}:
+        raise DefinitionError(f"{observer_id} names {end.topic}, which is Tidelog's own. Use an observer.")
+
+
+@asynccontextmanager
+async def open_source_or_sink(
+    app: App, observer_id: str, job: AnyJobDefinition, *, metrics_enabled: bool
+) -> AsyncIterator[Role]:
+    """Open a source or a sink. A new one has its start when this returns, if its topic is available."""
+    settings = app.settings
+    async with AsyncExitStack() as stack:
+        log = await stack.enter_async_context(open_log(settings))
+        await require_topics(log, settings.topics)
+        cipher = await stack.enter_async_context(open_cipher(app.encryption, settings.postgres))
+        redact = app.registry.redact if cipher is None else WithoutMessages(app.registry.redact)
+        using = JobTopics(job, log, settings.topics, cipher, redact)
+        consumer: TopicConsumer | None = None if job.sink is None else SinkConsumer(using, job.sink)
+        if job.source is not None and observer_id.startswith(SOURCE):
+            postgres = LazyProjection(partial(Projection.connect, settings.postgres, max_connections=1), {})
+            stack.push_async_callback(postgres.close)
+            consumer = SourceConsumer(using, job.source, postgres, consumer)
+        assert consumer is not None  # noqa: S101  `sources_and_sinks` has named it
+        with suppress(LogError):  # it retries when it runs, and must not delay the others
+            await consumer.prepare()
+        if metrics_enabled:
+            await stack.enter_async_context(probed(observer_id, partial(log_responds, log, settings.topics)))
+        yield consumer.run

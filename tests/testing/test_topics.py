@@ -1,0 +1,202 @@
+"""Sources and sinks in the harness: what a record and an output become."""
+
+import struct
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pydantic import BaseModel
+
+from tidelog import App, DefinitionError, GiveUp, JobContext, JobState, Retry, Sink, Source
+from tidelog.admin.check.report import CheckTally
+from tidelog.admin.check.shapes import JobShape
+from tidelog.encryption import Encryption, Keys
+from tidelog.testing import Harness, HarnessError, SyncHarness
+
+
+class Order(BaseModel):
+    id: int
+    at: datetime | None = None
+
+
+def shop(source: Source | str = "orders", sink: Sink | str = "shipments", app: App | None = None):
+    app = app or App()
+
+    @app.job("ship", source=source, sink=sink, retry=Retry(max_attempts=2))
+    async def ship(ctx: JobContext, order: Order, carrier: str = "post") -> dict[str, object]:
+        return {"order": order.id, "by": await ctx.step("book", str, carrier)}
+
+    return app, ship
+
+
+def test_a_record_becomes_a_job_and_its_output_a_record() -> None:
+    app, ship = shop()
+    with SyncHarness(app) as h:
+        [first] = h.produce("orders", Order(id=1, at=datetime(2026, 1, 1, tzinfo=UTC)), key="ann")
+        [second] = h.produce("orders", '{ "id": 2 }')
+        by_hand = h.enqueue(ship.job(Order(id=3), "ship"))
+        h.run_due()
+        copy = h.rerun(first)
+        h.run_due()
+        assert h.job(second).payload_value["value"] == {"id": 2}
+        assert sorted(h.written("shipments"), key=lambda record: record.value) == [
+            (b"ann", b'{"order":1,"by":"post"}', first),
+            (b"ann", b'{"order":1,"by":"post"}', copy),
+            (None, b'{"order":2,"by":"post"}', second),
+            (None, b'{"order":3,"by":"ship"}', by_hand),
+        ]
+        with pytest.raises(HarnessError, match="No job type has the source 'shipments'"):
+            h.produce("shipments", 1)
+        with pytest.raises(HarnessError, match="No job type has the sink 'orders'"):
+            h.written("orders")
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@settings(max_examples=25, deadline=None)
+@given(key=st.none() | st.binary(), value=st.binary() | st.text().map(str.encode), header=st.binary())
+def test_any_bytes_arrive_as_they_were(is_encrypted: bool, key, value: bytes, header: bytes) -> None:
+    app = App(encryption=Encryption(Keys({"k": bytes(32)})) if is_encrypted else None)
+
+    @app.job("copy", source=Source("in", decode=bytes), sink=Sink("out", encode=bytes.fromhex))
+    def copy(ctx: JobContext, data: bytes) -> str:
+        assert ctx.record.headers == (("h", header),)
+        return data.hex()
+
+    with SyncHarness(app, raise_failures=True) as h:
+        h.produce("in", value, key=key, headers={"h": header})
+        h.run_due()
+        assert [record[:2] for record in h.written("out")] == [(key, value)]
+
+
+@pytest.mark.parametrize(
+    ("value", "cause"),
+    [
+        (None, "it is a tombstone or null, and the type hint does not allow None"),
+        (b"", "is not JSON"),
+        (b'{"id": NaN}', "is not JSON"),
+        (b'"\\ud800"', "is not JSON"),
+        (b"[" * 512 + b"]" * 512, "is not JSON"),
+        ({"id": "one"}, "does not fit its handler: order.id"),
+    ],
+    ids=["tombstone", "empty", "NaN", "surrogate", "deep", "misfit"],
+)
+async def test_a_value_that_does_not_fit_is_quarantined_and_stops_its_key(value: object, cause: str) -> None:
+    async with Harness(shop()[0]) as h:
+        [bad] = await h.produce("orders", value, key="a")
+        await h.produce("orders", {"id": 1}, key="a")
+        await h.produce("orders", {"id": 2}, key="b")
+        await h.advance(3_600)
+        assert h.job(bad).terminal_cause.startswith("the record at offset 0 of orders[0] ")
+        assert cause in h.job(bad).terminal_cause
+        assert [record.key for record in h.written("shipments")] == [b"b"]
+
+
+async def test_a_record_that_is_too_large_is_quarantined_at_once() -> None:
+    async with Harness(shop()[0]) as h:
+        [large] = await h.produce("orders", {"id": 1}, headers={"large": "x" * 70_000})
+        await h.run_due()
+        assert h.job(large).state is JobState.QUARANTINED
+
+
+async def test_unordered_records_pass_a_failed_one() -> None:
+    async with Harness(shop(Source("orders", ordered=False))[0]) as h:
+        await h.produce("orders", b"", key="a")
+        await h.produce("orders", {"id": 1}, key="a")
+        await h.run_due()
+        assert [record.key for record in h.written("shipments")] == [b"a"]
+
+
+async def test_a_failure_of_one_job_type_does_not_stop_the_key_of_another() -> None:
+    app, _ = shop()
+
+    @app.job("bill", source="orders")
+    async def bill(order: Order) -> None:
+        raise GiveUp(f"no bill for {order.id}")
+
+    async with Harness(app) as h:
+        for number in range(2):
+            assert len(await h.produce("orders", {"id": number}, key="a")) == 2
+        await h.run_due()
+        assert len(h.written("shipments")) == 2
+
+
+async def test_a_decoder_is_retried_like_a_handler_and_can_be_mended() -> None:
+    formats = [">h"]
+    source = Source("orders", decode=lambda data: {"id": struct.unpack(formats[-1], data)[0]})
+    async with Harness(shop(source)[0]) as h:
+        [job_id] = await h.produce("orders", struct.pack(">i", 255))
+        await h.run_until_idle()
+        assert (h.job(job_id).state, len(h.failures)) == (JobState.DEAD_LETTERED, 2)
+        assert "while decoding the record at offset 0 of orders[0]" in h.history(job_id)[-1].failure_detail
+        formats.append(">i")
+        await h.requeue(job_id)
+        await h.run_due()
+        assert h.job(job_id).output_value["order"] == 255
+
+
+async def test_a_decoder_gets_all_digits_and_no_tombstone() -> None:
+    app = App()
+
+    @app.job("book", source=Source("amounts", decode=bytes.decode))
+    async def book(amount: Decimal | None) -> str:
+        return str(amount)
+
+    async with Harness(app) as h:
+        await h.produce("amounts", b"12345678901234567.890")
+        await h.produce("amounts", None)
+        await h.run_due()
+        assert [job.output_value for job in h.jobs()] == ["12345678901234567.890", "None"]
+
+
+async def test_an_erased_output_is_not_written() -> None:
+    app, ship = shop(app=App(encryption=Encryption(Keys({"k": bytes(32)}))))
+    async with Harness(app) as h:
+        await h.enqueue(ship.job(Order(id=1)), data_key="ann")
+        kept = await h.enqueue(ship.job(Order(id=2)), data_key="bob")
+        await h.run_due()
+        await h.erase("ann")
+        assert [record.job_id for record in h.written("shipments")] == [kept]
+
+
+def test_a_deploy_check_reads_the_values_of_records() -> None:
+    def check(source: Source, hint: type):
+        app = App()
+
+        @app.job("ship", source=source)
+        async def ship(renamed: hint) -> None: ...
+
+        checker = CheckTally(app, ())
+        checker.check(JobShape("waiting", "default", "ship", None), payload)
+        return checker.result(is_complete=True)
+
+    with SyncHarness(shop()[0]) as h:
+        payload = h.job(h.produce("orders", {"id": 1})[0]).payload
+    assert check(Source("orders"), Order).findings == []
+    assert "renamed" in check(Source("orders"), int).findings[0].cause
+    assert "that have a `decode`: ship (1)" in check(Source("orders", decode=bytes), int).not_checked[0]
+
+
+async def later(_: bytes) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda: Source("shop orders"), "is not the name of a topic"),
+        (lambda: Source(["a", "b"]), "is not the name of a topic"),
+        (lambda: Sink("a\n"), "is not the name of a topic"),
+        (lambda: Source("a", start="soon"), "must be 'now' or 'beginning'"),
+        (lambda: Source("a", max_waiting=0), "must be 1 or more"),
+        (lambda: Source("a", decode=later), "must be a function, not async"),
+        (lambda: Sink("a", key="id"), "key of the sink a is 'id'"),
+        (lambda: App().job("j", source=Sink("a")), r"pass the name of a topic, or a Source\("),
+        (lambda: App().job("j", source="a")(lambda: None), "must take the value of a record"),
+        (lambda: App().job("j", source="a")(lambda a, b: (a, b)), "Further arguments need defaults"),
+        (lambda: App().job("j", source="a", sink="a")(lambda a: a), "would read its own outputs"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(declare, message: str) -> None:
+    with pytest.raises(DefinitionError, match=message):
+        declare()
