@@ -20,7 +20,9 @@ def main() -> int:
     parser.add_argument("--log", choices=("kafka", "postgres"), default="kafka")
     given = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="tidelog-torture-"))
-    options = Options(given.seed, given.seconds, settle_seconds=given.settle_seconds, repacks=True)
+    options = Options(
+        given.seed, given.seconds, settle_seconds=given.settle_seconds, repacks=True, pipes=True
+    )
     outcome = execute("Torture", options, given.log, folder)
     return 1 if outcome is None or outcome.problems else 0
 

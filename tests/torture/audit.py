@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from typing import Final, TypeAlias
 
 from tests.torture.history import History, check_handlers, check_parents, check_steps
-from tests.torture.jobs import OBSERVED_STATES, expected_state
+from tests.torture.jobs import OBSERVED_STATES, PIPED, expected_state
 from tests.torture.journal import Journal, Line, runs_of
 from tests.torture.limits import Limits
 from tests.torture.tables import Tables
@@ -212,7 +212,8 @@ class Audit:
     def _take_job_event(self, event: JobEvent) -> None:
         job_id = event.job_id
         if isinstance(event, Enqueued):
-            if job_id not in self._sent and job_id not in self._last_events:  # a purge may free an id
+            # A purge may free an id. `piping` checks the jobs of the source.
+            if job_id not in self._sent and job_id not in self._last_events and event.queue != PIPED:
                 self._report([f"{job_id} is in the log, but was never sent"])
             self.counts["jobs enqueued"] += 1
             self._sent.discard(job_id)

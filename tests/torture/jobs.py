@@ -15,7 +15,7 @@ from typing import Final
 from tests.torture import encrypted
 from tests.torture.journal import Journal, record_step, recorded
 
-from tidelog import App, CatchUp, JobContext, Retry, Schedule, every
+from tidelog import App, CatchUp, GiveUp, JobContext, Retry, Schedule, Source, every
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.states import JobState
 from tidelog_events.transitions import Transition
@@ -28,6 +28,11 @@ QUEUES: Final = tuple(QueueName(f"torture-{number}") for number in range(6))
 
 RETRY: Final = Retry(max_attempts=1_000, delays=[0.1, 0.5])
 """An expired lease counts as an attempt, and faults must not use up the attempts of a job."""
+
+PIPED: Final = QueueName("piped")
+"""The queue of the jobs between two topics."""
+PIPING: Final = "TORTURE_PIPING"
+"""An environment variable. If it is set, that job type is declared."""
 
 SIGNAL: Final = "go"
 
@@ -177,6 +182,32 @@ async def run_in_steps(ctx: JobContext, seconds: float) -> int:
         await ctx.wait_for(SIGNAL, timeout=86_400)
         await ctx.step("c", _step, ctx, "c", seconds / 3)
         return ctx.attempt
+
+
+def piped_topics(prefix: str) -> tuple[str, str]:
+    """The source and the sink. The name of the source begins the keys of its jobs, so it has their kind."""
+    return f"{Kind.ASYNC}.{prefix}.in", f"{prefix}.out"
+
+
+async def pipe(ctx: JobContext, number: int) -> int:
+    with recorded(_journal(), ctx):
+        if ctx.record is None or dict(ctx.record.headers)["number"] != b"%d" % number:
+            raise GiveUp("this is the value of another record")
+        await _work(ctx, 0.05 * (number % 4))
+        if number % 10 == 0 and ctx.attempt == 1:
+            raise RuntimeError("the next record of this key must wait for the retry")
+        return ctx.attempt
+
+
+if PIPING in os.environ:
+    _inputs, _outputs = piped_topics(os.environ["TIDELOG_PREFIX"])
+    app.job(
+        "piped",
+        queue=PIPED,
+        retry=RETRY,
+        source=Source(_inputs, start="beginning", max_waiting=100),
+        sink=_outputs,
+    )(pipe)
 
 
 @app.observer("torture", states=OBSERVED_STATES, start="beginning")

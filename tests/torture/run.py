@@ -10,7 +10,7 @@ import secrets
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -25,9 +25,10 @@ from tests.torture import encrypted
 from tests.torture.audit import Audit
 from tests.torture.cleaners import repacking, unchanged
 from tests.torture.faults import Action, FaultKind, Target, inject, plan
-from tests.torture.jobs import HANDLER_JOURNAL, OBSERVER_JOURNAL, QUEUES, SCHEDULES, Kind
+from tests.torture.jobs import HANDLER_JOURNAL, OBSERVER_JOURNAL, PIPED, PIPING, QUEUES, SCHEDULES, Kind
 from tests.torture.journal import Journal
 from tests.torture.load import LoadClient, Mix, operator
+from tests.torture.piping import Pipe
 from tests.torture.tables import Tables
 from tests.torture.targets import Kafka, Postgres, Role, running, running_postgres
 
@@ -83,6 +84,7 @@ class Options:
         slots: how many jobs a worker runs at once.
         retention: seconds for which ended jobs are kept.
         repacks: whether further cleaners repack a log in Postgres all the time, and are killed doing it.
+        pipes: whether, on Kafka, a source and a sink run too, with `rate` records a second.
     """
 
     seed: int
@@ -95,6 +97,7 @@ class Options:
     slots: int = 16
     retention: float = 24 * 3_600.0
     repacks: bool = False
+    pipes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,7 +214,8 @@ async def run_audited(
     )
     await initialise(settings)
     await encrypted.store_data_keys(database)
-    roles = _make_roles(options, settings, folder)
+    pipe = Pipe(bootstrap, settings.prefix) if options.pipes and bootstrap is not None else None
+    roles = _make_roles(options, settings, folder, pipes=pipe is not None)
     every_role = [role for of_kind in roles.values() for role in of_kind]
     journals = Journal(folder / "handlers.jsonl"), Journal(folder / "observers.jsonl")
     audit = Audit(_PARTITIONS, settings.retention.succeeded, *journals)
@@ -220,6 +224,8 @@ async def run_audited(
         if options.repacks and bootstrap is None:
             await stack.enter_async_context(unchanged(log, settings.topics.transitions, audit.problems))
             await stack.enter_async_context(repacking(database, options.seed, audit.counts, pause=0.4))
+        if pipe is not None:
+            await pipe.create(log)
         deployment = Deployment(settings, log, audit, every_role)
         following = group.create_task(audit.follow(log, settings.topics.transitions, log_ends))
         async with running([role for role in every_role if role not in roles["engine"]]):
@@ -231,18 +237,28 @@ async def run_audited(
                     for schedule in SCHEDULES:
                         await client.put_schedule(schedule, timeout=_FIRST_SECONDS)
                     monitoring = None if monitor is None else group.create_task(monitor(deployment))
-                    async with _load(deployment, options, rate, options.mix):
+                    async with (
+                        _load(deployment, options, rate, options.mix),
+                        nullcontext()
+                        if pipe is None
+                        else pipe.feeding(options.seed, rate, options.settle_seconds),
+                    ):
                         injected = await disturb(deployment)
                     if monitoring is not None:
                         monitoring.cancel()
                     for schedule in SCHEDULES:
                         await client.remove_schedule(schedule.schedule_id, timeout=_FIRST_SECONDS)
+                    if pipe is not None:
+                        await pipe.wait_for_outputs(options.settle_seconds)
                     await _settle(deployment, options.settle_seconds)
             # Without engines nothing is purged any more, so the tables can be compared with the log.
             log_ends.set()
             await following
             await _wait_for_postgres(deployment, options.settle_seconds)
             audit.finish(await Tables.read(settings.postgres))
+    if pipe is not None:
+        audit.counts["records from topic to topic"], broken = await asyncio.to_thread(pipe.check)
+        audit.problems += broken
     return Outcome(
         [
             *audit.problems,
@@ -259,7 +275,7 @@ async def run_audited(
     )
 
 
-def _make_roles(options: Options, settings: Settings, folder: Path) -> dict[str, list[Role]]:
+def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bool) -> dict[str, list[Role]]:
     """Two processes of each role, and a worker with encryption."""
     environment = {
         **os.environ,
@@ -274,6 +290,7 @@ def _make_roles(options: Options, settings: Settings, folder: Path) -> dict[str,
         },
         HANDLER_JOURNAL: str(folder / "handlers.jsonl"),
         OBSERVER_JOURNAL: str(folder / "observers.jsonl"),
+        **({PIPING: "1"} if pipes else {}),
     }
     limits = ("--concurrency", str(options.slots), "--lease-seconds", "3", "--grace-seconds", "5")
     arguments = {
@@ -281,7 +298,12 @@ def _make_roles(options: Options, settings: Settings, folder: Path) -> dict[str,
         "projector": ["projector"],
         "observer": ["observe", "tests.torture.jobs:app"],
         "worker": [
-            *("worker", "tests.torture.jobs:app", "--weights", ",".join(f"{queue}=1" for queue in QUEUES)),
+            *(
+                "worker",
+                "tests.torture.jobs:app",
+                "--weights",
+                ",".join(f"{queue}=1" for queue in (*QUEUES, *[PIPED] * pipes)),
+            ),
             *limits,
         ],
     }

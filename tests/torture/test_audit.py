@@ -28,6 +28,7 @@ from tests.core.playing import (
 from tests.torture.audit import Audit
 from tests.torture.jobs import OBSERVED_STATES, Kind
 from tests.torture.journal import Ending, Journal, Run
+from tests.torture.piping import differences
 from tests.torture.soak import Sample, trends
 from tests.torture.tables import Tables, expected_row
 
@@ -310,3 +311,10 @@ def test_only_a_steady_rise_is_growth(levels: Sequence[float], grows: bool) -> N
     ]
     [trend] = trends(samples, warm_up=60)
     assert trend.grows == grows
+
+
+@pytest.mark.parametrize("offsets", [[0], [0, 1, 1], [1, 0]], ids=["lost", "twice", "overtaken"])
+def test_outputs_that_differ_from_the_inputs(offsets: list[int]) -> None:
+    inputs = [(b"key", (0, 0)), (b"key", (0, 1))]
+    assert not list(differences(inputs, inputs))
+    assert len(list(differences(inputs, [(b"key", (0, offset)) for offset in offsets]))) == 1

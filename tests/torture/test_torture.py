@@ -31,7 +31,8 @@ async def check_run(options: Options, folder: Path, postgres: Postgres, broker: 
 
 @pytest.mark.long
 async def test_kafka_under_torture(tmp_path: Path, postgres: Postgres, own_kafka: Broker) -> None:
-    outcome = await check_run(Options(3, 32.0, gap=(1.4, 2.8)), tmp_path, postgres, own_kafka)
+    outcome = await check_run(Options(3, 32.0, gap=(1.4, 2.8), pipes=True), tmp_path, postgres, own_kafka)
+    assert outcome.counts["records from topic to topic"] >= 100
     assert outcome.counts["leases: lease_expired"] > 0, "no worker was killed in the middle of a job"
 
 
