@@ -21,9 +21,10 @@ from bench.machine import this_machine
 from bench.measures import MEASURES, Load, core
 from bench.report import Report, to_facts, to_json, to_table
 from bench.steps import STEP_MEASURES
+from bench.topics import TOPIC_MEASURES
 from tidelog_events.errors import TidelogError
 
-_MEASURES = {**MEASURES, **STEP_MEASURES}
+_MEASURES = {**MEASURES, **STEP_MEASURES, **TOPIC_MEASURES}
 Name = StrEnum("Name", {name: name for name in ("core", "encryption", *_MEASURES)})  # type: ignore[misc]  # not literals
 
 _stderr = Console(stderr=True)
@@ -76,6 +77,8 @@ async def _measure(names: list[str], logs: list[str], load: Load, repeat: int) -
             readings += _readings(name, None, [await encryption(load.jobs) for _ in range(repeat)])
             continue
         for log in logs:
+            if name in TOPIC_MEASURES and not log.startswith("kafka:"):
+                continue
             values = []
             for _ in range(repeat):
                 with _stderr.status(f"{name} on {log}"):

@@ -16,7 +16,7 @@ from tests.providers.kafka_broker import Broker
 @pytest.mark.long
 def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     file = tmp_path / "results.json"
-    options = ["--log=kafka", "--only=core", "--only=drain", "--jobs=50", f"--json={file}"]
+    options = ["--log=kafka", "--only=core", "--only=drain", "--only=topics", "--jobs=50", f"--json={file}"]
     result = subprocess.run(
         [sys.executable, "-m", "bench", *options],
         cwd=Path(__file__).parents[2],
@@ -29,4 +29,4 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     assert result.returncode == 0, result.stderr
     assert "no-op drain" in result.stdout
     readings = json.loads(file.read_text())["readings"]
-    assert {reading["measure"] for reading in readings} == {"core", "drain"}
+    assert {reading["measure"] for reading in readings} == {"core", "drain", "topics"}

@@ -1,0 +1,147 @@
+"""The measures of sources and sinks. They need Kafka."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from statistics import median
+from typing import Final
+
+from aiokafka import AIOKafkaConsumer
+
+from bench.figures import Figure
+from bench.installation import Installation, RunningRole, running
+from bench.jobs import noop
+from bench.measures import Load, Values
+from bench.topic_jobs import SLOW_SECONDS
+from tidelog.log.port import NewRecord, Reader, TopicPartition, TopicSpec
+
+_APP: Final = "bench.topic_jobs:app"
+_KEYS: Final = 1_000
+_BATCH: Final = 1_000
+_ROUNDS: Final = 3
+_PLAIN_RECORDS: Final = 100
+_BACKLOG_PER_JOB: Final = 50
+"""By default, the backlog has a million records."""
+_SECONDS: Final = 60.0
+
+PLAIN = Figure("handlers of 50 ms: a plain aiokafka loop", "jobs/s")
+SLOW = Figure(f"the same from a source, one partition with {_KEYS:,} keys", "jobs/s")
+SLOW_RATIO = Figure("the same, compared with the loop", "times the rate", None, 30)
+ENQUEUED = Figure("empty handlers: enqueue and run", "jobs/s")
+SOURCE_RATIO = Figure(f"produce and run, {_KEYS:,} keys, compared with that", "% of the rate", None, 60)
+KEYLESS_RATIO = Figure("the same without keys", "% of the rate", None, 60)
+SINK_RATIO = Figure("the same with keys, until a sink has written all", "% of the rate")
+BACKLOG = Figure("backlog in Kafka", "records")
+IDLE_MEMORY = Figure("memory of the engine: before", "MB")
+PAUSED_MEMORY = Figure("the same: the source is paused, no worker runs", "MB")
+TENTH_MEMORY = Figure("the same: a tenth has run", "MB")
+HALF_MEMORY = Figure("the same: half has run", "MB")
+END_MEMORY = Figure("the same: all have run", "MB")
+
+
+async def _rates(installation: Installation, load: Load) -> Values:
+    """Each rate is from the first enqueue or record to the last success, while the projector runs."""
+    async with _observing(installation), installation.worker(load.concurrency, _APP) as worker:
+        outputs = await installation.log.reader({TopicPartition(f"{installation.topics.prefix}.out", 0): 0})
+
+        async def rate(topic: str | None, *, keys: int = _KEYS) -> float:
+            watch, began = await installation.watch(), time.perf_counter()
+            async with asyncio.TaskGroup() as group:
+                group.create_task(watch.succeeded(load.jobs, installation.engine, worker))
+                if topic == "echo":
+                    group.create_task(_read(outputs, load.jobs))
+                if topic is not None:
+                    await _produce(installation, topic, load.jobs, keys)
+                for first in range(0, load.jobs if topic is None else 0, _BATCH):
+                    jobs = [noop.job() for _ in range(min(_BATCH, load.jobs - first))]
+                    await installation.client.enqueue_many(jobs, timeout=_SECONDS)
+            return load.jobs / (time.perf_counter() - began)
+
+        await rate("empty")  # all processes have started after this
+        rounds = []
+        for _ in range(_ROUNDS):
+            enqueued = await rate(None)
+            rounds.append(
+                {
+                    ENQUEUED: enqueued,
+                    SOURCE_RATIO: 100 * await rate("empty") / enqueued,
+                    KEYLESS_RATIO: 100 * await rate("empty", keys=0) / enqueued,
+                    SINK_RATIO: 100 * await rate("echo") / enqueued,
+                }
+            )
+        slow = await rate("slow")
+    plain = await _plain_loop(installation, min(load.jobs, _PLAIN_RECORDS))
+    medians = {figure: median(each[figure] for each in rounds) for figure in rounds[0]}
+    return {PLAIN: plain, SLOW: slow, SLOW_RATIO: slow / plain, **medians}
+
+
+async def _backlog(installation: Installation, load: Load) -> Values:
+    """Fill a topic, and read the engine's memory while its source works through it."""
+    records, engine = _BACKLOG_PER_JOB * load.jobs, installation.engine
+    await _create_topics(installation)
+    await _produce(installation, "empty", records, _KEYS)
+    values = {BACKLOG: float(records), IDLE_MEMORY: engine.memory_bytes / 1e6}
+    watch = await installation.watch()
+    async with _observing(installation) as observe:
+        groups = installation.topics.observer_group("source:bench-empty")
+        while records > 10_000 and not any(group.notes for group in await installation.log.groups(groups)):
+            observe.check()
+            await asyncio.sleep(0.5)
+        values[PAUSED_MEMORY] = engine.memory_bytes / 1e6
+        async with installation.worker(load.concurrency, _APP) as worker:
+            done = 0
+            for figure, until in (
+                (TENTH_MEMORY, records // 10),
+                (HALF_MEMORY, records // 2),
+                (END_MEMORY, records),
+            ):
+                done += len(await watch.succeeded(until - done, engine, worker, observe))
+                values[figure] = engine.memory_bytes / 1e6
+    return values
+
+
+@asynccontextmanager
+async def _observing(installation: Installation) -> AsyncIterator[RunningRole]:
+    await _create_topics(installation)
+    arguments = (installation.address, installation.topics, installation.folder)
+    async with installation.projector(), running(["observe", _APP], *arguments) as observe:
+        yield observe
+
+
+async def _create_topics(installation: Installation) -> None:
+    names = (f"{installation.topics.prefix}.{name}" for name in ("slow", "empty", "echo", "out"))
+    await installation.log.create_topics([TopicSpec(name, 1) for name in names])
+
+
+async def _produce(installation: Installation, name: str, count: int, keys: int) -> None:
+    topic, producer = f"{installation.topics.prefix}.{name}", await installation.log.producer()
+    for first in range(0, count, _BATCH):
+        records = [
+            NewRecord(topic, 0, b"%d" % (number % keys) if keys else None, b'{"id":%d}' % number)
+            for number in range(first, min(first + _BATCH, count))
+        ]
+        await producer.append(records, timeout=_SECONDS)
+    await producer.close()
+
+
+async def _read(reader: Reader, count: int) -> None:
+    while count > 0:
+        count -= len(await reader.read(max_records=count, timeout=1.0))
+
+
+async def _plain_loop(installation: Installation, count: int) -> float:
+    """The records a second of a consumer that handles one after the other. It does not even commit."""
+    topic, servers = f"{installation.topics.prefix}.slow", installation.address.removeprefix("kafka://")
+    async with AIOKafkaConsumer(topic, bootstrap_servers=servers, auto_offset_reset="earliest") as consumer:
+        await consumer.getone()
+        began = time.perf_counter()
+        for _ in range(count - 1):
+            await consumer.getone()
+            await asyncio.sleep(SLOW_SECONDS)
+        return (count - 1) / (time.perf_counter() - began)
+
+
+TOPIC_MEASURES: Final = {"topics": _rates, "topic-backlog": _backlog}
