@@ -84,3 +84,15 @@ async def test_a_partition_that_moves_to_its_broker_does_not_wait_for_it(cluster
     await producer.append([record(topic, "a", partition=1)], timeout=10)
     assert await next_values(reader) == ["a"]
     await asyncio.gather(moved.close(), log.close())
+
+
+async def test_a_marker_that_was_fetched_long_ago_is_no_sign_of_a_silent_broker(cluster, log, monkeypatch):
+    tp = TopicPartition(await cluster.new_topic(1), 0)
+    await (await log.writer(tp.topic)).append([record(tp.topic, "a")], timeout=10)
+    while await log.end_offset(tp) < 2:
+        pass
+    reader = await log.reader({tp: 0})
+    assert values(await reader.read(max_records=1, timeout=10)) == ["a"]
+    monkeypatch.setattr("tidelog.log.kafka.reader._SILENT_SECONDS", 0.0)  # as if its owner was busy for long
+    assert await reader.read(max_records=1, timeout=0) == []
+    assert reader.position(tp) == 2

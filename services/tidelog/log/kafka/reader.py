@@ -161,6 +161,7 @@ class KafkaReader(Reader):
         await asyncio.sleep(0)  # lets other tasks run while there is a backlog, or it fails at once
         if self.closed:
             raise self._connection.closed()
+        before = dict(self._positions)
         try:
             found = await self._take(max_records)
             if not found and timeout > 0:
@@ -172,7 +173,7 @@ class KafkaReader(Reader):
             raise self._connection.closed() from None
         except KafkaError as error:
             raise self._connection.unavailable("reading records", error) from error
-        self._check_responses(has_records=bool(found))
+        self._check_responses(has_advanced=self._positions != before)
         return [
             Record(r.topic, r.partition, r.offset, r.key, r.value, tuple(r.headers), r.timestamp)
             for r in found
@@ -275,11 +276,11 @@ class KafkaReader(Reader):
         for tp, partition in self._partitions.items():
             self._positions[tp] = await self._client.position(partition)
 
-    def _check_responses(self, *, has_records: bool) -> None:
+    def _check_responses(self, *, has_advanced: bool) -> None:
         """Raise `LogUnavailable` if the brokers have not responded for `_SILENT_SECONDS`."""
         last_fetch = max(self._client.last_poll_timestamp(tp) or 0 for tp in self._partitions.values())
         now = time.monotonic()
-        if has_records or last_fetch != self._last_fetch or len(self._paused) == len(self._partitions):
+        if has_advanced or last_fetch != self._last_fetch or len(self._paused) == len(self._partitions):
             self._last_fetch = last_fetch
             self._responded_at = now
         elif now - self._responded_at > _SILENT_SECONDS:
