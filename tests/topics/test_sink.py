@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import threading
 
+import confluent_kafka
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import KafkaConnectionError
 from aiokafka.partitioner import DefaultPartitioner
+from tests.cli.running import SECONDS
 from tests.topics.shop import Shop, until
 from tests.topics.test_source import TRACE
 
 from tidelog import Sink, Source
+from tidelog.log.address import open_log
 
 
 def echo(shop: Shop, name: str | None = None, **options: object):
@@ -163,6 +166,22 @@ async def test_a_commit_without_a_response_is_written_once(
     await until(lambda: failures)
     await run(shop, job, 2)
     assert await shop.values(2) == [1, 2]
+
+
+async def test_offsets_are_read_only_when_their_transaction_has_ended(shop: Shop) -> None:
+    await shop.create(shop.orders)
+    producer = shop.producer(**{"transactional.id": shop.name})
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": shop.address, "group.id": shop.name})
+    offsets = [confluent_kafka.TopicPartition(shop.orders, 0, 7)]
+    producer.init_transactions(SECONDS)
+    producer.begin_transaction()
+    producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), SECONDS)
+    consumer.close()
+    async with await open_log(shop.settings.log) as log:
+        reading = asyncio.create_task(log.committed(shop.name, shop.orders))
+        assert not (await asyncio.wait([reading], timeout=0.5))[0]
+        producer.commit_transaction(SECONDS)
+        assert [each.offset for each in (await reading).values()] == [7]
 
 
 async def test_a_zombie_is_fenced(shop: Shop, caplog) -> None:

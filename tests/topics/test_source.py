@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from datetime import UTC, datetime
 from uuid import uuid4
 
@@ -12,7 +13,7 @@ from confluent_kafka.admin import NewPartitions
 from tests.cli.running import SECONDS, Installation
 from tests.topics.shop import Shop, until
 
-from tidelog import App, JobContext, Retry, Source, SourceRecord
+from tidelog import App, DefinitionError, JobContext, Retry, Source, SourceRecord
 from tidelog.encryption import Encryption, Keys
 from tidelog.log.kafka.member import KafkaMember
 
@@ -62,9 +63,9 @@ async def test_the_handler_reads_the_record_and_continues_its_trace(shop: Shop) 
     await shop.produce((b"k", None), headers=headers, timestamp=1_700_000_000_123)  # a tombstone
     await shop.produce((b"k", 7), headers={"traceparent": b"\xff"}, timestamp=1_700_000_000_123_456_789)
     await until(lambda: len(seen) == 2)
-    time = datetime(2023, 11, 14, 22, 13, 20, 123_000, UTC)
+    written = datetime(2023, 11, 14, 22, 13, 20, 123_000, UTC)
     assert seen == [
-        (None, SourceRecord(shop.orders, 0, 0, time, b"k", tuple(headers)), TRACE),
+        (None, SourceRecord(shop.orders, 0, 0, written, b"k", tuple(headers)), TRACE),
         (7, SourceRecord(shop.orders, 0, 1, None, b"k", (("traceparent", b"\xff"),)), None),
     ]
 
@@ -236,6 +237,29 @@ async def test_the_bound_holds_and_nothing_is_committed_while_other_roles_are_do
         assert (await shop.status(shop.source)).events == 20
         with site.start("engine"):
             assert "15 behind" in (await shop.finding(shop.source, "Check that a projector runs")).message
+
+
+async def test_commands_show_a_source_whatever_its_records_are(shop: Shop) -> None:
+    collect(shop)
+    await shop.create(shop.orders, 3, **{"message.timestamp.after.max.ms": str(2**63 - 1)})
+    async with shop.observing():
+        pass
+    await shop.produce((b"k", 1), partition=1, timestamp=1_700_000_000_123_456_789)
+    await shop.produce((b"k", 2), partition=2, timestamp=int(time.time() - 3_600) * 1_000)
+    [listed] = [
+        each for each in (await shop.command("observers"))["observers"] if each["observer"] == shop.source
+    ]
+    assert (listed["lag_events"], round(listed["lag_seconds"] / 3_600, 1)) == (2, 1.0)
+    with shop.site.start("retention", "90d") as retention:
+        assert retention.end() == 0
+    await shop.delete(shop.orders)
+    assert await shop.status("source:none") is None
+
+
+async def test_a_topic_of_the_installation_is_refused(shop: Shop) -> None:
+    shop.job(source=shop.settings.topics.transitions)(lambda event: event)
+    with pytest.raises(DefinitionError, match="which is Tidelog's own"):
+        await shop.start()
 
 
 async def test_encryption_hides_value_key_and_headers(shop: Shop) -> None:

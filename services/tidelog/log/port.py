@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self, TypeAlias
 
 from tidelog_events.codec import arrays_of
 from tidelog_events.errors import TidelogError
@@ -274,6 +274,9 @@ class Committed(NamedTuple):
     note: str = ""
 
 
+GroupOffsets: TypeAlias = Mapping[TopicPartition, Committed]
+
+
 class Producer(ABC):
     """Appends records without a transaction. Clients send commands with it.
 
@@ -340,12 +343,7 @@ class Writer(ABC):
         """
 
     async def append_and_commit(
-        self,
-        records: Sequence[NewRecord],
-        group: str,
-        offsets: Mapping[TopicPartition, Committed],
-        *,
-        timeout: float,
+        self, records: Sequence[NewRecord], group: str, offsets: GroupOffsets, *, timeout: float
     ) -> None:
         """As `append`, and commit offsets of a group in the same transaction, whoever its members are.
 
@@ -530,7 +528,7 @@ class Log(ABC):
         A group exists from its first member or committed offset. A log may delete one that has neither.
         """
 
-    async def committed(self, group: str, topic: str) -> dict[TopicPartition, Committed]:
+    async def committed(self, group: str, topic: str) -> GroupOffsets:
         """A group's offsets in a topic, once no open transaction has any. Only if the log `is_shared`."""
         raise NotImplementedError
 

@@ -14,7 +14,7 @@ from tidelog.log.topics import Topics
 from tidelog.observer.dead_letters import open_letters
 from tidelog.observer.errors import ObserverRunning, UnknownObserver
 from tidelog.observer.topic_groups import SINK, SOURCE, FollowedTopic, Halt, followed_topics, source_topic
-from tidelog.util.clock import gather
+from tidelog.util.clock import gather, wall_clock
 from tidelog.util.formatting import plural
 from tidelog_events.instants import SECOND, Instant
 
@@ -186,7 +186,8 @@ async def _source_position(log: Log, tp: TopicPartition, committed: int | None) 
     else:
         if not records:  # only the markers of transactions are left
             return PartitionPosition(tp.partition, committed, 0, None)
-        oldest = Instant(1_000 * written) if (written := records[0].written_at or 0) > 0 else None
+        if 0 < (written := 1_000 * (records[0].written_at or 0)) <= wall_clock():  # producers choose it
+            oldest = Instant(written)
     return PartitionPosition(tp.partition, committed, end - offset, oldest)
 
 

@@ -14,10 +14,11 @@ from urllib.parse import quote
 
 import msgspec
 
-from tidelog.log.port import GroupDescription, Isolation, Log, NewRecord
+from tidelog.log.port import MAX_NOTE_BYTES, GroupDescription, Isolation, Log, NewRecord
 from tidelog.log.scan import scan
 from tidelog.log.topics import Topics
 from tidelog.observer.dead_letters import letters_partition
+from tidelog_events.bounds import cut_text
 
 SOURCE: Final = "source:"
 SINK: Final = "sink:"
@@ -39,7 +40,7 @@ class Halt(Enum):
 
     def note(self, cause: str) -> str:
         """The note to commit."""
-        return f"{self.value}: {cause}"
+        return cut_text(f"{self.value}: {cause}", MAX_NOTE_BYTES)
 
     def cause_in(self, note: str | None) -> str | None:
         """The cause in a note of this kind, or None."""

@@ -14,13 +14,13 @@ from tidelog.encryption.rows import for_observer
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.source_record import StoredRecord, payload_of
 from tidelog.handler.topics import Sink, Source
-from tidelog.log.port import Record
+from tidelog.log.port import NewRecord, Record
 from tidelog.observer.context import FindJob
 from tidelog.observer.topic_groups import group_id
 from tidelog_events.bounds import MAX_CONTROL_KEY_CHARS, MAX_PAYLOAD_BYTES
 from tidelog_events.commands import Enqueue
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import CommandId, JobId
+from tidelog_events.identity import CommandId, JobId, partition_of_key
 from tidelog_events.jsontext import NULL, loads
 from tidelog_events.specs import traceparent_in
 from tidelog_events.transitions import Succeeded
@@ -37,6 +37,13 @@ class SinkRecord(NamedTuple):
     key: bytes | None
     value: bytes
     job_id: str
+
+    def to_append(self, topic: str, partitions: int, trace_context: str | None) -> NewRecord:
+        """The record in the partition of its key. Those without one are spread evenly."""
+        job_id = self.job_id.encode()
+        trace = [("traceparent", trace_context.encode())] if trace_context else []
+        partition = partition_of_key(job_id if self.key is None else self.key, partitions)
+        return NewRecord(topic, partition, self.key, self.value, (("tidelog-job-id", job_id), *trace))
 
 
 class SourceJobs:
@@ -59,14 +66,13 @@ class SourceJobs:
         # The time tells two records at one offset apart, even if the brokers have no topic ids.
         digest = blake2b(f"{self._origin} {record.written_at}".encode(), digest_size=8).hexdigest()
         position = f"{record.topic[:_TOPIC_CHARS]}:{record.partition}:{record.offset}"
+        is_ordered = self._source.ordered and record.key is not None
         command = Enqueue(
             command_id=CommandId(new_id()),
             job_id=JobId(f"{self._job.queue}/{position}:{digest}"),
             wire_name=self._job.wire_name,
             payload=payload_of(record, self._max_bytes, is_json=self._source.decode is None),
-            order_key=self._order_key(record.key)
-            if self._source.ordered and record.key is not None
-            else None,
+            order_key=self._order_key(record.key or b"") if is_ordered else None,
             trace_context=traceparent_in(record.headers),
         )
         return command if self._key is None else encrypted_command(self._key, command)

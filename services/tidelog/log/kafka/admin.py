@@ -69,6 +69,7 @@ from tidelog.log.port import (
     Committed,
     GroupDescription,
     GroupMember,
+    GroupOffsets,
     LogDescription,
     LogError,
     NewRecord,
@@ -275,11 +276,11 @@ class KafkaAdmin:
 
         return await self._retry(f"describing the consumer groups {prefix}*", request)
 
-    async def committed(self, group: str, topic: str) -> dict[TopicPartition, Committed]:
+    async def committed(self, group: str, topic: str) -> GroupOffsets:
         """As `Log.committed`."""
         numbers = range(await self.partitions(topic))
 
-        async def request() -> dict[TopicPartition, Committed]:
+        async def request() -> GroupOffsets:
             coordinator = await self._client.coordinator_lookup(CoordinationType.GROUP, group)
             response = await self._send(StableOffsetsRequest(group, topic, numbers), coordinator)
             _raise_for(response.error_code, group)

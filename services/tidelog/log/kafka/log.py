@@ -16,8 +16,8 @@ from tidelog.log.kafka.reader import KafkaOffsets, KafkaReader
 from tidelog.log.kafka.writer import KafkaWriter
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
-    Committed,
     GroupDescription,
+    GroupOffsets,
     Isolation,
     Log,
     LogDescription,
@@ -106,7 +106,7 @@ class KafkaLog(Log):
         self._check_open()
         return await self._admin.groups(prefix)
 
-    async def committed(self, group: str, topic: str) -> dict[TopicPartition, Committed]:
+    async def committed(self, group: str, topic: str) -> GroupOffsets:
         self._check_open()
         return await self._admin.committed(group, topic)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import Enum, auto
 
 import aiokafka
@@ -16,17 +16,7 @@ from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.client import last_refusal, retrieve_errors
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, logger, stop
 from tidelog.log.kafka.producer import MAX_BATCH_BYTES, MAX_REQUEST_BYTES, append_error, confirm, send
-from tidelog.log.port import (
-    MAX_NOTE_BYTES,
-    Committed,
-    Fenced,
-    LogError,
-    NewRecord,
-    OutcomeUnknown,
-    TopicPartition,
-    Writer,
-)
-from tidelog_events.bounds import cut_text
+from tidelog.log.port import Fenced, GroupOffsets, LogError, NewRecord, OutcomeUnknown, Writer
 
 _ABORT_SECONDS = 3.0
 _RETRY_BACKOFF_MS = 2
@@ -89,12 +79,7 @@ class KafkaWriter(Writer):
         await self.append_and_commit(records, "", {}, timeout=timeout)
 
     async def append_and_commit(
-        self,
-        records: Sequence[NewRecord],
-        group: str,
-        offsets: Mapping[TopicPartition, Committed],
-        *,
-        timeout: float,
+        self, records: Sequence[NewRecord], group: str, offsets: GroupOffsets, *, timeout: float
     ) -> None:
         self._check_state()
         if not records and not offsets:
@@ -140,19 +125,14 @@ class KafkaWriter(Writer):
         await stop(self._client, seconds=seconds)
         retrieve_errors(self._client)
 
-    async def _run_transaction(
-        self, records: Sequence[NewRecord], group: str, offsets: Mapping[TopicPartition, Committed]
-    ) -> None:
+    async def _run_transaction(self, records: Sequence[NewRecord], group: str, offsets: GroupOffsets) -> None:
         await self._client.begin_transaction()
         # aiokafka commits even if a broker has rejected a batch, so wait for all of them first.
         sent = await send(self._client, records, self._connection.compression, is_transactional=True)
         try:
             await confirm(sent)
             if offsets:
-                noted = {
-                    aiokafka.TopicPartition(*tp): (offset, cut_text(note, MAX_NOTE_BYTES))
-                    for tp, (offset, note) in offsets.items()
-                }
+                noted = {aiokafka.TopicPartition(*tp): tuple(each) for tp, each in offsets.items()}
                 await self._client.send_offsets_to_transaction(noted, group)
         except KafkaError as error:
             if not isinstance(error, ProducerFenced):

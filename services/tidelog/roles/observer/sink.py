@@ -18,17 +18,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from tidelog.handler.topics import Sink
-from tidelog.log.port import (
-    Committed,
-    Fenced,
-    LogError,
-    Member,
-    NewRecord,
-    Record,
-    TopicPartition,
-    UnknownTopic,
-    Writer,
-)
+from tidelog.log.port import Committed, Fenced, LogError, Member, Record, TopicPartition, UnknownTopic, Writer
 from tidelog.log.topics import TopicReplaced, TopicWatch
 from tidelog.observer.topic_groups import SINK, Halt, group_id
 from tidelog.observer.topic_records import SinkRecord, record_of
@@ -42,11 +32,14 @@ from tidelog.roles.observer.topic_consumer import (
     TopicConsumer,
 )
 from tidelog_events.codec import decode_transition
-from tidelog_events.identity import partition_of_key
 from tidelog_events.jsontext import dumps
+from tidelog_events.specs import traceparent_in
 from tidelog_events.transitions import JobEvent, Purged, Succeeded
 
 _PURGED: Final[bytes] = dumps(Purged.TYPE)
+_Offsets: TypeAlias = dict[TopicPartition, int]
+_Outputs: TypeAlias = list[tuple[SinkRecord, str | None]]
+"""The records that are not committed yet, each with its trace context."""
 _Wait: TypeAlias = Callable[[str], Awaitable[None]]
 """Logs a cause, and waits before a retry. Raises `_Released`."""
 
@@ -62,10 +55,10 @@ class SinkConsumer(TopicConsumer):
         super().__init__(using, group_id(SINK, using.job.wire_name), using.topics.transitions, sink.start)
         self._sink = sink
         self._writer: Writer | None = None
-        self._committed: dict[TopicPartition, int] = {}
-        self._progress: dict[TopicPartition, int] = {}
-        self._outputs: list[tuple[SinkRecord, tuple[tuple[str, bytes], ...]]] = []
-        """The records for the events between `_committed` and `_progress`, with their headers."""
+        self._to = sink.topic
+        self._committed: _Offsets = {}
+        self._progress: _Offsets = {}
+        self._outputs: _Outputs = []
 
     async def _consume(self, member: Member, topic_id: str, stop: asyncio.Event) -> None:
         if 0 not in member.assignment:
@@ -94,13 +87,9 @@ class SinkConsumer(TopicConsumer):
                 records = await reader.read(max_records=READ_RECORDS, timeout=READ_SECONDS)
                 await watch.check(is_idle=not records)
                 for record in records:
-                    tp = TopicPartition(record.topic, record.partition)
-                    if (
-                        wire_name in (value := record.value or b"") or _PURGED in value
-                    ):  # others are not parsed
-                        self._progress[tp] = record.offset
-                        await self._add(record, jobs[tp], wait)
-                        self._progress[tp] = record.offset + 1
+                    text = record.value or b""
+                    if wire_name in text or _PURGED in text:  # other events are not even parsed
+                        await self._add(record, jobs[TopicPartition(record.topic, record.partition)], wait)
                 self._progress = {tp: reader.position(tp) for tp in jobs}
                 if self._outputs or (time.monotonic() >= commit_at and self._progress != self._committed):
                     await self._write(wait)
@@ -110,46 +99,32 @@ class SinkConsumer(TopicConsumer):
 
     async def _add(self, record: Record, jobs: PartitionJobs, wait: _Wait) -> None:
         """Add the output of an event. If that fails, write those before it, and retry."""
-        job, subject = self._using.job, f"offset {record.offset} of {record.topic}[{record.partition}]"
+        job, tp = self._using.job, TopicPartition(record.topic, record.partition)
+        self._progress[tp], subject = record.offset, f"offset {record.offset} of {tp.topic}[{tp.partition}]"
         while True:
             try:
                 event = decode_transition(record.value)
-                if isinstance(event, Purged) or (
-                    isinstance(event, JobEvent) and event.wire_name == job.wire_name
-                ):
+                is_own = isinstance(event, JobEvent) and event.wire_name == job.wire_name
+                if event is not None and (is_own or isinstance(event, Purged)):
                     jobs.apply(event, record.offset)
-                if isinstance(event, Succeeded) and event.wire_name == job.wire_name:
-                    subject, find_job = (
-                        f"the output of {event.job_id}",
-                        partial(jobs.find, event, record.offset),
-                    )
+                if is_own and isinstance(event, Succeeded):
+                    subject = f"the output of {event.job_id}"
+                    find_job = partial(jobs.find, event, record.offset)
                     if output := await record_of(job, self._sink, event, find_job, self._using.cipher):
-                        trace = [header for header in record.headers if header[0] == "traceparent"]
-                        self._outputs.append((output, (("tidelog-job-id", event.job_id.encode()), *trace)))
+                        self._outputs.append((output, traceparent_in(record.headers)))
+                break
             except Exception as error:  # noqa: BLE001  the sink's functions are the application's
                 cause = f"it cannot write {subject}: {self._cause(error)}"
-            else:
-                return
             await self._write(wait, Halt.FAILING.note(cause))
             await wait(cause)
+        self._progress[tp] = record.offset + 1
 
     async def _write(self, wait: _Wait, note: str = "") -> None:
         """Commit the outputs with their offsets. Retries until Kafka accepts them."""
-        topic = self._sink.topic
         while True:
             try:
-                count = await self._log.partitions(topic)
-                records = [
-                    NewRecord(
-                        topic,
-                        partition_of_key(job_id.encode() if key is None else key, count),
-                        key,
-                        value,
-                        headers,
-                    )
-                    for (key, value, job_id), headers in self._outputs
-                ]
-                await self._commit(records, self._progress, note)
+                await self._commit(self._outputs, self._progress, note, await self._log.partitions(self._to))
+                break
             except Fenced:
                 raise
             except LogError as error:
@@ -157,24 +132,26 @@ class SinkConsumer(TopicConsumer):
                 if await self._take_over() != self._committed:
                     raise
                 problem = "there is no such topic" if isinstance(error, UnknownTopic) else error
-                cause = f"it cannot write to {topic}: {problem}"
-            else:
-                self._committed, self._outputs = dict(self._progress), []
-                return
+            cause = f"it cannot write to {self._to}: {problem}"
             await self._commit([], self._committed, Halt.FAILING.note(cause))
             await wait(cause)
+        self._committed, self._outputs = dict(self._progress), []
 
-    async def _commit(self, records: list[NewRecord], offsets: dict[TopicPartition, int], note: str) -> None:
+    async def _commit(self, outputs: _Outputs, offsets: _Offsets, note: str, partitions: int = 0) -> None:
         assert self._writer is not None  # noqa: S101  `_take_over` comes first
+        records = [output.to_append(self._to, partitions, trace) for output, trace in outputs]
         noted = {tp: Committed(offset, note) for tp, offset in offsets.items()}
         await self._writer.append_and_commit(records, self._group, noted, timeout=REQUEST_SECONDS)
 
-    async def _take_over(self) -> dict[TopicPartition, int]:
+    async def _take_over(self) -> _Offsets:
         """Fence all other writers, and return the offsets that the last one has committed."""
         await self._close_writer()
         self._writer = await self._log.writer(self._group)
-        if not (committed := await self._read_committed()):
-            raise TopicReplaced(f"The offsets of {self._topic} were deleted.")
+        committed = await self._read_committed()
+        if len(committed) < await self._log.partitions(self._topic):
+            raise TopicReplaced(
+                "Some of its offsets were deleted. Stop it, and run `tidelog observers seek`."
+            )
         return {tp: each.offset for tp, each in committed.items()}
 
     async def _close_writer(self) -> None:

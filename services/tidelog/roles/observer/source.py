@@ -109,24 +109,16 @@ class SourceConsumer(TopicConsumer):
         """Where to read. A partition whose next record is gone is left out, until an operator decides."""
         committed, offsets = await self._read_committed(), {}
         for tp in (TopicPartition(self._topic, number) for number in assigned):
-            start, end = (
-                await self._log.start_offset(tp),
-                await self._log.end_offset(tp, Isolation.UNCOMMITTED),
-            )
+            start = await self._log.start_offset(tp)
             offset = committed[tp].offset if tp in committed else start  # it was added later
-            if start <= offset <= end:
+            if start <= offset <= await self._log.end_offset(tp, Isolation.UNCOMMITTED):
                 offsets[tp] = offset
             else:
-                logger.critical(
-                    "%s stops at offset %d of %s[%d], which has %d to %d: records were deleted before they "
-                    "became jobs. Stop the process, and continue with what is left: %s.",
-                    self.observer_id,
-                    offset,
-                    *tp,
-                    start,
-                    end,
-                    suggest("observers seek", self.observer_id, "beginning"),
+                seek = suggest("observers seek", self.observer_id, "beginning")
+                message = (
+                    "%s stops: %s[%d] no longer has the offset %d. Stop it, and go on with the rest: %s."
                 )
+                logger.critical(message, self.observer_id, *tp, offset, seek)
         return offsets
 
     async def _check_topic(self, topic_id: str) -> None:

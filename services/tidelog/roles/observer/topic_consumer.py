@@ -11,7 +11,7 @@ from typing import Final
 from tidelog.encryption.cipher import Cipher
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.failure import failure_text
-from tidelog.log.port import Committed, Log, LogError, Member, TopicPartition, UnknownTopic
+from tidelog.log.port import Committed, GroupOffsets, Log, Member, TopicPartition, UnknownTopic
 from tidelog.log.topics import Topics, is_another
 from tidelog.observer.definition import Start
 from tidelog.observer.topic_groups import FollowedTopic, Halt, followed_topics, follows_record
@@ -89,28 +89,25 @@ class TopicConsumer(ABC):
             raise UnknownTopic(f"The topic {self._topic} does not exist. Create it, or correct its name.")
         return present.id
 
-    async def _first_offsets(
-        self, known: FollowedTopic | None, topic_id: str
-    ) -> dict[TopicPartition, Committed]:
+    async def _first_offsets(self, known: FollowedTopic | None, topic_id: str) -> GroupOffsets:
         start, note = self._start, ""
-        is_known = known is not None and known.name == self._topic
-        if known is not None and is_known and is_another(known.id, topic_id):
+        known_id = known.id if known is not None and known.name == self._topic else None
+        if is_another(known_id, topic_id):
             logger.warning("%s was created again. %s reads it from the start.", self._topic, self.observer_id)
-            start = "beginning"
-        elif await self._read_committed():  # an operator or a restore has set them
+        elif await self._read_committed():  # another process, an operator or a restore has set them
             return {}
-        elif known is not None and is_known:
+        elif known_id is not None:
+            seek = suggest("observers seek", self.observer_id, "now")
+            note = Halt.EXPIRED.note(
+                "Kafka has deleted its offsets, so it would skip or repeat records. Stop it, and set where "
+                f"it resumes with {seek}; or `beginning`, or a time"
+            )
+        if known is not None and known.name == self._topic:
             start = "beginning"
-            if known.id is not None:
-                seek = suggest("observers seek", self.observer_id, "now")
-                note = Halt.EXPIRED.note(
-                    "Kafka has deleted its offsets, so it would skip or repeat records. Stop it, and set "
-                    f"where it resumes with {seek}; or `beginning`, or a time"
-                )
         offsets = await start_offsets(self._log, self._topic, start)
         return {TopicPartition(self._topic, number): Committed(at, note) for number, at in offsets.items()}
 
-    async def _read_committed(self) -> dict[TopicPartition, Committed]:
+    async def _read_committed(self) -> GroupOffsets:
         return await self._log.committed(self._group, self._topic)
 
     async def _keep_working(self, stop: asyncio.Event) -> None:
@@ -139,7 +136,8 @@ class TopicConsumer(ABC):
         """Work from the committed offsets until this member's assignment changes, or `stop` is set."""
 
     def _cause(self, error: Exception) -> str:
-        return str(error) if isinstance(error, LogError) else failure_text(error, self._using.redact).error
+        is_ours = isinstance(error, TidelogError)  # others may quote values
+        return str(error) if is_ours else failure_text(error, self._using.redact).error
 
     async def _back_off(self, cause: str, stop: asyncio.Event, *, is_expected: bool = True) -> None:
         level = self._backoff.log_level
