@@ -1,4 +1,4 @@
-"""Commands for operators: `init`, `doctor`, `workers`, `rebuild` and `replay`."""
+"""Commands for operators: `doctor`, `workers`, `rebuild` and `replay`; and the work of `init`."""
 
 from __future__ import annotations
 
@@ -46,49 +46,6 @@ class Initialised:
     weaker: list[str]
 
 
-async def init(
-    finalize: Annotated[
-        bool,
-        typer.Option(
-            "--finalize",
-            help="At the end of an upgrade from 0.2.0: compress the log in Postgres, and refuse "
-            "processes of that release from now on. Fails while one is running.",
-        ),
-    ] = False,
-    reply_partitions: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            max=1_024,
-            help="How many partitions a new topic `replies` gets; by default 12. With hundreds of workers, "
-            "choose a multiple of four near their number.",
-        ),
-    ] = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Create the topics and the Postgres schema. Safe to repeat.
-
-    Upgrades an older schema, and applies TIDELOG_LOG_RETENTION. Fails if existing topics have incompatible
-    settings.
-    """
-    settings = read_settings()
-    result = await initialise(settings, reply_partitions)
-    if finalize:
-        async with open_log(settings) as log:
-            is_new = await log.finalize_upgrade()
-        print_message("The upgrade is finalized." if is_new else "There is no upgrade to finalize.")
-    if as_json:
-        print_json(result)
-        return
-    created, found = result.topics_created, result.topics_found
-    topics = f"created {', '.join(created)}" if created else "all topics exist"
-    existing = f"; {', '.join(found)} exist" if created and found else ""
-    print_line(f"Log {result.log}: {topics}{existing}")
-    print_line(f"Postgres {result.postgres}: schema is up to date")
-    for difference in result.weaker:
-        print_message(f"tidelog: {difference}. For the consequences, run `tidelog doctor --only topics`.")
-
-
 async def initialise(settings: Settings, reply_partitions: int | None = None) -> Initialised:
     """Create the topics and the Postgres schema, if they are missing.
 
@@ -96,7 +53,7 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
         TopicMismatch: existing topics have other partitions or another cleanup policy, or are less safe than
             the settings demand. Nothing was created.
         LogNotMoved: the jobs are in Postgres, and `tidelog move-log` has to create the topics.
-        LogError, ProjectionError: the log or Postgres cannot be used.
+        LogError, ProjectionError: the log has moved, or the log or Postgres cannot be used.
     """
     from tidelog.util.private import protect_own_folder
     from tidelog_projections.postgres.embedded import embedded_folder
@@ -106,6 +63,8 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
         names = [spec.name for spec in settings.topics.specs()]
         was_imported = await import_sqlite_log(log, settings, names)
         existing = await log.describe_topics(names)
+        if settings.kafka is None and settings.topics.state in existing:
+            await log.partitions(settings.topics.state)  # raises `LogMoved`, which says more than a mismatch
         specs = settings.topics.specs_beside(existing, settings.partitions, reply_partitions)
         weaker = await check_topics(log, settings, specs, existing)
         async with open_projection(settings, create=True) as projection:

@@ -19,6 +19,7 @@ from tidelog.cli import (
     check,
     compat,
     encryption,
+    init,
     job,
     job_commands,
     monitor,
@@ -166,7 +167,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "mcp": monitor.mcp,
     },
     "Installation": {
-        "init": admin.init,
+        "init": init.init,
         "doctor": admin.doctor,
         "check": check.check,
         "asyncapi": asyncapi.asyncapi,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from tidelog.cli.console import print_message
 from tidelog.cli.logs import LogLevel, set_up_logging
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
 
 logger = logging.getLogger("tidelog.cli")
-
-_COMPARE_SECONDS: Final = 60.0
 
 
 async def stats(log_level: LogLevelOption = None) -> None:
@@ -61,15 +59,8 @@ async def import_sqlite_log(log: Log, settings: Settings, topics: list[str]) -> 
 
 async def rebuild_if_of_another_log(log: Log, settings: Settings, projection: Projection) -> None:
     """Rebuild tables that release 0.2.0 has filled from the empty log that it created beside the file."""
-    from tidelog.inspection.mismatches import find_mismatches
-    from tidelog.log.port import TopicPartition
+    from tidelog.inspection.mismatches import is_of_another_log
 
-    positions = (await projection.positions()).values()
-    marks = {
-        TopicPartition(settings.topics.transitions, position.partition): position.last
-        for position in positions
-        if position.last is not None
-    }
-    if await find_mismatches(log, marks, timeout=_COMPARE_SECONDS):
+    if await is_of_another_log(projection, log, settings.topics):
         done = await rebuild_with_bar(log, settings, projection)
         print_message(f"The tables were of another log. Rebuilt {done.jobs} jobs from the imported one.")

@@ -1,7 +1,8 @@
-"""The command `move-log`."""
+"""The command `move-log`, and the move of `init --move-log`."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -13,6 +14,7 @@ from tidelog.cli.console import print_line, print_message
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import duration_option
 from tidelog.cli.progress import ProgressBar
+from tidelog.runtime.connections import open_projection
 from tidelog.runtime.stopping import stop_on_signals
 
 if TYPE_CHECKING:
@@ -43,7 +45,6 @@ async def move_log(
     the commands of processes that still use the old log, until all are restarted with the new TIDELOG_LOG.
     """
     from tidelog.admin.move import forward_commands
-    from tidelog.admin.move import move_log as move
     from tidelog.log.address import open_log
     from tidelog.log.kafka.options import KAFKA_SCHEME
     from tidelog.log.postgres.moving import MovingLog
@@ -58,9 +59,7 @@ async def move_log(
         await MovingLog.open(old, create=False) as source,
         await open_log(address, kafka=new.kafka) as target,
     ):
-        await _create_topics(source, target, new)
-        with ProgressBar("events") as bar:
-            await move(source, target, settings.topics, progress=_Reporter(bar))
+        await _move(source, target, new)
         print_line(f"The log has moved from {without_password(old)} to {target.address}.")
         print_message(
             f"Now set TIDELOG_LOG={target.address} for every process, and restart them: engines, projectors"
@@ -85,8 +84,61 @@ async def move_log(
         print_line("The old log is closed.")
 
 
-async def _create_topics(source: MovingLog, target: Log, settings: Settings) -> None:
-    """Check the topics that the new log has already, and create the others except `replies`."""
+async def move_if_in_postgres(settings: Settings) -> None:
+    """Move the log of `settings.postgres` to `settings.log`, or finish that move, and close the old log.
+
+    Raises:
+        MoveRefused: the log cannot move, or the tables have jobs that are in neither log.
+    """
+    from tidelog.admin.move import MoveRefused, forward_commands
+    from tidelog.inspection.mismatches import is_of_another_log
+    from tidelog.log.address import open_log
+    from tidelog.log.postgres.moving import MovingLog
+
+    topics = settings.topics
+    async with (
+        await open_log(settings.log, kafka=settings.kafka) as target,
+        open_projection(settings, create=True) as projection,
+    ):
+        has_rows = bool(await projection.positions())
+        if not await _has_log(settings):
+            if has_rows and not await target.describe_topics([topics.transitions]):
+                raise MoveRefused(
+                    f"Postgres has the rows of a log on Kafka, but {target.address} has no topic"
+                    f" {topics.transitions}. Check TIDELOG_LOG and the data of the brokers. To start without"
+                    " these jobs, run `tidelog init` and `tidelog rebuild`."
+                )
+            return
+        async with await MovingLog.open(settings.postgres, create=False) as source:
+            try:
+                await _move(source, target, settings)
+            except MoveRefused:
+                is_open = await target.describe_topics([topics.replies])
+                if is_open and has_rows and not await is_of_another_log(projection, target, topics):
+                    return  # the installation runs on Kafka, and has abandoned the log in Postgres
+                raise
+            # Old workers never stop sending, and the engines that would answer may wait for this command.
+            stop = asyncio.Event()
+            stop.set()
+            await forward_commands(source, target, topics, stop, quiet_seconds=0)
+            print_message(f"The log has moved from {source.address} to {target.address}.")
+
+
+async def _has_log(settings: Settings) -> bool:
+    """Whether Postgres has a log that no move has closed. Upgrades its schema, as the move requires."""
+    from tidelog.log.port import LogMoved
+    from tidelog.log.postgres.outbox import HoldsLog, Outbox
+
+    try:
+        async with await Outbox.open(settings.postgres, settings.topics.commands, create=True):
+            return False
+    except (HoldsLog, LogMoved):
+        return True
+
+
+async def _move(source: MovingLog, target: Log, settings: Settings) -> None:
+    """Check the topics that the new log has already, create the others except `replies`, and move."""
+    from tidelog.admin.move import move_log as move
     from tidelog.admin.move.copying import create_for_copy
 
     topics = settings.topics
@@ -95,6 +147,8 @@ async def _create_topics(source: MovingLog, target: Log, settings: Settings) -> 
     for difference in await check_topics(target, settings, specs, existing):
         print_message(f"tidelog: {difference}. For the consequences, run `tidelog doctor --only topics`.")
     await create_for_copy(source, topics, target, topics, specs)
+    with ProgressBar("events") as bar:
+        await move(source, target, topics, progress=_Reporter(bar))
 
 
 class _Reporter:

@@ -13,9 +13,12 @@ from tidelog_projections.tables.position import Mark
 
 if TYPE_CHECKING:
     from tidelog.log.port import Log, Reader
+    from tidelog.log.topics import Topics
+    from tidelog_projections.projection import Projection
 
 _READ_TIMEOUT: Final = 1.0
 _DIGEST_BYTES: Final = 16
+_COMPARE_SECONDS: Final = 60.0
 
 
 class Mismatch(Enum):
@@ -28,6 +31,16 @@ class Mismatch(Enum):
 def mark_of(record: Record) -> Mark:
     """The offset and digest of a record. Other logs have the same offsets, but with other records."""
     return Mark(record.offset, blake2b(record.value or b"", digest_size=_DIGEST_BYTES).digest())
+
+
+async def is_of_another_log(projection: Projection, log: Log, topics: Topics) -> bool:
+    """Whether the tables were filled from another log. Raises the errors of `find_mismatches`."""
+    marks = {
+        TopicPartition(topics.transitions, position.partition): position.last
+        for position in (await projection.positions()).values()
+        if position.last is not None
+    }
+    return bool(await find_mismatches(log, marks, timeout=_COMPARE_SECONDS))
 
 
 async def find_mismatches(
