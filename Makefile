@@ -95,8 +95,9 @@ takeover: $(READY) ## Let two engines on Kafka take over 300,000 retained jobs
 fuzz: $(READY) ## Send generated requests to the HTTP API for half an hour
 	@TIDELOG_TEST_FUZZING_SECONDS=1800 $(BIN)/python -m pytest tests/monitor/test_fuzzing.py --timeout 2400
 
-upgrade: $(READY) ## Upgrade from each release while jobs run, on both logs; ARGS="--release 0.2.0 --log kafka"
+upgrade: $(READY) ## Upgrade from each release while jobs run, on both logs, and with Compose; ARGS="--release 0.2.0 --log kafka"
 	@$(BIN)/python -m tests.releases.rolling $(ARGS)
+	@$(if $(ARGS),true,$(BIN)/python -m pytest tests/deploy/from_releases.py)
 
 release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.4.0, and COMMIT unless it is HEAD
 	@$(BIN)/python -m tests.releases.add "$(VERSION)" $(or $(COMMIT),HEAD)

@@ -104,7 +104,7 @@ nav:
           - how-to/several-hosts.md
           - how-to/moving-to-kafka.md
           - how-to/restoring-kafka.md
-  - Production: [production.md, scale.md, performance.md]
+  - Production: [production.md, deploying.md, scale.md, performance.md]
   - Reference:
       - reference/index.md
       - reference/python.md

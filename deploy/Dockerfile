@@ -1,5 +1,5 @@
 # Every role of Tidelog in one image; the command says which: `engine`, `projector`, `worker MODULE:APP`, `init`.
-# Build it from the root of the repository: docker build -f deploy/Dockerfile -t tidelog .
+# Build it from the root of the repository: docker build -f deploy/Dockerfile -t tidelog:local .
 
 FROM python:3.13-slim AS build
 WORKDIR /source
@@ -8,7 +8,9 @@ COPY docs/schemas docs/schemas
 COPY events events
 COPY projections projections
 COPY services services
-RUN python -m venv /opt/tidelog && /opt/tidelog/bin/pip install --no-cache-dir '.[jwt,kafka,webhook]'
+# All extras except `embedded`: without TIDELOG_POSTGRES, it would keep jobs on a disk that ends with the container.
+RUN python -m venv /opt/tidelog && /opt/tidelog/bin/pip install --no-cache-dir \
+    '.[django,encryption,faust,jwt,kafka,mcp,metrics,monitor,otel,reload,webhook]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/tidelog /opt/tidelog
@@ -17,7 +19,7 @@ RUN useradd --system --uid 10001 --create-home --home-dir /app tidelog
 USER 10001
 # Applications are mounted or copied here: modules of the working directory are found by their names.
 WORKDIR /app
-# A volume for the tokens of the dashboard gets the owner of this folder.
+# A volume for the engines' stores or the dashboard's tokens gets the owner of this folder.
 RUN mkdir .tidelog
 # In the exec form `tidelog` is process 1 and receives SIGTERM itself: a shell in between would swallow it, and
 # running jobs would be killed instead of finished.

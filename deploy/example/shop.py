@@ -1,8 +1,10 @@
-"""The application that the worker of docker-compose.yml runs."""
+"""The jobs and the observer of a shop. docker-compose.yml and the Kustomize base run them."""
 
 from __future__ import annotations
 
-from tidelog import App, JobContext, Retry
+import asyncpg
+
+from tidelog import App, JobContext, ObserverContext, Retry
 
 app = App()
 
@@ -11,3 +13,42 @@ app = App()
 async def send_invoice(ctx: JobContext, order_id: str) -> dict[str, str | int]:
     """Pretend to send an invoice."""
     return {"sent": order_id, "attempt": ctx.attempt}
+
+
+@app.job("charge-card", queue="payments", retry=Retry(max_attempts=10, delays=[1]), timeout=30)
+async def charge_card(order_id: str, bank_is_down: bool = False) -> str:
+    """Pretend to charge a card. It has a queue of its own, because breaker.py pauses whole queues."""
+    if bank_is_down:
+        raise ConnectionError("the bank does not respond")
+    return f"order {order_id} is paid"
+
+
+CREATE = """
+CREATE TABLE IF NOT EXISTS unpaid_orders (job_id text PRIMARY KEY, order_id text, error text)
+"""
+INSERT = "INSERT INTO unpaid_orders VALUES ($1, $2, $3) ON CONFLICT (job_id) DO UPDATE SET error = $3"
+DELETE = "DELETE FROM unpaid_orders WHERE job_id = $1"
+
+
+@app.observer(
+    "unpaid-orders",
+    wire_names=["charge-card"],
+    types=["dead_lettered", "lease_expired", "requeued"],
+    start="beginning",
+)
+async def track_unpaid_orders(ctx: ObserverContext) -> None:
+    """Keep a table of the orders whose payment was given up, until somebody requeues the job.
+
+    The events of a job come in order, and both statements can be repeated. So an event may come twice.
+    """
+    job_id = ctx.transition.job_id
+    database = await asyncpg.connect(app.settings.postgres)  # these events are too rare for a pool
+    try:
+        await database.execute(CREATE)
+        if ctx.transition.state == "DeadLettered":
+            job = await ctx.job()  # None if it was purged meanwhile
+            await database.execute(INSERT, job_id, job and job.payload_value["order_id"], ctx.error)
+        else:
+            await database.execute(DELETE, job_id)
+    finally:
+        await database.close()

@@ -9,7 +9,14 @@ import sys
 
 from tests.providers.kafka import prepare
 from tests.providers.kafka_jars import NoBroker
-from tests.providers.packages import CommandFailed, find_chromium, find_program, find_promtool
+from tests.providers.packages import (
+    CommandFailed,
+    find_chromium,
+    find_compose,
+    find_kubectl,
+    find_program,
+    find_promtool,
+)
 
 INSTALLERS = {
     "Kafka": prepare,
@@ -17,6 +24,8 @@ INSTALLERS = {
     "curl": lambda: find_program("curl"),
     "Chromium": find_chromium,
     "promtool": find_promtool,
+    "Docker Compose": find_compose,
+    "kubectl": find_kubectl,
 }
 """Without the right to install, all but the first do nothing. The tests that need the program then say so."""
 

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 CACHE = Path(__file__).parents[2] / ".cache"
@@ -119,6 +119,29 @@ def find_promtool() -> str | None:
             )
             found = str((folder / "usr/bin/promtool").rename(CACHE / "promtool"))
     return found
+
+
+def find_compose() -> list[str] | None:
+    """The command of Docker Compose, which needs no engine to read files. Debian's is too old for ours."""
+    plugin = ["docker", "compose"]
+    with suppress(OSError, CommandFailed):
+        run([*plugin, "version"], 60)
+        return plugin
+    found = _from_conda_forge("docker-compose", "docker-compose")
+    return None if found is None else [found]
+
+
+def find_kubectl() -> str | None:
+    """The path of kubectl, with Kustomize in it. Debian's is too old for our base."""
+    return shutil.which("kubectl") or _from_conda_forge("kubectl", "kubernetes-client")
+
+
+def _from_conda_forge(program: str, package: str) -> str | None:
+    folder = CACHE / package
+    with alone(package):
+        if not shutil.which(program, path=folder / "bin") and shutil.which("micromamba"):
+            run(["micromamba", "create", "-y", "-p", str(folder), "-c", "conda-forge", package], _APT_SECONDS)
+    return shutil.which(program, path=folder / "bin")
 
 
 def run(command: list[str], seconds: float, folder: Path | None = None) -> None:

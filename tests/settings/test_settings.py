@@ -207,6 +207,11 @@ def test_the_variables_of_a_service_in_kubernetes_are_not_reported(
     assert ["TIDELOG_MONITOR_PORT is not a setting" in message for message in caplog.messages] == [True]
 
 
+def test_no_variable_of_a_service_in_kubernetes_can_be_taken_for_a_setting() -> None:
+    # A setting `monitor_port` would get "tcp://10.0.0.7:8377" beside a Service `tidelog-monitor`.
+    assert [name for name in Settings.model_fields if {"port", "service"} & set(name.split("_"))] == []
+
+
 def test_unknown_names_are_logged(
     folder: Path, set_variables: SetVariables, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -1,0 +1,23 @@
+# Keeps the log in Postgres: no Kafka, and so no Faust application. Choose it once, in the root of the repository,
+# because a single `up` without this file moves the log to Kafka:
+#
+#   echo COMPOSE_FILE=docker-compose.yml:deploy/docker-compose.postgres.yml >> .env
+x-log: &log
+  environment:
+    TIDELOG_LOG: "" # as if it were not set
+
+services:
+  kafka: !reset null
+  breaker: !reset null
+
+  init:
+    <<: *log
+    depends_on: !override
+      postgres: { condition: service_healthy }
+
+  engine: *log
+  projector: *log
+  worker: *log
+  observer: *log
+  monitor: *log
+  tidelog: *log

@@ -1,0 +1,24 @@
+# Creates or upgrades the topics and the schemas. The roles wait for it.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: tidelog-init
+  labels:
+    app.kubernetes.io/component: init
+spec:
+  backoffLimit: 10
+  # A Job cannot be changed. Once it is deleted, the next `kubectl apply` runs it again, with the new image.
+  ttlSecondsAfterFinished: 600
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: init
+    spec:
+      restartPolicy: Never
+      containers:
+        - name: tidelog
+          image: tidelog:local
+          args: [init]
+          resources:
+            requests: { cpu: 100m, memory: 128Mi }
+            limits: { memory: 512Mi }
