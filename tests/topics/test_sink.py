@@ -52,7 +52,7 @@ async def test_outputs_keep_the_key_and_the_order_of_their_records(shop: Shop) -
     assert len(await shop.written()) == 60
     assert [dict(message.headers()) for message in written if message.key() == b"a"] == [
         {"tidelog-job-id": job.job_id.encode(), "traceparent": TRACE.encode()}
-        for job in await shop.jobs(61)
+        for job in await shop.jobs(61, states=["Succeeded"])
         if job.order_key == f"{shop.name}:a" and job.output_value is not None
     ]
 
