@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 from tidelog.cli.commands import app
 from tidelog.cli.demo import run
 from tidelog.cli.demo.run import DemoResult, Plan, check, find_files, make_plan
+from tidelog.cli.demo.subscribers import Subscribers
 from tidelog.cli.exits import ExitCode
 from tidelog_events.bounds import MAX_PARENTS
 
@@ -81,6 +82,26 @@ def test_no_process_survives_a_signal(odd_files: Path, temporary: Path, number: 
     assert number == signal.SIGKILL or list(temporary.glob("tidelog-demo-*")) == []
 
 
+def assert_shows_the_design(printed: str) -> None:
+    assert '{"type":"enqueue","job_id":"mail/welcome"' in printed
+    events = re.findall(r"^ +\d+  ([a-z_]+) ", printed, re.MULTILINE)
+    assert (events[:4], events[-1]) == (["enqueued", "leased", "lease_expired", "leased"], "succeeded")
+    assert "The engine replies: StaleLease" in printed
+    assert "The observer was killed" in printed
+    assert "✓ A killed observer missed 0 of 50 successes" in printed
+
+
+def test_a_subscriber_that_missed_an_event_or_was_not_killed_fails(tmp_path: Path) -> None:
+    receipts = tmp_path / "receipts.txt"
+    receipts.write_text("q/a\nq/b\nq/a\n")
+    subscribers = Subscribers(receipts, plain=["q/a", "q/b"], was_killed=True)
+    assert list(subscribers.check({"q/a", "q/b", "q/c"})) == [
+        ("A killed observer missed 1 of 3 successes, and got 1 again", False),
+        ("A plain Kafka consumer group read 2 of 3 successes", False),
+    ]
+    assert [is_true for _, is_true in Subscribers(receipts).check({"q/a", "q/b"})] == [False]
+
+
 def test_all_checks_pass_and_the_jobs_can_be_explored(odd_files: Path, temporary: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tidelog", "demo", odd_files, "--keep"],
@@ -90,8 +111,10 @@ def test_all_checks_pass_and_the_jobs_can_be_explored(odd_files: Path, temporary
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "one for each of 42 files" in done.stdout
-    assert done.stdout.count("✓") == 9
+    assert done.stdout.count("✓") == 11
     assert "\x1b" not in done.stdout
+    assert_shows_the_design(done.stdout)
+    assert processes_in(temporary) == []
     variables = dict(re.findall(r"export (TIDELOG_\w+)=(\S+)", done.stdout))
     commands = re.findall(r"^  (tidelog .*)$", done.stdout, re.MULTILINE)
     assert len(commands) == 5
@@ -110,7 +133,10 @@ def test_all_checks_pass_on_kafka(odd_files: Path, temporary: Path, kafka) -> No
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("✓") == 9
+    assert done.stdout.count("✓") == 12
+    assert_shows_the_design(done.stdout)
+    assert "from a plain Kafka producer" in done.stdout
+    assert "✓ A plain Kafka consumer group read 50 of 50 successes" in done.stdout
     [prefix] = re.findall(r"in the topics (tidelog-demo-\w+)", done.stdout)
     topics = AdminClient({"bootstrap.servers": kafka.address}).list_topics(timeout=30).topics
     assert f"{prefix}.transitions" in topics

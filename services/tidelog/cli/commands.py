@@ -100,7 +100,8 @@ async def demo(
 ) -> None:
     """Try Tidelog on the files of a folder.
 
-    Hashes them with jobs, kills a worker, and checks the results. Takes about 10 seconds.
+    Hashes them with jobs, kills a worker and an observer, and checks the results. Shows a command with its
+    events, and a late result. Takes about 10 seconds.
     """
     from tidelog.log.kafka.options import KAFKA_SCHEME
 

@@ -10,10 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tidelog import App, JobContext, Retry
+from tidelog_events.transitions import Succeeded
 
 app = App()
 FAST_RETRY = Retry(max_attempts=10, delays=[0.2])
+OBSERVER = "receipts"
+RECEIPTS = Path("receipts.txt")
 _CHARGES = Path("charges.txt")
+_KILLED = Path("observer-was-killed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +55,12 @@ async def add_up(ctx: JobContext, parts: list[str]) -> Total:
             case {"files": int(part_files), "size": int(part_size)}:
                 files, size = files + part_files, size + part_size
     return Total(files, size)
+
+
+@app.job("greet", queue="mail")
+async def greet(name: str) -> str:
+    """The job whose command and events the demonstration shows."""
+    return f"Hello, {name}"
 
 
 @app.job("flaky", queue="problems", retry=FAST_RETRY)
@@ -92,3 +102,13 @@ async def order(ctx: JobContext) -> dict[str, int | str]:
         os.kill(os.getpid(), signal.SIGKILL)
     charges = await ctx.step("book", count_charges)
     return {"charges": charges, "approved_by": await ctx.wait_for("approval", str, timeout=3_600)}
+
+
+@app.observer(OBSERVER, states=["Succeeded"], start="beginning")
+def write_receipt(event: Succeeded) -> None:
+    """Note each job that has succeeded. Once, it kills its process before it has done that."""
+    if event.job_id == "problems/flaky" and not _KILLED.exists():
+        _KILLED.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    with RECEIPTS.open("a") as receipts:
+        receipts.write(f"{event.job_id}\n")

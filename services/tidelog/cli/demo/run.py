@@ -18,9 +18,12 @@ from typing import Final
 from tidelog import Client, DependencyMode, NewJob, Result
 from tidelog.cli.admin import initialise
 from tidelog.cli.console import console, print_line, print_table
+from tidelog.cli.demo import fence
+from tidelog.cli.demo.subscribers import Subscribers, subscribing
 from tidelog.cli.exits import Unreachable, UsageError
 from tidelog.demo import hashing
-from tidelog.runtime.connections import open_client, open_projection
+from tidelog.log.port import Log
+from tidelog.runtime.connections import open_client, open_log, open_projection
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.settings import PREFIX, Settings
 from tidelog.util.private import make_private
@@ -31,8 +34,8 @@ from tidelog_projections.projection import Projection
 MAX_FILES: Final = 5_000
 MAX_FILE_BYTES: Final = 64 << 20
 _SKIPPED_FOLDERS: Final = frozenset({"__pycache__", "build", "dist", "node_modules", "venv"})
-_WORKER: Final = ("worker", "tidelog.demo.hashing:app", "--lease-seconds", "3", "--grace-seconds", "5")
-_ROLES: Final = (("projector",), ("engine",), _WORKER, _WORKER)
+_WORKER: Final = ("worker", "tidelog.demo.hashing:app", "--lease-seconds", "2", "--grace-seconds", "5")
+_KILLED: Final = ("worker", "observe")
 _STUCK_SECONDS: Final = 30.0
 _STOP_SECONDS: Final = 10.0
 _BATCH: Final = 1_000
@@ -43,10 +46,6 @@ _APPROVER: Final = "ann"
 _BY_STATE: Final = """\
 SELECT wire_name AS job, state, count(*) AS jobs, sum(attempt) AS attempts
 FROM tidelog.jobs GROUP BY wire_name, state ORDER BY jobs DESC, job, state"""
-_FAILURES: Final = """\
-SELECT job_id AS job, attempt, type AS event, coalesce(error, terminal_cause, '') AS error
-FROM tidelog.job_transitions WHERE type IN ('retry_scheduled', 'lease_expired', 'dead_lettered')
-ORDER BY at LIMIT 10"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,22 +93,26 @@ async def run_demo(folder: Path, *, keep: bool = False, kafka: str | None = None
     prefix = "tidelog" if kafka is None else f"tidelog-demo-{secrets.token_hex(4)}"
     try:
         settings = Settings(postgres=postgres, log=kafka or postgres, partitions=3, prefix=prefix)
-        print_line(f"Starting an engine, a projector and two workers in {home}")
+        print_line(f"Starting an engine, a projector, two workers and an observer in {home}")
         if kafka is not None:
             print_line(f"The log is in {kafka}, in the topics {prefix}.*")
-        async with _running(settings, home) as (projection, roles):
+        async with _running(settings, home) as (log, client, projection, roles, subscribers):
             started = time.monotonic()
-            async with open_client(settings) as client:
-                for first in range(0, len(plan.jobs), _BATCH):
-                    await client.enqueue_many(plan.jobs[first : first + _BATCH], timeout=_STUCK_SECONDS)
-                files = f"one for each of {len(plan.files):,} files"
-                print_line(f"Enqueued {len(plan.jobs):,} jobs, {files} and some more")
-                await _wait_for_end(client, projection, roles, home, len(plan.jobs))
+            for first in range(0, len(plan.jobs), _BATCH):
+                await client.enqueue_many(plan.jobs[first : first + _BATCH], timeout=_STUCK_SECONDS)
+            files = f"one for each of {len(plan.files):,} files"
+            print_line(f"Enqueued {len(plan.jobs):,} jobs, {files} and some more")
+            await _wait_for_end(client, projection, roles, home, len(plan.jobs) + 1)
             print_line(f"All jobs have ended after {time.monotonic() - started:.1f} s")
-            await _print_query("Jobs by type and state", projection, _BY_STATE)
-            await _print_query("What went wrong, on purpose", projection, _FAILURES)
+            is_fenced = await fence.report_late(client, log, settings)
+            await _print_query(projection)
             results = await _results(projection)
-        checks = await asyncio.to_thread(lambda: list(check(plan, results)))
+            succeeded = {job_id for job_id, result in results.items() if result.state == "Succeeded"}
+            await subscribers.catch_up(succeeded)
+        results.pop(fence.JOB_ID, None)
+        checks = await asyncio.to_thread(
+            lambda: [*check(plan, results), is_fenced, *subscribers.check(succeeded)]
+        )
         print_line("")
         print_line("Checks")
         for sentence, is_true in checks:
@@ -190,7 +193,9 @@ def _total(parts: Sequence[NewJob], *, key: str) -> NewJob:
 
 
 @asynccontextmanager
-async def _running(settings: Settings, home: Path) -> AsyncIterator[tuple[Projection, list[RoleProcess]]]:
+async def _running(
+    settings: Settings, home: Path
+) -> AsyncIterator[tuple[Log, Client, Projection, list[RoleProcess], Subscribers]]:
     """Run an installation, with a process for each role, until the block ends."""
     await initialise(settings)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
@@ -201,18 +206,33 @@ async def _running(settings: Settings, home: Path) -> AsyncIterator[tuple[Projec
     }
     async with AsyncExitStack() as stack:
         projection = await stack.enter_async_context(open_projection(settings))
+        log = await stack.enter_async_context(open_log(settings))
+        client = await stack.enter_async_context(open_client(settings))
         roles: list[RoleProcess] = []
-        for arguments in _ROLES:
+
+        async def start(*arguments: str) -> RoleProcess:
             path = home / f"{arguments[0]}.log"
             path.touch(0o600)
-            with path.open("ab") as log:
+            with path.open("ab") as file:
                 role = await RoleProcess.start(
-                    arguments, environment=environment | _variables(settings), directory=home, stderr=log
+                    arguments, environment=environment | _variables(settings), directory=home, stderr=file
                 )
             stack.push_async_callback(role.end, timeout=_STOP_SECONDS)
             stack.callback(role.request_stop)
             roles.append(role)
-        yield projection, roles
+            return role
+
+        await start("projector")
+        await start("engine")
+        await fence.enqueue(log, settings)
+        await fence.claim(client)
+        await start(*_WORKER)
+        await start(*_WORKER)
+        async with subscribing(settings, home, projection, start) as subscribers:
+            yield log, client, projection, roles, subscribers
+        for role in roles:  # these stop side by side; the engine must outlive them
+            if role.name in _KILLED:
+                role.request_stop()
 
 
 def _variables(settings: Settings) -> dict[str, str]:
@@ -238,7 +258,7 @@ async def _wait_for_end(
             for (job_id,) in await projection.postgres.run(lambda each: each.fetch(_AWAITING_APPROVAL)):
                 if await client.signal_job(job_id, "approval", _APPROVER) is Result.OK:
                     print_line(f"{job_id} was waiting for an approval, and {_APPROVER} has sent it")
-            stopped = [role for role in roles if role.returncode is not None and role.name != "worker"]
+            stopped = [role for role in roles if role.returncode is not None and role.name not in _KILLED]
             if stopped or time.monotonic() - changed_at > _STUCK_SECONDS:
                 logs = await asyncio.to_thread(_ends_of_logs, home)
                 raise Unreachable(f"The demonstration is stuck: {ended} of {total} jobs have ended.\n{logs}")
@@ -250,12 +270,14 @@ def _ends_of_logs(home: Path) -> str:
     return "\n".join(f"{name} ends with: {text[-500:]}" for name, text in logs.items())
 
 
-async def _print_query(title: str, projection: Projection, query: str) -> None:
-    rows = await projection.postgres.run(lambda connection: connection.fetch(query))
+async def _print_query(projection: Projection) -> None:
+    rows = await projection.postgres.run(lambda connection: connection.fetch(_BY_STATE))
     print_line("")
-    print_line(f"{title} (SQL)")
+    print_line("One query of the projection in Postgres")
+    for line in _BY_STATE.splitlines():
+        print_line(f"  {line}")
     if rows:
-        numbers = ("jobs", "attempts", "attempt")
+        numbers = ("jobs", "attempts")
         print_table([*rows[0].keys()], [[str(value) for value in row] for row in rows], right=numbers)
 
 
