@@ -18,6 +18,7 @@ from contextlib import ExitStack, redirect_stdout
 from dataclasses import replace
 from inspect import CO_COROUTINE
 from pathlib import Path
+from select import select
 from types import MappingProxyType
 from typing import Final, Self
 from unittest import TestCase
@@ -45,6 +46,8 @@ OUTPUT: Final = "Output"
 
 _PROCESS_SECONDS: Final = 100.0
 
+_UNBUFFERED: Final = {"PYTHONUNBUFFERED": "1"}
+
 _PROMPT: Final = re.compile(r"^\$ ", re.MULTILINE)
 _CAPTURE: Final = re.compile(r"([A-Z_]+)=\$\(tidelog (.+)\)")
 _READY: Final = {
@@ -52,7 +55,7 @@ _READY: Final = {
     "engine": "Engine started",
     "projector": "Projector started",
     "worker": " serves ",
-    "observe": " is in the group ",
+    "observe": " has joined the consumer group ",
 }
 """Commands that run until they are stopped, and what they log when they are ready."""
 
@@ -224,9 +227,12 @@ class Page:
             case []:
                 self._printed = ""
             case ["tidelog", role, *_] if role in _READY:
-                process = self._roles.enter_context(Process.start(words[1:], self._folder, {}))
+                process = self._roles.enter_context(Process.start(words[1:], self._folder, _UNBUFFERED))
                 self._roles.callback(process.popen.kill)  # an orderly shutdown takes time and is not needed
                 self._printed = process.expect(_READY[role])
+                if role == "observe":  # a page shows the first line that its handler prints
+                    assert select([process.popen.stdout], [], [], SECONDS)[0], "".join(process.said)
+                    self._printed = process.popen.stdout.readline()
             case ["tidelog", *arguments]:
                 result = CliRunner().invoke(app, arguments)
                 self._printed, self._exit_code = result.output, result.exit_code
