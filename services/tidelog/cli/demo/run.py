@@ -34,7 +34,13 @@ from tidelog_projections.projection import Projection
 MAX_FILES: Final = 5_000
 MAX_FILE_BYTES: Final = 64 << 20
 _SKIPPED_FOLDERS: Final = frozenset({"__pycache__", "build", "dist", "node_modules", "venv"})
-_WORKER: Final = ("worker", "tidelog.demo.hashing:app", "--lease-seconds", "2", "--grace-seconds", "5")
+_WORKER: Final = (
+    "worker",
+    "tidelog.demo.hashing:app",
+    "--lease-seconds=2",
+    "--grace-seconds=5",
+    "--concurrency=50",
+)
 _KILLED: Final = ("worker", "observe")
 _STUCK_SECONDS: Final = 30.0
 _STOP_SECONDS: Final = 10.0
