@@ -160,6 +160,15 @@ async def test_an_erased_output_is_not_written() -> None:
         assert [record.job_id for record in h.written("shipments")] == [kept]
 
 
+async def test_a_sink_of_the_release_before_the_source_keeps_the_key() -> None:
+    app, ship = shop()
+    async with Harness(app) as h:
+        await h.produce("orders", {"id": 1}, key="a")
+        await h.run_due()
+        ship.source = None
+        assert [record.key for record in h.written("shipments")] == [b"a"]
+
+
 def test_a_deploy_check_reads_the_values_of_records() -> None:
     def check(source: Source, hint: type):
         app = App()
@@ -178,6 +187,9 @@ def test_a_deploy_check_reads_the_values_of_records() -> None:
     assert "that have a `decode`: ship (1)" in check(Source("orders", decode=bytes), int).not_checked[0]
 
 
+def as_bytes() -> bytes: ...
+
+
 async def later(_: bytes) -> None: ...
 
 
@@ -194,6 +206,7 @@ async def later(_: bytes) -> None: ...
         (lambda: App().job("j", source=Sink("a")), r"pass the name of a topic, or a Source\("),
         (lambda: App().job("j", source="a")(lambda: None), "must take the value of a record"),
         (lambda: App().job("j", source="a")(lambda a, b: (a, b)), "Further arguments need defaults"),
+        (lambda: App().job("j", sink="a")(as_bytes), "would write as a JSON string"),
         (lambda: App().job("j", source="a", sink="a")(lambda a: a), "would read its own outputs"),
     ],
 )

@@ -62,6 +62,11 @@ class Shop:
         await asyncio.wrap_future(self.admin.delete_topics([topic])[topic])
         await until(lambda: topic not in self.admin.list_topics(timeout=SECONDS).topics)
 
+    async def trim(self, topic: str, offset: int) -> None:
+        """Delete the records of partition 0 before an offset, as retention does. -1 is the end."""
+        [future] = self.admin.delete_records([confluent_kafka.TopicPartition(topic, 0, offset)]).values()
+        await asyncio.wrap_future(future)
+
     def producer(self, **options: object) -> confluent_kafka.Producer:
         return confluent_kafka.Producer({"bootstrap.servers": self.address, **options})
 

@@ -15,7 +15,9 @@ from tests.topics.shop import Shop, until
 
 from tidelog import App, DefinitionError, JobContext, Retry, Source, SourceRecord
 from tidelog.encryption import Encryption, Keys
+from tidelog.log.address import open_log
 from tidelog.log.kafka.member import KafkaMember
+from tidelog.observer.topic_groups import followed_topics
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
@@ -158,6 +160,7 @@ async def test_a_topic_that_is_created_late_or_again_is_read_from_its_start(shop
         await shop.produce(*((b"k", value) for value in values), timestamp=1_700_000_000_000)
 
     async with shop.observing():
+        await shop.finding(shop.source, f"its topic {shop.orders} does not exist")
         await create(1, 2)
         await until(lambda: seen == [1, 2])
         await shop.delete(shop.orders)
@@ -170,33 +173,89 @@ async def test_a_topic_that_is_created_late_or_again_is_read_from_its_start(shop
     assert seen == [1, 2, 1, 2, 3, 4]
 
 
-async def test_lost_offsets_and_lost_records_stop_it_until_an_operator_decides(shop: Shop) -> None:
-    seen = collect(shop)
+async def test_lost_offsets_stop_it_until_an_operator_decides(shop: Shop, monkeypatch) -> None:
+    monkeypatch.setattr("tidelog.roles.observer.topic_consumer._FIRST_FOLLOW_SECONDS", 0.5)
+    monkeypatch.setattr("tidelog.roles.observer.topic_consumer._FOLLOW_SECONDS", 0.1)
+    seen, topics = collect(shop), shop.settings.topics
     await shop.create(shop.orders)
     await shop.stack.enter_async_context(shop.working())
-    async with shop.observing():
-        await shop.caught_up(shop.source)
-    group = shop.settings.topics.observer_group(shop.source)
+    async with shop.observing(), await open_log(shop.settings.log) as log:
+        await shop.trim(topics.observer_dead_letters, -1)  # retention deletes what says that it has run
+
+        async def is_known() -> bool:
+            return shop.source in await followed_topics(log, topics)
+
+        await until(is_known)
+    group = topics.observer_group(shop.source)
     await asyncio.wrap_future(shop.admin.delete_consumer_groups([group])[group])  # as after an idle week
-    await shop.produce((b"k", 1), (b"k", 2))
+    await shop.produce((b"k", 1))
     async with shop.observing():
         assert "Kafka has deleted its offsets" in (await shop.finding(shop.source, "is stopped")).advice
-    assert (await shop.command("observers", "seek", shop.source, "beginning"))["next_offsets"] == [0]
-
-    [future] = shop.admin.delete_records([confluent_kafka.TopicPartition(shop.orders, 0, 1)]).values()
-    await asyncio.wrap_future(future)
+    await shop.command("observers", "forget", shop.source)
     async with shop.observing():
-        assert "observers seek" in (await shop.finding(shop.source, "retention has deleted")).advice
-    assert await shop.jobs() == []
-    await shop.command("observers", "seek", shop.source, "beginning")
-    async with shop.observing():
+        await shop.produce((b"k", 2))
         await until(lambda: seen == [2])
 
-    await shop.command("observers", "forget", shop.source)
-    await shop.produce((b"k", 3))
+
+async def test_lost_records_stop_their_partition_until_an_operator_decides(shop: Shop) -> None:
+    seen = collect(shop)
+    await shop.create(shop.orders, 2)
+    await shop.produce((None, 0), partition=1)
     async with shop.observing():
-        await shop.produce((b"k", 4))
-        await until(lambda: seen == [2, 4])
+        pass
+    await shop.produce((None, 1), (None, 2), partition=0)
+    await shop.produce((None, 3), partition=1)
+    await shop.trim(shop.orders, 1)
+    await shop.stack.enter_async_context(shop.working())
+    async with shop.observing():
+        assert f"seek {shop.source} retained" in (await shop.finding(shop.source, "retention has")).advice
+        await until(lambda: seen == [3])
+    assert (await shop.command("observers", "seek", shop.source, "retained"))["next_offsets"] == [1, 2]
+    async with shop.observing():
+        await until(lambda: seen == [3, 2])
+
+
+async def test_another_queue_waits_until_the_old_processes_have_stopped(shop: Shop, caplog) -> None:
+    seen, new = [], Shop(shop.site, shop.address, shop.stack)
+    collect(shop)
+    new.job(shop.name, source=shop.orders)(lambda order: seen.append(order))
+    await shop.create(shop.orders)
+    async with shop.observing():
+        await shop.produce((b"k", 1))
+        await shop.jobs(1)
+        await new.start()
+        await until(lambda: f"Stop the processes that use the queue {shop.name}" in caplog.text)
+    await shop.produce((b"k", 2))
+    await until(lambda: seen == [2])
+
+
+@pytest.mark.long
+async def test_after_a_restore_it_stops_and_a_seek_repeats_nothing(shop: Shop, postgres_dsn: str) -> None:
+    def installed(prefix: str) -> Shop:
+        other = Shop(
+            shop.site.having(postgres=postgres_dsn, prefix=prefix, partitions="1"), shop.address, shop.stack
+        )
+        other.name, other.orders, other.shipments = shop.name, shop.orders, shop.shipments
+        other.job(source=shop.orders, sink=shop.shipments)(lambda order: order)
+        return other
+
+    old, new = installed(f"{shop.name}-old"), installed(f"{shop.name}-new")
+    await shop.create(shop.orders)
+    await shop.create(shop.shipments)
+    await old.command("init")
+    with old.site.start("engine"), old.site.start("projector"):
+        async with old.observing(), old.working():
+            await shop.produce((b"k", 1))
+            assert await shop.values(1) == [1]
+    await shop.produce((b"k", 2))
+    with new.site.start("restore", f"{shop.name}-old") as restore:
+        assert restore.end() == 0
+    async with new.observing():
+        assert "The installation was restored" in (await new.finding(shop.source, "is stopped")).advice
+    await new.command("observers", "seek", shop.source, "beginning")
+    with new.site.start("engine"), new.site.start("projector"):
+        async with new.observing(), new.working():
+            assert await shop.values(2) == [1, 2]
 
 
 async def test_it_pauses_at_its_bound_and_doctor_says_why(shop: Shop) -> None:
@@ -224,8 +283,7 @@ async def test_the_bound_holds_and_nothing_is_committed_while_other_roles_are_do
     site = shop.site.having(postgres=postgres_dsn, prefix=shop.name, partitions="1")
     shop = Shop(site, shop.address, shop.stack)
     collect(shop, max_waiting=5)
-    with site.start("init") as init:
-        assert init.end() == 0
+    await shop.command("init")
     await shop.create(shop.orders)
     await shop.produce((None, -1))
     async with shop.observing():
@@ -253,7 +311,7 @@ async def test_commands_show_a_source_whatever_its_records_are(shop: Shop) -> No
     with shop.site.start("retention", "90d") as retention:
         assert retention.end() == 0
     await shop.delete(shop.orders)
-    assert await shop.status("source:none") is None
+    await shop.finding(shop.source, f"its topic {shop.orders} does not exist")
 
 
 async def test_a_topic_of_the_installation_is_refused(shop: Shop) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -146,13 +146,14 @@ async def _redrive(observer_id: str, *, actor: str, limit: int | None, as_json: 
 def seek(
     observer_id: ObserverIdArgument,
     start: Annotated[
-        str, typer.Argument(metavar="beginning|now|TIME", help="New position. TIME is RFC 3339.")
+        str, typer.Argument(metavar="beginning|now|retained|TIME", help="New position. TIME is RFC 3339.")
     ],
     as_json: JsonOption = False,
 ) -> None:
     """Set where a stopped observer resumes.
 
-    If that is earlier, events are delivered again. If it is later, the events between are skipped.
+    If that is earlier, events are delivered again. If it is later, the events between are skipped. `retained`
+    moves only the partitions whose next event was deleted, to their oldest one.
     """
     command(_seek)(observer_id, start, as_json=as_json)
 
@@ -160,9 +161,9 @@ def seek(
 async def _seek(observer_id: str, start: str, *, as_json: bool) -> None:
     from tidelog.roles.observer.offsets import reset_offsets
 
-    to: Start
+    to: Start | Literal["retained"]
     match start:
-        case "beginning" | "now":
+        case "beginning" | "now" | "retained":
             to = start
         case _:
             to = parse_time("The position", start)

@@ -110,7 +110,8 @@ class HandlerSignature:
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
         self._model = _model(arguments, hints, what, is_encrypted=is_encrypted)
         self._if_secret = _MASKED if is_encrypted else NOT_ENCRYPTED
-        self._result = _result_model(hints.get("return", Any), what, self._if_secret)
+        self.result_hint: object = hints.get("return", Any)
+        self._result = _result_model(self.result_hint, what, self._if_secret)
         checks = {field: check_of(schema) for field, schema in _field_schemas(self._model).items()}
         self._checks = {field: check for field, check in checks.items() if check}
 

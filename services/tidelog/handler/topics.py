@@ -96,6 +96,11 @@ def topic_option(kind: type[EndT], given: EndT | str | None) -> EndT | None:
 
 def check_topics(what: str, signature: HandlerSignature, source: Source | None, sink: Sink | None) -> None:
     """Raise `DefinitionError` unless a handler can have this source and this sink."""
+    if sink is not None and sink.encode is None and signature.result_hint in (bytes, bytes | None):
+        raise DefinitionError(
+            f"{what} returns bytes, which its sink would write as a JSON string. Return JSON values, and "
+            "give the sink an `encode`."
+        )
     if source is None:
         return
     if sink is not None and sink.topic == source.topic:

@@ -11,7 +11,7 @@ from tidelog.log.port import GroupDescription, Isolation, Log, LogError, Record,
 from tidelog.log.scan import scan
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
-from tidelog.observer.dead_letters import open_letters
+from tidelog.observer.dead_letters import MAX_LETTERS, open_letters
 from tidelog.observer.errors import ObserverRunning, UnknownObserver
 from tidelog.observer.topic_groups import SINK, SOURCE, FollowedTopic, Halt, followed_topics, source_topic
 from tidelog.util.clock import gather, wall_clock
@@ -92,10 +92,17 @@ async def consumer_group(log: Log, topics: Topics, observer_id: str) -> GroupDes
     for group in await log.groups(name):
         if group.name == name:
             return group
+    if observer_id.startswith((SOURCE, SINK)) and observer_id in await followed_topics(log, topics):
+        return _without_offsets(name)
     raise UnknownObserver(
         f"There is no observer {observer_id!r}: it has never run here, or it was deleted with `tidelog "
         "observers forget`. `tidelog observers` lists all."
     )
+
+
+def _without_offsets(name: str) -> GroupDescription:
+    """Kafka has no group for a source whose topic is missing."""
+    return GroupDescription(name, is_stable=True, members=(), committed={})
 
 
 async def stopped_group(log: Log, topics: Topics, observer_id: str) -> GroupDescription:
@@ -126,12 +133,12 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
         group.name.removeprefix(topics.observer_groups): group
         for group in await log.groups(topics.observer_groups)
     }
+    followed = await followed_topics(log, topics, MAX_LETTERS) if log.is_shared else {}
+    groups = {name: _without_offsets(name) for name in followed} | groups
     if not groups:
         return []
-    letters = await open_letters(
-        log, topics, [name for name in groups if not name.startswith((SOURCE, SINK))]
-    )
-    followed = await followed_topics(log, topics) if any(name.startswith(SOURCE) for name in groups) else {}
+    observers = [name for name in groups if not name.startswith((SOURCE, SINK))]
+    letters = await open_letters(log, topics, observers)
     count = await log.partitions(topics.transitions)
     tps = [TopicPartition(topics.transitions, partition) for partition in range(count)]
     newest = await newest_records(log, tps, timeout=_READ_SECONDS)
@@ -160,12 +167,12 @@ async def _source_status(
     try:
         tps = [TopicPartition(topic, number) for number in range(await log.partitions(topic))]
         positions = await gather(_source_position(log, tp, group.committed.get(tp)) for tp in tps)
+    except UnknownTopic:
+        note = Halt.UNSEEN.note(f"its topic {topic} does not exist")
     except LogError as error:
-        if not (error.is_denied or isinstance(error, UnknownTopic)):
+        if not error.is_denied:
             raise
-        note = note or Halt.FAILING.note(
-            f"the topic {topic} does not exist, or this user may not describe it"
-        )
+        note = note or Halt.UNSEEN.note(f"this user may not describe its topic {topic}")
     return ObserverStatus(observer_id, len(group.members), tuple(positions), 0, note, note)
 
 

@@ -23,6 +23,8 @@ from tidelog_events.bounds import cut_text
 SOURCE: Final = "source:"
 SINK: Final = "sink:"
 """How the ids of sources and sinks begin. An observer's id has no colon."""
+RESTORED: Final = "restored"
+_APPEND_SECONDS: Final = 10.0
 _FOLLOWS: Final = ("kind", b"follows")
 
 
@@ -37,6 +39,8 @@ class Halt(Enum):
     PAUSED = "paused"
     FAILING = "failing"
     EXPIRED = "expired"
+    UNSEEN = "unseen"
+    """It is never committed: the reader of the status cannot see the source's topic."""
 
     def note(self, cause: str) -> str:
         """The note to commit."""
@@ -49,10 +53,16 @@ class Halt(Enum):
 
 
 class FollowedTopic(NamedTuple):
-    """The topic that the offsets of a group belong to. `id` is None if it did not exist yet."""
+    """The topic that the offsets of a group belong to.
+
+    Attributes:
+        id: None if the topic did not exist yet. `RESTORED` if the offsets may be ahead of the jobs.
+        queue: that of a source, which is a part of its job ids.
+    """
 
     name: str
     id: str | None
+    queue: str = ""
 
 
 _DECODER: Final = msgspec.json.Decoder(FollowedTopic | None)
@@ -64,12 +74,22 @@ def follows_record(topics: Topics, observer_id: str, topic: FollowedTopic | None
     return NewRecord(*letters_partition(topics), observer_id.encode(), value, (_FOLLOWS,))
 
 
-async def followed_topics(log: Log, topics: Topics) -> dict[str, FollowedTopic]:
-    """The topic that each source and sink follows, by id. Raises `LogUnavailable`."""
+async def follow(log: Log, topics: Topics, observer_id: str, topic: FollowedTopic | None) -> None:
+    """Append that record. Raises `LogError`."""
+    producer = await log.producer()
+    try:
+        await producer.append([follows_record(topics, observer_id, topic)], timeout=_APPEND_SECONDS)
+    finally:
+        await producer.close()
+
+
+async def followed_topics(log: Log, topics: Topics, newest: int | None = None) -> dict[str, FollowedTopic]:
+    """The topic that each source and sink follows, by id, in all records or the `newest` ones."""
     tp = letters_partition(topics)
     found: dict[str, FollowedTopic | None] = {}
     # The committed end would hide the records behind the open transaction of another group.
-    async with aclosing(scan(log, tp, await log.end_offset(tp, Isolation.UNCOMMITTED))) as batches:
+    end = await log.end_offset(tp, Isolation.UNCOMMITTED)
+    async with aclosing(scan(log, tp, end, begin=newest and end - newest)) as batches:
         async for records, _ in batches:
             for record in records:
                 if _FOLLOWS in record.headers:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -29,6 +30,7 @@ _logger: Final = logging.getLogger("tidelog.observer")
 
 _TOPIC_CHARS: Final = 50
 """How much of a topic's name fits into a job's key, beside the largest partition and offset."""
+_OF_SOURCE: Final = re.compile(r":\d+:\d+:[0-9a-f]{16}$")
 
 
 class SinkRecord(NamedTuple):
@@ -104,7 +106,7 @@ async def record_of(
     if sink.key is not None:
         chosen = sink.key(loads(output))
         key = None if chosen is None else _as_bytes(str(chosen) if type(chosen) is int else chosen, "key")
-    elif job.source is not None:
+    elif job.source is not None or _OF_SOURCE.search(event.job_id):  # a newer release may have added one
         if (found := await find_job()) is None:
             raise TidelogError("the log no longer has the job, so its key is unknown. Give the sink a `key`")
         stored = StoredRecord.parse((await for_observer(cipher, found)).payload)

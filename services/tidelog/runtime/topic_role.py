@@ -11,7 +11,6 @@ from tidelog.client.reading import LazyProjection
 from tidelog.client.sending.encrypting import open_cipher
 from tidelog.handler.signature import DefinitionError
 from tidelog.log.kafka.options import KAFKA_SCHEME
-from tidelog.log.port import LogError
 from tidelog.metrics.probes import log_responds, probed
 from tidelog.observer.topic_groups import SINK, SOURCE, group_id
 from tidelog.roles.observer.sink import SinkConsumer
@@ -20,6 +19,7 @@ from tidelog.roles.observer.topic_consumer import JobTopics, TopicConsumer
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.util.redaction import WithoutMessages
+from tidelog_events.errors import TidelogError
 from tidelog_projections.projection import Projection
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ async def open_source_or_sink(
             stack.push_async_callback(postgres.close)
             consumer = SourceConsumer(using, job.source, postgres, consumer)
         assert consumer is not None  # noqa: S101  `sources_and_sinks` has named it
-        with suppress(LogError):  # it retries when it runs, and must not delay the others
+        with suppress(TidelogError):  # it retries when it runs, and must not delay the others
             await consumer.prepare()
         if metrics_enabled:
             await stack.enter_async_context(probed(observer_id, partial(log_responds, log, settings.topics)))

@@ -302,7 +302,7 @@ def test_a_source_and_a_sink_wait_for_access_to_their_topics(
     ):
         assert "denied access" in observe.expect("source:ship waits")
         granted.allow("TOPICS", "--operation=Read", "--topic=a")
-        wait_until(lambda: "the topic a does not exist, or this user may not describe it" in doctor())
+        wait_until(lambda: "this user may not describe its topic a" in doctor())
         granted.allow("OPERATOR", "--operation=Describe", "--topic=a")
         granted.allow("TOPICS", "--operation=Describe", "--topic=b")
         wait_until(lambda: "source:ship is up to date" in doctor())

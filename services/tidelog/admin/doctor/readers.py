@@ -223,8 +223,8 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
                 OBSERVERS,
                 Health.ERROR,
                 f"{observer} is stopped in {listed(status.lost)}: retention has deleted its next event",
-                "Stop its process, then choose where it resumes: "
-                f"{suggest('observers seek', observer, 'now')}; or `beginning`, or a time.",
+                "Stop its process, then go on with what is left: "
+                f"{suggest('observers seek', observer, 'retained')}.",
                 title=f"The observer {observer} is stopped",
             )
         )
@@ -263,6 +263,11 @@ def _judge_halt(status: ObserverStatus) -> Finding | None:
     name, behind = status.observer_id, f"{status.events:,} behind"
     if (cause := Halt.EXPIRED.cause_in(status.note)) is not None:
         return Finding(OBSERVERS, Health.ERROR, f"{name} is stopped", f"{cause}.", title=f"{name} is stopped")
+    if (cause := Halt.UNSEEN.cause_in(status.note)) is not None:
+        advice = (
+            f"Check the topic's name and ACLs. If the source is gone: {suggest('observers forget', name)}."
+        )
+        return Finding(OBSERVERS, Health.WARNING, f"{name}: {cause}", advice, title=f"{name} has no topic")
     if not status.members:
         return None
     if (cause := Halt.FAILING.cause_in(status.note)) is not None:

@@ -28,6 +28,7 @@ from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, 
 from tidelog.log.scan import newest_values
 from tidelog.log.topics import Topics, is_another
 from tidelog.observer.dead_letters import DeadLetter, letters_partition
+from tidelog.observer.topic_groups import RESTORED, SOURCE, follow, followed_topics
 from tidelog.roles.engine.commit_batch import MESSAGE
 from tidelog.roles.engine.intake import record_time
 from tidelog.roles.observer.offsets import set_offsets
@@ -102,6 +103,9 @@ class Restore:
         commands = await self._append(self._input(cuts, self.old.commands, self.new.commands))
         await self._append(self._input(cuts, self.old.links, self.new.links))
         await self._append(self._letters(served))
+        for name, followed in (await followed_topics(self.source, self.old)).items():
+            if name.startswith(SOURCE) or name not in committed:  # it must not start anew, or beyond the cut
+                await follow(self.target, self.new, name, followed._replace(id=RESTORED))
         for name, each in committed.items():
             starts = {number: _new_offset(cut, each.get(number)) for number, cut in enumerate(served)}
             await set_offsets(self.target, self.new, name, starts)

@@ -32,9 +32,13 @@ _WINDOW_GROWTH: Final = 8
 
 
 class PartitionJobs:
-    """The jobs of one partition, as the last applied event left them. They are loaded by the first `find`."""
+    """The jobs of one partition, as the last applied event left them. They are loaded by the first `find`.
 
-    def __init__(self, log: Log, topics: Topics, partition: int) -> None:
+    With `wire_name`, it has only jobs of this type, and needs only their events and all purges.
+    """
+
+    def __init__(self, log: Log, topics: Topics, partition: int, wire_name: str | None = None) -> None:
+        self._wire_name = wire_name
         self._log = log
         self._reader = StateReader(log, topics, partition)
         self._jobs: dict[JobId, JobRecord] | None = None
@@ -90,6 +94,9 @@ class PartitionJobs:
             self._loading.cancel()
             await asyncio.wait([self._loading])
 
+    def _is_wanted(self, job: JobRecord | JobEvent) -> bool:
+        return self._wire_name in (None, job.wire_name)
+
     async def _keep_loaded(self) -> None:
         try:
             self._jobs = await self._load()
@@ -113,11 +120,13 @@ class PartitionJobs:
                     record = None if value is None else derive(JobRecord, decode_job(value))
                     if record is None or record.enqueue_sequence > last:
                         continue
-                    if record.sequence >= last or not _is_final(record):
+                    if self._is_wanted(record) and (record.sequence >= last or not _is_final(record)):
                         jobs[record.job_id] = record
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
         deferred = await self._reader.deferred_events(position, last)
-        for number, _ in enumerate(replay(jobs, deferred.events, JobRecord.created), 1):
+        for number, _ in enumerate(
+            replay(jobs, filter(self._is_wanted, deferred.events), JobRecord.created), 1
+        ):
             if number % _FIRST_WINDOW == 0:
                 await asyncio.sleep(0)
         ahead = [job_id for job_id, record in jobs.items() if record.sequence > last]

@@ -4,21 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from tidelog.log.port import GroupInUse, Log, LogUnavailable, Member, TopicPartition
 from tidelog.log.topics import Topics, is_another
 from tidelog.observer.dead_letters import letters_partition
 from tidelog.observer.errors import ObserverRunning
 from tidelog.observer.status import stopped_group
-from tidelog.observer.topic_groups import (
-    SINK,
-    SOURCE,
-    FollowedTopic,
-    followed_topics,
-    follows_record,
-    source_topic,
-)
+from tidelog.observer.topic_groups import SINK, SOURCE, FollowedTopic, follow, followed_topics, source_topic
 from tidelog_events.instants import SECOND, from_datetime
 
 if TYPE_CHECKING:
@@ -74,8 +67,12 @@ async def _follow_present_topic(log: Log, topics: Topics, observer_id: str) -> N
         await member.close()
 
 
-async def reset_offsets(log: Log, topics: Topics, observer_id: str, start: Start) -> dict[int, int]:
+async def reset_offsets(
+    log: Log, topics: Topics, observer_id: str, start: Start | Literal["retained"]
+) -> dict[int, int]:
     """Set where a stopped observer resumes. Returns the new offsets by partition.
+
+    `retained` moves only the partitions whose next record is gone, to their oldest one.
 
     Raises:
         UnknownObserver: no observer with that id has run on this log.
@@ -83,24 +80,17 @@ async def reset_offsets(log: Log, topics: Topics, observer_id: str, start: Start
         LogUnavailable: the log does not respond.
     """
     group = await stopped_group(log, topics, observer_id)
-    topic = topics.transitions
-    if observer_id.startswith(SOURCE):
-        topic = source_topic(group, (await followed_topics(log, topics)).get(observer_id))
-    offsets = await start_offsets(log, topic, start)
+    known = (await followed_topics(log, topics)).get(observer_id) if observer_id.startswith(SOURCE) else None
+    topic = source_topic(group, known) if observer_id.startswith(SOURCE) else topics.transitions
+    offsets = await start_offsets(log, topic, "beginning" if start == "retained" else start)
+    for tp, offset in group.committed.items() if start == "retained" else ():
+        if tp.topic == topic and offsets[tp.partition] <= offset <= await log.end_offset(tp):
+            offsets[tp.partition] = offset
     await set_offsets(log, topics, observer_id, offsets, topic)
     if observer_id.startswith((SOURCE, SINK)):
-        await _follow(
-            log, topics, observer_id, FollowedTopic(topic, (await log.topic_ids([topic])).get(topic))
-        )
+        topic_id = (await log.topic_ids([topic])).get(topic)
+        await follow(log, topics, observer_id, FollowedTopic(topic, topic_id, known.queue if known else ""))
     return offsets
-
-
-async def _follow(log: Log, topics: Topics, observer_id: str, topic: FollowedTopic | None) -> None:
-    producer = await log.producer()
-    try:
-        await producer.append([follows_record(topics, observer_id, topic)], timeout=_COMMIT_SECONDS)
-    finally:
-        await producer.close()
 
 
 async def set_offsets(
@@ -140,7 +130,7 @@ async def delete_offsets(log: Log, topics: Topics, observer_id: str) -> None:
             f"The observer {observer_id!r} has just been started, so nothing was deleted. Stop it first."
         ) from None
     if observer_id.startswith((SOURCE, SINK)):
-        await _follow(log, topics, observer_id, None)
+        await follow(log, topics, observer_id, None)
     await _follow_present_topic(log, topics, observer_id)
 
 

@@ -78,11 +78,12 @@ class SinkConsumer(TopicConsumer):
             await self._write(wait)  # finds a missing topic, and removes an old note
             reader = await self._log.reader(self._committed)
             stack.push_async_callback(reader.close)
-            jobs = {tp: PartitionJobs(self._log, self._using.topics, tp.partition) for tp in self._committed}
+            topics, job_type = self._using.topics, self._using.job.wire_name
+            jobs = {tp: PartitionJobs(self._log, topics, tp.partition, job_type) for tp in self._committed}
             for each in jobs.values():
                 stack.push_async_callback(each.close)
             watch = TopicWatch(self._log, {self._topic: topic_id})
-            wire_name, commit_at = bytes(dumps(self._using.job.wire_name)), 0.0
+            wire_name, commit_at = bytes(dumps(job_type)), 0.0
             while not stop.is_set() and 0 in member.assignment:
                 records = await reader.read(max_records=READ_RECORDS, timeout=READ_SECONDS)
                 await watch.check(is_idle=not records)

@@ -53,10 +53,11 @@ class SourceConsumer(TopicConsumer):
     def __init__(
         self, using: JobTopics, source: Source, postgres: LazyProjection, sink: TopicConsumer | None
     ) -> None:
-        super().__init__(using, group_id(SOURCE, using.job.wire_name), source.topic, source.start)
+        job = using.job
+        super().__init__(using, group_id(SOURCE, job.wire_name), source.topic, source.start, job.queue)
         self._source = source
         self._sink = sink
-        self._backlog = Backlog(postgres, using.job, source.max_waiting)
+        self._backlog = Backlog(postgres, job, source.max_waiting)
 
     async def prepare(self) -> str:
         if self._sink is not None:
@@ -114,7 +115,7 @@ class SourceConsumer(TopicConsumer):
             if start <= offset <= await self._log.end_offset(tp, Isolation.UNCOMMITTED):
                 offsets[tp] = offset
             else:
-                seek = suggest("observers seek", self.observer_id, "beginning")
+                seek = suggest("observers seek", self.observer_id, "retained")
                 message = (
                     "%s stops: %s[%d] no longer has the offset %d. Stop it, and go on with the rest: %s."
                 )

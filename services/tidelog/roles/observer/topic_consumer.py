@@ -5,16 +5,25 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from tidelog.encryption.cipher import Cipher
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.handler.failure import failure_text
-from tidelog.log.port import Committed, GroupOffsets, Log, Member, TopicPartition, UnknownTopic
+from tidelog.log.port import Committed, GroupOffsets, Log, LogError, Member, TopicPartition, UnknownTopic
 from tidelog.log.topics import Topics, is_another
 from tidelog.observer.definition import Start
-from tidelog.observer.topic_groups import FollowedTopic, Halt, followed_topics, follows_record
+from tidelog.observer.status import consumer_group
+from tidelog.observer.topic_groups import (
+    RESTORED,
+    FollowedTopic,
+    Halt,
+    follow,
+    followed_topics,
+    follows_record,
+)
 from tidelog.roles.observer.offsets import start_offsets
 from tidelog.util.clock import Backoff
 from tidelog.util.formatting import escape
@@ -29,6 +38,8 @@ READ_SECONDS: Final = 0.25
 COMMIT_SECONDS: Final = 1.0
 """The time between commits that only show progress."""
 REQUEST_SECONDS: Final = 10.0
+_FIRST_FOLLOW_SECONDS: Final = 60.0
+_FOLLOW_SECONDS: Final = 6 * 3_600.0
 _STOP_SECONDS: Final = 5.0
 """How long a batch may take to finish after a stop. An interrupted one is repeated without harm."""
 
@@ -47,31 +58,33 @@ class JobTopics:
 class TopicConsumer(ABC):
     """Keeps a membership in a group, and starts again from the committed offsets after any failure."""
 
-    def __init__(self, using: JobTopics, observer_id: str, topic: str, start: Start) -> None:
+    def __init__(self, using: JobTopics, observer_id: str, topic: str, start: Start, queue: str = "") -> None:
         self.observer_id = observer_id
         self._using = using
         self._log = using.log
         self._topic = topic
         self._start = start
+        self._queue = queue
+        self._followed: FollowedTopic | None = None
         self._group = using.topics.observer_group(observer_id)
         self._backoff = Backoff()
 
     async def run(self, stop: asyncio.Event) -> None:
         """Work until `stop` is set."""
         work = asyncio.create_task(self._keep_working(stop))
-        stopped = asyncio.create_task(stop.wait())
+        stopped, following = asyncio.create_task(stop.wait()), asyncio.create_task(self._keep_following())
         try:
             await asyncio.wait([work, stopped], return_when=asyncio.FIRST_COMPLETED)
             await asyncio.wait([work], timeout=_STOP_SECONDS)
         finally:
-            work.cancel()
-            stopped.cancel()
-            await asyncio.wait([work])
+            for task in (work, stopped, following):
+                task.cancel()
+            await asyncio.wait([work, following])
 
     async def prepare(self) -> str:
-        """Give the group its offsets, unless it has them. Returns the id of its topic. Raises `LogError`."""
+        """Give the group its offsets, unless it has them. Returns the id of its topic."""
         log, topics = self._log, self._using.topics
-        present = FollowedTopic(self._topic, (await log.topic_ids([self._topic])).get(self._topic))
+        present = await self._present()
         known = (await followed_topics(log, topics)).get(self.observer_id)
         if known != present or (present.id is not None and not await self._read_committed()):
             writer = await log.writer(self._group)  # so that only one process chooses
@@ -81,31 +94,57 @@ class TopicConsumer(ABC):
                 if present.id is not None:
                     offsets = await self._first_offsets(known, present.id)
                     await writer.append_and_commit([record], self._group, offsets, timeout=REQUEST_SECONDS)
-                elif known is None or known.name != self._topic:
+                elif known is None or (known.name != self._topic and known.id != RESTORED):
                     await writer.append([record], timeout=REQUEST_SECONDS)
             finally:
                 await writer.close()
         if present.id is None:
             raise UnknownTopic(f"The topic {self._topic} does not exist. Create it, or correct its name.")
+        self._followed = present
         return present.id
 
+    async def _present(self) -> FollowedTopic:
+        return FollowedTopic(
+            self._topic, (await self._log.topic_ids([self._topic])).get(self._topic), self._queue
+        )
+
     async def _first_offsets(self, known: FollowedTopic | None, topic_id: str) -> GroupOffsets:
-        start, note = self._start, ""
-        known_id = known.id if known is not None and known.name == self._topic else None
-        if is_another(known_id, topic_id):
+        """The offsets to commit. A group that cannot know where it was gets a note, which stops it."""
+        topics = self._using.topics
+        if known is None or (known.name != self._topic and known.id != RESTORED):
+            return {} if await self._read_committed() else await self._offsets_at(self._start)
+        if known.queue != self._queue and (await consumer_group(self._log, topics, self.observer_id)).members:
+            # After a rebalance, the records since the last commit would get a job in each queue.
+            raise TidelogError(f"Its queue has changed. Stop the processes that use the queue {known.queue}.")
+        if known.id == RESTORED:
+            cause = "The installation was restored"
+        elif is_another(known.id, topic_id):
             logger.warning("%s was created again. %s reads it from the start.", self._topic, self.observer_id)
-        elif await self._read_committed():  # another process, an operator or a restore has set them
+            return await self._offsets_at("beginning")
+        elif await self._read_committed():
             return {}
-        elif known_id is not None:
-            seek = suggest("observers seek", self.observer_id, "now")
-            note = Halt.EXPIRED.note(
-                "Kafka has deleted its offsets, so it would skip or repeat records. Stop it, and set where "
-                f"it resumes with {seek}; or `beginning`, or a time"
-            )
-        if known is not None and known.name == self._topic:
-            start = "beginning"
+        elif known.id is None:
+            return await self._offsets_at("beginning")
+        else:
+            cause = "Kafka has deleted its offsets"
+        seek = suggest("observers seek", self.observer_id, "TIME")
+        advice = f"Stop it, and run {seek} with the time of the last record that it has handled"
+        return await self._offsets_at(
+            "beginning", Halt.EXPIRED.note(f"{cause}, so it would skip or repeat records. {advice}")
+        )
+
+    async def _offsets_at(self, start: Start, note: str = "") -> GroupOffsets:
         offsets = await start_offsets(self._log, self._topic, start)
         return {TopicPartition(self._topic, number): Committed(at, note) for number, at in offsets.items()}
+
+    async def _keep_following(self) -> None:
+        """Say again and again which topic the group follows, because retention deletes that record."""
+        await asyncio.sleep(_FIRST_FOLLOW_SECONDS)
+        while True:
+            with suppress(LogError):  # the work meets the same error, and logs it
+                if self._followed == await self._present():
+                    await follow(self._log, self._using.topics, self.observer_id, self._followed)
+            await asyncio.sleep(_FOLLOW_SECONDS)
 
     async def _read_committed(self) -> GroupOffsets:
         return await self._log.committed(self._group, self._topic)
