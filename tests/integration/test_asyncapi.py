@@ -23,12 +23,13 @@ SHIPPED = Path(__file__).parents[2] / "docs/schemas/asyncapi.json"
 
 SHOP = '''\
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Literal, NamedTuple
 
-from pydantic import BaseModel, ConfigDict, Field, InstanceOf, computed_field, create_model
+from pydantic import BaseModel, ConfigDict, Field, computed_field, create_model
 
 from tidelog import App, JobContext
 from tidelog.encryption import Encryption, Keys
@@ -64,7 +65,7 @@ class Receipt(BaseModel):
 
 
 class Card(BaseModel):
-    kind: Literal["card"]
+    kind: Literal["card"] = "card"  # but a payload must have it
 
 
 class Cash(BaseModel):
@@ -93,7 +94,7 @@ def pay(how: Annotated[Card | Cash, Field(discriminator="kind")], host: Host, _i
 
 
 @app.job("pay: #1/é", queue="mail")
-def grow(tree: Tree, clock: InstanceOf[Point] | None = None) -> Tree:
+def grow(tree: Tree, clock: Callable[[], int] | None = None) -> Tree:
     return Tree([tree])
 
 
@@ -160,17 +161,23 @@ def matches(document: Json, channel: str, value: object) -> list[str]:
     return [name for name, message in messages.items() if is_valid(document, message["payload"], value)]
 
 
+def resolved(document: Json, schema: Json) -> Json:
+    name = schema.get("$ref", "").rpartition("/")[2]
+    return document["components"]["schemas"][name] if name else schema
+
+
 def example(document: Json, schema: Json) -> object:
     """The smallest value of a schema, as a program would build it that knows only the document."""
     if "$ref" in schema:
-        return example(document, document["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
+        return example(document, resolved(document, schema))
     if "allOf" in schema:
         return {key: value for part in schema["allOf"] for key, value in example(document, part).items()}
-    if "anyOf" in schema and "required" in schema:
-        required = schema["required"] + schema["anyOf"][0]["required"]
-        return example(document, {"type": "object", "properties": schema["properties"], "required": required})
     if choices := schema.get("anyOf") or schema.get("oneOf"):
-        return example(document, choices[0])
+        first = resolved(document, choices[0])
+        others = {key: value for key, value in schema.items() if not key.endswith("Of")}
+        return example(
+            document, others | first | {"required": others.get("required", []) + first.get("required", [])}
+        )
     if "const" in schema:
         return schema["const"]
     match schema.get("type"):
@@ -218,6 +225,7 @@ def test_what_a_worker_would_refuse_matches_no_message(document: Json) -> None:
         (pay, {"host": {"street": "text"}}),
         (pay, {"_id": ["text", 7]}),
         (pay, {"how": {"kind": "cheque"}}),
+        (pay, {"how": {}}),
     ]:
         assert len(matches(document, "commands", command)) == 1
         assert matches(document, "commands", command | {"payload": command["payload"] | change}) == [], change

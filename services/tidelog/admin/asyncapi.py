@@ -226,7 +226,9 @@ def _adapt(schema: Any, namespace: str) -> Any:
         return [_adapt(each, namespace) for each in schema]
     if not isinstance(schema, dict):
         return schema
-    adapted = {key: value for key, value in schema.items() if key != "discriminator"}  # `oneOf` says the same
+    adapted = dict(schema)
+    if isinstance(tag := adapted.pop("discriminator", None), dict):  # a worker needs it, even with a default
+        adapted["required"] = [tag["propertyName"]]
     if "prefixItems" in adapted:
         adapted |= {"additionalItems": adapted.get("items", True), "items": adapted.pop("prefixItems")}
     for key, value in adapted.items():

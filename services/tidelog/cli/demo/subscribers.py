@@ -69,7 +69,8 @@ async def subscribing(
         subscribers.was_killed = await first.wait() == -signal.SIGKILL
         if subscribers.was_killed:
             print_line("The observer was killed in the middle of an event. Starting it again")
-            if settings.kafka is None:  # the group would wait 10 s for the heartbeat of its dead member
+            if settings.kafka is None:
+                print_line("To save 10 s, the demonstration removes the dead process from its consumer group")
                 group = settings.topics.observer_group(OBSERVER)
                 await projection.postgres.run(lambda connection: connection.execute(_END_SESSION, group))
             await start("observe", "tidelog.demo.hashing:app")
