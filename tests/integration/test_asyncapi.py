@@ -55,8 +55,8 @@ class Label(BaseModel):
 
 
 class Receipt(BaseModel):
-    order_id: int = Field(alias="orderId")
     label: Label
+    order_id: int = Field(alias="orderId")
     total: Decimal
 
     @computed_field

@@ -49,8 +49,10 @@ async def test_it_takes_its_share_again_later(wide_house: House, tmp_path: Path,
         bad = await house.engine(settings=replace(FAST, declined=3))
         async with at_work(bad):
             await eventually(lambda: "cannot serve" in caplog.text and len(good.serving) == 4)
+            assert not bad.is_ready  # although it has no partition, like a standby
             house.store.unlink()
             await eventually(lambda: len(bad.serving) == len(good.serving) == 2)
+            await eventually(lambda: bad.is_ready)
 
 
 @pytest.mark.long
