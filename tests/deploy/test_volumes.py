@@ -7,6 +7,7 @@ import time
 from dataclasses import replace
 
 import pytest
+from confluent_kafka.admin import AdminClient
 from tests.deploy.containers import KAFKA, POSTGRES_ONLY, Host, from_compose, until
 from tests.providers.kafka import running_own_kafka
 from tests.releases.stored import KEEP_EVERYTHING, Release
@@ -51,6 +52,11 @@ def refusal(host: Host, container) -> str:
     return " ".join(started.said.split())
 
 
+def kill_after(host: Host, init, step: str) -> None:
+    killed = host.start(replace(init, command=["python", "-c", DIE_AFTER, step, *init.command[1:]]))
+    assert killed.end() == -9, killed.said
+
+
 def run_a_job(host: Host, services, key: str) -> None:
     host.up({name: replace(services[name], replicas=1) for name in ("init", "engine", "projector", "worker")})
     host.installation.enqueue("send-invoice", f"billing/{key}", {"order_id": key})
@@ -78,8 +84,7 @@ def test_a_stored_log_moves_whole(host_with_own_broker: Host, version, kills) ->
     stored, init = release.json("installation.json"), services["init"]
     asyncio.run(release.restore(host.postgres, host.folder))
     for step in kills:
-        killed = host.start(replace(init, command=["python", "-c", DIE_AFTER, step, *init.command[1:]]))
-        assert killed.end() == -9, killed.said
+        kill_after(host, init, step)
         # Without this topic no role starts, even if Docker restarts one.
         assert ("replies" in topics_on_kafka(host)) == (step in STEPS[2:])
     host.run(init)
@@ -97,15 +102,7 @@ def test_a_stored_log_moves_whole(host_with_own_broker: Host, version, kills) ->
         found = host.installation.job(job_id)
         assert found["payload"] == job["payload"]
         assert not job["terminal_at"] or (found["state"], found["output"]) == (job["state"], job["output"])
-
-
-def test_the_variant_keeps_the_log_in_postgres_and_refuses_one_that_has_moved(host: Host) -> None:
-    variant = from_compose(*POSTGRES_ONLY)
-    run_a_job(host, variant, "first")
-    host.run(variant["init"])
-    assert not topics_on_kafka(host)
-    host.run(from_compose(*KAFKA)["init"])
-    assert f"TIDELOG_LOG={host.kafka}" in refusal(host, variant["init"])
+    assert f"TIDELOG_LOG={host.kafka}" in refusal(host, from_compose(*POSTGRES_ONLY)["init"])
 
 
 def test_a_log_that_cannot_move_stays_in_postgres(host: Host) -> None:
@@ -115,6 +112,7 @@ def test_a_log_that_cannot_move_stays_in_postgres(host: Host) -> None:
 
     variant = from_compose(*POSTGRES_ONLY)
     run_a_job(host, variant, "first")
+    assert not topics_on_kafka(host)
     host.run(variant["tidelog"], "retention", "1h")
     asyncio.run(delete_events())
     assert "were deleted from" in refusal(host, from_compose(*KAFKA)["init"])
@@ -125,6 +123,7 @@ def test_a_log_that_cannot_move_stays_in_postgres(host: Host) -> None:
 def test_a_used_log_on_kafka_does_not_replace_the_one_in_postgres(host: Host) -> None:
     on_kafka, variant = from_compose(*KAFKA), from_compose(*POSTGRES_ONLY)
     run_a_job(host, on_kafka, "stale")
+    assert "TIDELOG_LOG=kafka://" in refusal(host, variant["init"])  # the variant comes too late
     host.query("DROP SCHEMA tidelog, tidelog_log CASCADE")  # `down --volumes` without the file for Kafka
     run_a_job(host, variant, "current")
     assert "An engine has run on" in refusal(host, on_kafka["init"])
@@ -135,11 +134,19 @@ def test_a_used_log_on_kafka_does_not_replace_the_one_in_postgres(host: Host) ->
     assert host.query("SELECT job_id FROM tidelog.jobs") == [("billing/stale",)]
 
 
-def test_no_empty_log_replaces_a_lost_volume_of_kafka(host: Host, tmp_path) -> None:
-    services = from_compose(*KAFKA)
-    run_a_job(host, services, "first")
-    (tmp_path / "empty").mkdir()
-    with running_own_kafka(tmp_path / "empty") as empty:
-        host.kafka = f"kafka://{empty.address}"
-        assert "Check TIDELOG_LOG and the data of the brokers" in refusal(host, services["init"])
-        assert not topics_on_kafka(host)
+@pytest.mark.parametrize("step", ["leave", "close_commands"])
+def test_no_empty_log_replaces_a_lost_volume_of_kafka(host: Host, step: str) -> None:
+    init, variant = from_compose(*KAFKA)["init"], from_compose(*POSTGRES_ONLY)
+    host.run(variant["init"])
+    host.start(replace(variant["engine"], replicas=1))
+    host.start(variant["projector"])
+    host.installation.enqueue("send-invoice", "billing/waiting", {"order_id": "1"})
+    until(lambda: host.query("SELECT 1 FROM tidelog.jobs"))
+    kill_after(host, init, step)
+
+    admin = AdminClient({"bootstrap.servers": host.kafka.removeprefix("kafka://")})
+    prefix = host.settings["TIDELOG_PREFIX"]
+    admin.delete_topics([name for name in admin.list_topics(timeout=30).topics if name.startswith(prefix)])
+    until(lambda: not topics_on_kafka(host))
+    assert "the data of the brokers" in refusal(host, init)
+    assert not topics_on_kafka(host)

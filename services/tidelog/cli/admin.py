@@ -55,6 +55,7 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
         LogNotMoved: the jobs are in Postgres, and `tidelog move-log` has to create the topics.
         LogError, ProjectionError: the log has moved, or the log or Postgres cannot be used.
     """
+    from tidelog.log.port import TopicMismatch
     from tidelog.util.private import protect_own_folder
     from tidelog_projections.postgres.embedded import embedded_folder
 
@@ -65,6 +66,12 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
         existing = await log.describe_topics(names)
         if settings.kafka is None and settings.topics.state in existing:
             await log.partitions(settings.topics.state)  # raises `LogMoved`, which says more than a mismatch
+        if settings.kafka is None and existing.keys() == {settings.topics.commands}:
+            raise TopicMismatch(
+                f"Postgres at {log.address} has the outbox of an installation whose log is elsewhere. Set"
+                " that address, such as TIDELOG_LOG=kafka://HOST:PORT. For a new installation, use another"
+                " database. Nothing was created."
+            )
         specs = settings.topics.specs_beside(existing, settings.partitions, reply_partitions)
         weaker = await check_topics(log, settings, specs, existing)
         async with open_projection(settings, create=True) as projection:

@@ -104,9 +104,9 @@ async def move_if_in_postgres(settings: Settings) -> None:
         if not await _has_log(settings):
             if has_rows and not await target.describe_topics([topics.transitions]):
                 raise MoveRefused(
-                    f"Postgres has the rows of a log on Kafka, but {target.address} has no topic"
-                    f" {topics.transitions}. Check TIDELOG_LOG and the data of the brokers. To start without"
-                    " these jobs, run `tidelog init` and `tidelog rebuild`."
+                    f"The tables in Postgres have jobs, but {target.address} has no topic"
+                    f" {topics.transitions}. Check TIDELOG_LOG, TIDELOG_PREFIX and the data of the brokers."
+                    " To start without these jobs, run `tidelog init` and `tidelog rebuild`."
                 )
             return
         async with await MovingLog.open(settings.postgres, create=False) as source:
@@ -138,12 +138,18 @@ async def _has_log(settings: Settings) -> bool:
 
 async def _move(source: MovingLog, target: Log, settings: Settings) -> None:
     """Check the topics that the new log has already, create the others except `replies`, and move."""
+    from tidelog.admin.move import MoveRefused
     from tidelog.admin.move import move_log as move
     from tidelog.admin.move.copying import create_for_copy
 
     topics = settings.topics
     specs = topics.specs(await source.partitions(topics.commands), await source.partitions(topics.replies))
     existing = await target.describe_topics([spec.name for spec in specs])
+    if topics.transitions not in existing and await source.moved_to(topics.state) == target.address:
+        raise MoveRefused(  # nothing is copied after the switch, so the new log would be empty
+            f"The log has moved to {target.address}, but the topic {topics.transitions} is gone. Check the"
+            " data of the brokers. To start without these jobs, set TIDELOG_POSTGRES to another database."
+        )
     for difference in await check_topics(target, settings, specs, existing):
         print_message(f"tidelog: {difference}. For the consequences, run `tidelog doctor --only topics`.")
     await create_for_copy(source, topics, target, topics, specs)
