@@ -166,14 +166,18 @@ def test_up_answers_for_each_of_its_roles_but_not_for_handlers(installation: Ins
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["engine", "projector", "monitor"])
-def test_a_role_whose_main_loop_hangs_is_not_alive(installation: Installation, name: str) -> None:
+def test_a_role_whose_main_loop_hangs_is_not_alive(installation: Installation) -> None:
     with ExitStack() as stack:
-        role = start(stack, installation, *ROLES[name])
-        role.wait_for("/readyz", 200)
-        with role.hanging("MainThread"):
-            wait_until(lambda: role.get("/healthz").text == f"{name} hangs\n")
-        role.wait_for("/healthz", 200)
+        names = ("engine", "projector", "monitor")
+        roles = [start(stack, installation, *ROLES[name]) for name in names]
+        with ExitStack() as hangs:
+            for role in roles:
+                role.wait_for("/readyz", 200)
+                hangs.enter_context(role.hanging("MainThread"))
+            expected = [f"{name} hangs\n" for name in names]
+            wait_until(lambda: [role.get("/healthz").text for role in roles] == expected)
+        for role in roles:
+            role.wait_for("/healthz", 200)
 
 
 @pytest.mark.long

@@ -7,15 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Generic, TypeAlias, TypeVar
-from wsgiref.simple_server import WSGIRequestHandler
 from wsgiref.types import StartResponse, WSGIEnvironment
 
 from prometheus_client import (
@@ -28,10 +25,10 @@ from prometheus_client import (
     disable_created_metrics,
     generate_latest,
     make_wsgi_app,
+    start_http_server,
     values,
 )
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.exposition import ThreadingWSGIServer
 from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.multiprocess import MultiProcessCollector, mark_process_dead
 from prometheus_client.registry import Collector
@@ -210,19 +207,8 @@ def serve(host: str, port: int, role: str, *, processes: Path | None = None) -> 
         )
         return ["".join(f"{line}\n" for line in problems or ["ok"]).encode()]
 
-    family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-
-    class Server(ThreadingWSGIServer):
-        address_family = family
-
-    server = Server((str(address[0]), port), _QuietRequests)
+    server, _ = start_http_server(port, host, registry)
     server.set_app(respond)
-    threading.Thread(target=server.serve_forever, name="tidelog-metrics", daemon=True).start()
-
-
-class _QuietRequests(WSGIRequestHandler):
-    def log_message(self, *_: object) -> None:
-        """Log no requests."""
 
 
 def count_for_parent(file: Path) -> None:
