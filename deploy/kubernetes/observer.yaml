@@ -1,4 +1,4 @@
-# Runs the observers of your application. Remove it if there are none.
+# Runs the observers, sources and sinks of your application. Remove it if there are none.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -15,6 +15,7 @@ from tests.providers import packages
 from tidelog.roles.worker.settings import WorkerSettings
 
 ROLES = {"engine", "projector", "worker", "observer", "monitor"}
+COMPONENT = "app.kubernetes.io/component"
 SECRET = {"TIDELOG_LOG": "kafka://broker:9092", "TIDELOG_POSTGRES": "postgresql://shop@db/shop"}
 
 
@@ -105,6 +106,20 @@ def test_the_overlay_in_the_manual_renders(tmp_path) -> None:
     images = {each["template"]["spec"]["containers"][0]["image"] for each in workloads(tmp_path).values()}
     assert images == {"registry.example/tidelog:0.4.0", "registry.example/shop:1"}
     assert not of_kind("ScaledObject", folder=tmp_path)
+
+
+def test_the_upgrade_in_the_manual_has_projectors_before_engines_before_workers() -> None:
+    manual = (ROOT / "docs/deploying.md").read_text(encoding="utf-8")
+    components = {
+        each["metadata"]["name"].removeprefix("tidelog-"): each["metadata"]["labels"].get(COMPONENT)
+        for each in kustomize()
+        if "template" in each["spec"]
+    }
+    stages = [
+        {name for name, component in components.items() if component in selected.split(", ")}
+        for selected in re.findall(rf"apply -k \. -l '{COMPONENT} in \((.*)\)'", manual)
+    ]
+    assert stages == [{"init"}, {"projector"}, {"engine", "monitor"}]
 
 
 def service_links() -> dict[str, str]:
