@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from pathlib import Path
@@ -17,6 +18,8 @@ def main() -> None:
     """Start a broker, run the demonstration with this script's arguments, and exit with its code."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     print("Starting a Kafka broker. The first run downloads it.", flush=True)  # noqa: T201
+    # The killed observer keeps its partitions for this long. Other brokers allow no less than 6 s.
+    os.environ.setdefault("TIDELOG_KAFKA_SESSION_TIMEOUT", "3s")
     try:
         with TemporaryDirectory(prefix="tidelog-kafka-") as folder, running_own_kafka(Path(folder)) as broker:
             app(["demo", "--log", f"kafka://{broker.address}", *sys.argv[1:]], prog_name="tidelog")

@@ -63,6 +63,8 @@ _PROPERTIES = {
     "transaction.abort.timed.out.transaction.cleanup.interval.ms": "200",
     # Do not wait for more members when a group is created.
     "group.initial.rebalance.delay.ms": "0",
+    # The demonstration waits for the session of a process that it has killed.
+    "group.min.session.timeout.ms": "3000",
 }
 
 

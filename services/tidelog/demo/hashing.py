@@ -106,8 +106,8 @@ async def order(ctx: JobContext) -> dict[str, int | str]:
 
 @app.observer(OBSERVER, states=["Succeeded"], start="beginning")
 def write_receipt(event: Succeeded) -> None:
-    """Note each job that has succeeded. Once, it kills its process before it has done that."""
-    if event.job_id == "problems/flaky" and not _KILLED.exists():
+    """Note each job that has succeeded. At the second one, it kills its process instead, once."""
+    if RECEIPTS.exists() and not _KILLED.exists():
         _KILLED.touch()
         os.kill(os.getpid(), signal.SIGKILL)
     with RECEIPTS.open("a") as receipts:

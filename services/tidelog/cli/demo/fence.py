@@ -81,7 +81,7 @@ async def report_late(client: Client, log: Log, settings: Settings) -> tuple[str
     records = await _records(log, topics.transitions, settings.partitions)
     events: list[Any] = [loads(each.value) for each in records if each.value and each.key == JOB_ID.encode()]
     print_line("")
-    print_line(f"Its events on {topics.transitions}")
+    print_line(f"Its events on {topics.transitions}, between those of other jobs")
     columns = ("sequence", "type", "state", "attempt", "worker_id", "output")
     print_table(
         columns,

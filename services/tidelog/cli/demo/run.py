@@ -230,11 +230,11 @@ async def _running(
 
         await start("projector")
         await start("engine")
-        await fence.enqueue(log, settings)
-        await fence.claim(client)
-        await start(*_WORKER)
-        await start(*_WORKER)
         async with subscribing(settings, home, projection, start) as subscribers:
+            await fence.enqueue(log, settings)
+            await fence.claim(client)
+            await start(*_WORKER)
+            await start(*_WORKER)
             yield log, client, projection, roles, subscribers
         for role in roles:  # these stop side by side; the engine must outlive them
             if role.name in _KILLED:

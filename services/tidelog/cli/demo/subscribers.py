@@ -68,7 +68,7 @@ async def subscribing(
         first = await start("observe", "tidelog.demo.hashing:app")
         subscribers.was_killed = await first.wait() == -signal.SIGKILL
         if subscribers.was_killed:
-            print_line("The observer was killed in the middle of an event. Starting it again")
+            print_line("The observer was killed in the middle of an event, by its own SIGKILL. It restarts")
             if settings.kafka is None:
                 print_line("To save 10 s, the demonstration removes the dead process from its consumer group")
                 group = settings.topics.observer_group(OBSERVER)
