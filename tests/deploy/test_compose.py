@@ -110,6 +110,11 @@ def documented(start: str) -> list[str]:
     return shlex.split(re.search(rf"run --rm tidelog ({start} [^#\n]*)", manual)[1])
 
 
+def test_the_commands_in_the_comment_are_those_of_the_manual() -> None:
+    commands = re.findall(r"run --rm tidelog ((?:monitor|enqueue) [^#\n]*)", KAFKA[0].read_text("utf-8"))
+    assert list(map(shlex.split, commands)) == [documented("monitor token"), documented("enqueue")]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("files", [KAFKA, POSTGRES_ONLY], ids=["kafka-log", "postgres-log"])
 def test_the_services_run_the_example(host: Host, files) -> None:
