@@ -10,14 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tidelog import App, JobContext, Retry
-from tidelog_events.transitions import Succeeded
 
 app = App()
 FAST_RETRY = Retry(max_attempts=10, delays=[0.2])
-OBSERVER = "receipts"
-RECEIPTS = Path("receipts.txt")
 _CHARGES = Path("charges.txt")
-_KILLED = Path("observer-was-killed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,13 +98,3 @@ async def order(ctx: JobContext) -> dict[str, int | str]:
         os.kill(os.getpid(), signal.SIGKILL)
     charges = await ctx.step("book", count_charges)
     return {"charges": charges, "approved_by": await ctx.wait_for("approval", str, timeout=3_600)}
-
-
-@app.observer(OBSERVER, states=["Succeeded"], start="beginning")
-def write_receipt(event: Succeeded) -> None:
-    """Note each job that has succeeded. At the second one, it kills its process instead, once."""
-    if RECEIPTS.exists() and not _KILLED.exists():
-        _KILLED.touch()
-        os.kill(os.getpid(), signal.SIGKILL)
-    with RECEIPTS.open("a") as receipts:
-        receipts.write(f"{event.job_id}\n")

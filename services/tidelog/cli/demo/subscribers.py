@@ -12,7 +12,7 @@ from typing import Final
 
 from tidelog.cli.console import print_line
 from tidelog.cli.demo.fence import kafka_options
-from tidelog.demo.hashing import OBSERVER, RECEIPTS
+from tidelog.demo.receipts import OBSERVER, RECEIPTS
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog.settings import Settings
 from tidelog_projections.projection import Projection
@@ -65,7 +65,7 @@ async def subscribing(
     subscribers = Subscribers(home / RECEIPTS)
 
     async def observe() -> None:
-        first = await start("observe", "tidelog.demo.hashing:app")
+        first = await start("observe", "tidelog.demo.receipts:app")
         subscribers.was_killed = await first.wait() == -signal.SIGKILL
         if subscribers.was_killed:
             print_line("The observer was killed in the middle of an event, by its own SIGKILL. It restarts")
@@ -73,7 +73,7 @@ async def subscribing(
                 print_line("To save 10 s, the demonstration removes the dead process from its consumer group")
                 group = settings.topics.observer_group(OBSERVER)
                 await projection.postgres.run(lambda connection: connection.execute(_END_SESSION, group))
-            await start("observe", "tidelog.demo.hashing:app")
+            await start("observe", "tidelog.demo.receipts:app")
 
     tasks = [asyncio.create_task(observe())]
     if (options := kafka_options(settings)) is not None:
