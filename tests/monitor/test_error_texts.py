@@ -138,6 +138,7 @@ async def test_users_see_the_whole_error_its_redacted_first_line_or_its_class(po
     whole = await everything(settings, "all", *stored)
     places = having(whole, "shop.Refused")
     assert {"/", "/system", "/failures", "/workflows/w", "/schedules/q/often", "/jobs/q/0"} <= places
+    assert '<td class="error">try 1 of event 0-1 failed: shop.Refused' in whole["/system"]
     assert "The log still keeps their events" in whole["dialog"]
     assert {"problems", "events", "live", "tool", "/api/v1/observers", "/api/v1/upcoming"} <= places
     assert {"/jobs/q/dead", "/api/v1/jobs/q/runs", "events", "tool"} <= having(whole, "secondline")

@@ -8,11 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel
+from pydantic.alias_generators import to_camel
 
 from tidelog import App, DefinitionError, GiveUp, JobContext, JobState, Retry, Sink, Source
+from tidelog.admin.asyncapi import asyncapi
 from tidelog.admin.check.report import CheckTally
 from tidelog.admin.check.shapes import JobShape
 from tidelog.encryption import Encryption, Keys
+from tidelog.log.topics import Topics
 from tidelog.testing import Harness, HarnessError, SyncHarness
 
 
@@ -158,6 +161,28 @@ async def test_an_erased_output_is_not_written() -> None:
         await h.run_due()
         await h.erase("ann")
         assert [record.job_id for record in h.written("shipments")] == [kept]
+
+
+async def test_a_model_is_written_with_the_aliases_that_it_is_read_by() -> None:
+    class Parcel(BaseModel, alias_generator=to_camel):
+        gift_wrap: bool = False
+
+    def forward(parcel: Parcel) -> Parcel:
+        return parcel
+
+    app = App()
+    app.job("with-sink", source="in", sink="out")(forward)
+    app.job("without", source="in")(forward)
+    async with Harness(app) as h:
+        await h.produce("in", {"giftWrap": True})
+        await h.run_due()
+        assert [record.value for record in h.written("out")] == [b'{"giftWrap":true}']
+        assert [job.output_value for job in h.jobs()] == [{"giftWrap": True}, {"gift_wrap": True}]
+    schemas = asyncapi(Topics(), list(app.registry))["components"]["schemas"]
+    described = [
+        schemas[schemas[f"output.{job.wire_name}"]["$ref"].rpartition("/")[2]] for job in app.registry
+    ]
+    assert [list(each["properties"]) for each in described] == [["giftWrap"], ["gift_wrap"]]
 
 
 async def test_a_sink_of_the_release_before_the_source_keeps_the_key() -> None:

@@ -92,10 +92,10 @@ class Shop:
 
         def read() -> list:
             consumer.assign([confluent_kafka.TopicPartition(self.shipments, number, 0) for number in numbers])
-            found, ended = [], set()
+            found, ended, deadline = [], set(), time.monotonic() + SECONDS
             while len(found) < count or len(ended) < len(numbers):
                 message = consumer.poll(SECONDS)
-                assert message is not None, f"{len(found)} of {count} records"
+                assert time.monotonic() < deadline, f"{len(found)} of {count} records"
                 if message.error() is None:
                     found.append(message)
                     ended.discard(message.partition())

@@ -10,6 +10,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import KafkaConnectionError
 from aiokafka.partitioner import DefaultPartitioner
+from confluent_kafka.admin import NewPartitions
 from tests.cli.running import SECONDS
 from tests.topics.shop import Shop, until
 from tests.topics.test_source import TRACE
@@ -143,6 +144,25 @@ async def test_a_record_that_its_topic_refuses_waits_for_a_fix(shop: Shop) -> No
     await shop.delete(shop.shipments)
     await shop.create(shop.shipments)
     assert await shop.values(1) == [1]
+
+
+async def test_a_topic_that_takes_only_small_batches_or_has_grown(shop: Shop, caplog) -> None:
+    job = echo(
+        shop, sink=Sink(shop.shipments, encode=lambda n: f"{n:<300}", key=lambda n: n if n >= 20 else 0)
+    )
+    await shop.create(shop.shipments, **{"max.message.bytes": "1000", "compression.type": "uncompressed"})
+    async with shop.observing():
+        pass
+    await shop.stack.enter_async_context(shop.working())
+    await run(shop, job, *range(20))
+    async with shop.observing():
+        assert await shop.values(20) == list(range(20))
+        await asyncio.wrap_future(
+            shop.admin.create_partitions([NewPartitions(shop.shipments, 4)])[shop.shipments]
+        )
+        await run(shop, job, *range(20, 30))
+        assert len({message.partition() for message in await shop.written(30)}) > 1
+    assert "Traceback" not in caplog.text
 
 
 @pytest.mark.parametrize("is_committed", [True, False])

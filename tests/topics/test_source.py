@@ -80,7 +80,11 @@ async def test_a_bad_record_fails_visibly_and_stops_only_its_key(shop: Shop) -> 
     failed = await shop.jobs(3, states=["Quarantined"])
     assert [job.terminal_cause.partition(f" of {shop.orders}[0] ")[::2] for job in failed] == [
         ("the record at offset 0", "is not JSON. For other formats, give the source a `decode`"),
-        ("the record at offset 1", "has 70,003 bytes, which do not fit into the payload of a job"),
+        (
+            "the record at offset 1",
+            "has 70,003 bytes, which do not fit into the payload of a job (64 KiB). "
+            "No requeue can help: skip it",
+        ),
         ("the record at offset 2", failed[2].terminal_cause.partition("[0] ")[2]),
     ]
     assert "valid integer" in failed[2].terminal_cause

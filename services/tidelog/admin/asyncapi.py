@@ -71,7 +71,8 @@ def asyncapi(
     ):
         schemas |= {f"{topic}.{name}": _adapt(each, topic) for name, each in document.pop("$defs").items()}
         schemas[topic] = _adapt({key: value for key, value in document.items() if key[0] != "$"}, topic)
-    schemas |= _job_schemas(jobs)
+    schemas |= _job_schemas([job for job in jobs if job.sink is None], _AsWorkersConvert(), "models")
+    schemas |= _job_schemas([job for job in jobs if job.sink is not None], _WithAliases(), "sinks")
 
     commands = {
         kind: _command(kind, _ref(f"commands.{cls.__name__}")) for kind, cls in COMMANDS_BY_TYPE.items()
@@ -179,13 +180,15 @@ def _name(job: AnyJobDefinition) -> str:
     return name if name == job.wire_name else f"{name}-{crc32(job.wire_name.encode()):08x}"
 
 
-def _job_schemas(jobs: Sequence[AnyJobDefinition]) -> dict[str, Schema]:
+def _job_schemas(
+    jobs: Sequence[AnyJobDefinition], generator: GenerateJsonSchema, namespace: str
+) -> dict[str, Schema]:
     """The payload and the output of each job type, and their models. pydantic keeps equal names apart."""
     inputs: list[tuple[str, JsonSchemaMode, Any]] = []
     for job in jobs:
         inputs.append((f"payload.{_name(job)}", "validation", job.signature.schema))
         inputs.append((f"output.{_name(job)}", "serialization", job.signature.result_schema))
-    references, found = _AsWorkersConvert().generate_definitions(inputs)
+    references, found = generator.generate_definitions(inputs)
     models: dict[str, Schema] = {str(name): model for name, model in found.items()}
     schemas: dict[str, Schema] = {}
     for (name, mode), reference in references.items():
@@ -198,11 +201,18 @@ def _job_schemas(jobs: Sequence[AnyJobDefinition]) -> dict[str, Schema]:
             if "required" not in schema:
                 schema["type"] = ["object", "null"]
         schema.pop("title", None)
-        schemas[name] = _adapt(schema, "models")
-    return schemas | {f"models.{name}": _adapt(model, "models") for name, model in models.items()}
+        schemas[name] = _adapt(schema, namespace)
+    return schemas | {f"{namespace}.{name}": _adapt(model, namespace) for name, model in models.items()}
 
 
-class _AsWorkersConvert(GenerateJsonSchema):
+class _WithAliases(GenerateJsonSchema):
+    """For job types with a sink, workers read and write aliases."""
+
+    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> JsonSchemaValue:  # noqa: ARG002
+        return {"description": "This type has no JSON Schema."}
+
+
+class _AsWorkersConvert(_WithAliases):
     """Workers read aliases, but write them only for a model with `serialize_by_alias`."""
 
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
@@ -215,9 +225,6 @@ class _AsWorkersConvert(GenerateJsonSchema):
             return super().generate_inner(schema)
         finally:
             self.by_alias = outer
-
-    def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> JsonSchemaValue:  # noqa: ARG002
-        return {"description": "This type has no JSON Schema."}
 
 
 def _adapt(schema: Any, namespace: str) -> Any:

@@ -100,7 +100,7 @@ async def _list(*, as_json: bool) -> None:
                 f"{status.lag_seconds(now):.1f}",
                 str(status.dead_letters),
                 ", ".join(map(str, status.lost)),
-                next((position.failing for position in status.failing), status.last_error) or "",
+                status.error or "",
             )
             for status in found
         ],

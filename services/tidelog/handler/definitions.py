@@ -59,8 +59,11 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.retry = self.rules.policy
         self.timeout = timeout
         self.function = function
-        self.signature = HandlerSignature(function, f"job {wire_name!r}", is_encrypted=encryption is not None)
-        check_topics(f"job {wire_name!r}", self.signature, source, sink)
+        what, is_encrypted = f"job {wire_name!r}", encryption is not None
+        self.signature = HandlerSignature(
+            function, what, is_encrypted=is_encrypted, by_alias=sink is not None
+        )
+        check_topics(what, self.signature, source, sink)
         self.source = source
         self.sink = sink
         self._encryption = encryption

@@ -90,12 +90,21 @@ class HandlerSignature:
         function: the handler. If its first parameter is a `JobContext`, this is not an argument of the job.
         what: the job, for error messages ("job 'send-invoice'").
         is_encrypted: whether the application has encryption. Then arguments may be secrets.
+        by_alias: whether all models in the result are written with their aliases, as a source reads them.
 
     Raises:
         DefinitionError: the signature is not supported. The message names the part that is wrong.
     """
 
-    def __init__(self, function: Callable[..., object], what: str, *, is_encrypted: bool = False) -> None:
+    def __init__(
+        self,
+        function: Callable[..., object],
+        what: str,
+        *,
+        is_encrypted: bool = False,
+        by_alias: bool = False,
+    ) -> None:
+        self._output_options: dict[str, Any] = {"by_alias": True} if by_alias else {}
         self._what = what
         self._is_encrypted = is_encrypted
         hints = _hints(function, what)
@@ -281,9 +290,8 @@ class HandlerSignature:
         if value is None:
             return NULL
         try:
-            dumped = self._result.model_construct(value=value).model_dump(mode="json", warnings=False)[
-                "value"
-            ]
+            result = self._result.model_construct(value=value)
+            dumped = result.model_dump(mode="json", warnings=False, **self._output_options)["value"]
             output = from_json_types(dumped)
             loss = None if is_json(value, dumped) else omission(value, dumped)
         except Exception as error:  # noqa: BLE001  serializers may be the application's

@@ -59,7 +59,8 @@ class Source:
 class Sink:
     """A Kafka topic that gets the output of each success, unless that is None.
 
-    `key` and `encode` get the output as `JobRecord.output_value` has it: a model is a `dict`.
+    `key` and `encode` get the output as `JobRecord.output_value` has it: a model is a `dict`. They run on
+    the sink's event loop, so they should not block.
 
     Attributes:
         topic: its name, in the cluster of the log. Tidelog does not create it.
@@ -117,7 +118,8 @@ def arguments_of(stored: StoredRecord, source: Source, signature: HandlerSignatu
     """The handler's arguments for a record. Raises `RecordUndecodable`, or what `source.decode` raises."""
     if stored.too_large is not None:
         raise RecordNotStored(
-            f"{stored.position} has {stored.too_large:,} bytes, which do not fit into the payload of a job"
+            f"{stored.position} has {stored.too_large:,} bytes, which do not fit into the payload of a job "
+            "(64 KiB). No requeue can help: skip it"
         )
     name, is_null = signature.parameters[0].name, bytes(stored.value) == NULL
     given: bytes | dict[str, object] | None

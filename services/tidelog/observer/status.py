@@ -75,6 +75,11 @@ class ObserverStatus:
         """The partitions whose next event has failed and is being retried."""
         return tuple(position for position in self.positions if position.failing is not None)
 
+    @property
+    def error(self) -> str | None:
+        """Why it fails now, or else the error of its newest dead letter."""
+        return next((position.failing for position in self.failing), self.last_error)
+
     def lag_seconds(self, now: Instant) -> float:
         """The age of the oldest unresolved event. 0 if there are none."""
         oldest = [position.oldest for position in self.positions if position.oldest is not None]

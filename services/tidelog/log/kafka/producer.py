@@ -145,8 +145,9 @@ async def send(
     for record in records:
         by_partition[record.topic, record.partition].append(record)
     # Load the metadata first, so that nothing waits between the batches and they go out in one request.
-    for topic in {topic for topic, _ in by_partition}:
-        await producer.partitions_for(topic)
+    for topic, highest in dict(sorted(by_partition)).items():
+        if highest not in await producer.partitions_for(topic):  # the topic of a sink may have grown
+            await producer.client.force_metadata_update()
     batches: Batches = []
     try:
         for (topic, partition), of_partition in by_partition.items():

@@ -18,7 +18,17 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from tidelog.handler.topics import Sink
-from tidelog.log.port import Committed, Fenced, LogError, Member, Record, TopicPartition, UnknownTopic, Writer
+from tidelog.log.port import (
+    Committed,
+    Fenced,
+    LogError,
+    Member,
+    Record,
+    RecordTooLarge,
+    TopicPartition,
+    UnknownTopic,
+    Writer,
+)
 from tidelog.log.topics import TopicReplaced, TopicWatch
 from tidelog.observer.topic_groups import SINK, Halt, group_id
 from tidelog.observer.topic_records import SinkRecord, record_of
@@ -45,7 +55,7 @@ _Wait: TypeAlias = Callable[[str], Awaitable[None]]
 
 
 class _Released(Exception):
-    """This process gives up its batch, because it stops or no longer has the sink."""
+    """This process gives up its batch, and reads it again if it still has the sink."""
 
 
 class SinkConsumer(TopicConsumer):
@@ -59,6 +69,8 @@ class SinkConsumer(TopicConsumer):
         self._committed: _Offsets = {}
         self._progress: _Offsets = {}
         self._outputs: _Outputs = []
+        self._most = READ_RECORDS
+        """The most outputs in one transaction. Kafka applies a topic's size limit to whole batches."""
 
     async def _consume(self, member: Member, topic_id: str, stop: asyncio.Event) -> None:
         if 0 not in member.assignment:
@@ -91,6 +103,8 @@ class SinkConsumer(TopicConsumer):
                     text = record.value or b""
                     if wire_name in text or _PURGED in text:  # other events are not even parsed
                         await self._add(record, jobs[TopicPartition(record.topic, record.partition)], wait)
+                        if len(self._outputs) >= self._most:
+                            await self._write(wait)
                 self._progress = {tp: reader.position(tp) for tp in jobs}
                 if self._outputs or (time.monotonic() >= commit_at and self._progress != self._committed):
                     await self._write(wait)
@@ -132,6 +146,10 @@ class SinkConsumer(TopicConsumer):
                 # A new writer ends the transaction. Only the offsets then tell whether it was committed.
                 if await self._take_over() != self._committed:
                     raise
+                if isinstance(error, RecordTooLarge):
+                    self._most = len(self._outputs) // 2 or READ_RECORDS
+                    if len(self._outputs) > 1:
+                        raise _Released from None
                 problem = "there is no such topic" if isinstance(error, UnknownTopic) else error
             cause = f"it cannot write to {self._to}: {problem}"
             await self._commit([], self._committed, Halt.FAILING.note(cause))
