@@ -77,13 +77,12 @@ async def test_a_bad_record_fails_visibly_and_stops_only_its_key(shop: Shop) -> 
     await shop.create(shop.orders)
     await shop.start()
     await shop.produce((b"a", b"{"), (b"b", "x" * 70_000), (b"c", "text"), (b"a", 1), (b"d", 2))
-    failed = await shop.jobs(3, states=["Quarantined"])
+    failed, advice = await shop.jobs(3, states=["Quarantined"]), "No requeue can help: skip it"
     assert [job.terminal_cause.partition(f" of {shop.orders}[0] ")[::2] for job in failed] == [
         ("the record at offset 0", "is not JSON. For other formats, give the source a `decode`"),
         (
             "the record at offset 1",
-            "has 70,003 bytes, which do not fit into the payload of a job (64 KiB). "
-            "No requeue can help: skip it",
+            f"has 70,003 bytes, which do not fit into the payload of a job (64 KiB). {advice}",
         ),
         ("the record at offset 2", failed[2].terminal_cause.partition("[0] ")[2]),
     ]
