@@ -1,6 +1,7 @@
 """Sources and sinks in the harness: what a record and an output become."""
 
 import struct
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 
@@ -183,6 +184,26 @@ async def test_a_model_is_written_with_the_aliases_that_it_is_read_by() -> None:
         schemas[schemas[f"output.{job.wire_name}"]["$ref"].rpartition("/")[2]] for job in app.registry
     ]
     assert [list(each["properties"]) for each in described] == [["giftWrap"], ["gift_wrap"]]
+
+
+async def test_aliases_of_a_dataclass_are_not_taken_for_lost_fields() -> None:
+    @dataclass
+    class Line:
+        unit_price: int
+
+    class Invoice(BaseModel, alias_generator=to_camel):
+        line: Line
+
+    app = App()
+
+    @app.job("bill", sink="out")
+    def bill() -> Invoice:
+        return Invoice(line=Line(1))
+
+    async with Harness(app, raise_failures=True) as h:
+        await h.enqueue(bill.job())
+        await h.run_due()
+        assert [record.value for record in h.written("out")] == [b'{"line":{"unitPrice":1}}']
 
 
 async def test_a_sink_of_the_release_before_the_source_keeps_the_key() -> None:

@@ -194,6 +194,9 @@ async def test_lost_offsets_stop_it_until_an_operator_decides(shop: Shop, monkey
     await shop.produce((b"k", 1))
     async with shop.observing():
         assert "Kafka has deleted its offsets" in (await shop.finding(shop.source, "is stopped")).advice
+    with shop.site.start("observers", "seek", shop.source, "retained") as seek:
+        seek.expect("does not know where it was")
+        assert seek.end() != 0
     await shop.command("observers", "forget", shop.source)
     async with shop.observing():
         await shop.produce((b"k", 2))

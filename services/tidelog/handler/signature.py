@@ -294,6 +294,8 @@ class HandlerSignature:
             dumped = result.model_dump(mode="json", warnings=False, **self._output_options)["value"]
             output = from_json_types(dumped)
             loss = None if is_json(value, dumped) else omission(value, dumped)
+            if loss is not None and self._output_options:  # it cannot know the aliases of a plain dataclass
+                loss = omission(value, result.model_dump(mode="json", warnings=False)["value"])
         except Exception as error:  # noqa: BLE001  serializers may be the application's
             raise OutputNotJson(f"the output of {self._what} is not valid JSON: {error}") from None
         if loss is not None:

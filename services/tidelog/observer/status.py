@@ -19,6 +19,8 @@ from tidelog.util.formatting import plural
 from tidelog_events.instants import SECOND, Instant
 
 _READ_SECONDS: Final = 10.0
+_FEW_LETTERS: Final = 1_000
+"""How far back to look for a source that has no group yet, if the installation has no other."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +140,8 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
         group.name.removeprefix(topics.observer_groups): group
         for group in await log.groups(topics.observer_groups)
     }
-    followed = await followed_topics(log, topics, MAX_LETTERS) if log.is_shared else {}
+    newest_letters = MAX_LETTERS if any(name.startswith((SOURCE, SINK)) for name in groups) else _FEW_LETTERS
+    followed = await followed_topics(log, topics, newest_letters) if log.is_shared else {}
     groups = {name: _without_offsets(name) for name in followed} | groups
     if not groups:
         return []

@@ -217,7 +217,7 @@ def judge_observer(status: ObserverStatus, now: Instant) -> list[Finding]:
     observer = status.observer_id
     halted = _judge_halt(status)
     findings = [halted or _judge_observer_lag(status, now)]
-    if status.lost:
+    if status.lost and Halt.EXPIRED.cause_in(status.note) is None:
         findings.append(
             Finding(
                 OBSERVERS,

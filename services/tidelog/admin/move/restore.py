@@ -103,7 +103,8 @@ class Restore:
         commands = await self._append(self._input(cuts, self.old.commands, self.new.commands))
         await self._append(self._input(cuts, self.old.links, self.new.links))
         await self._append(self._letters(served))
-        for name, followed in (await followed_topics(self.source, self.old)).items():
+        has_letters = self.old.observer_dead_letters in found
+        for name, followed in (await followed_topics(self.source, self.old) if has_letters else {}).items():
             if name.startswith(SOURCE) or name not in committed:  # it must not start anew, or beyond the cut
                 await follow(self.target, self.new, name, followed._replace(id=RESTORED))
         for name, each in committed.items():

@@ -9,9 +9,18 @@ from typing import TYPE_CHECKING, Final, Literal
 from tidelog.log.port import GroupInUse, Log, LogUnavailable, Member, TopicPartition
 from tidelog.log.topics import Topics, is_another
 from tidelog.observer.dead_letters import letters_partition
-from tidelog.observer.errors import ObserverRunning
+from tidelog.observer.errors import ObserverRunning, OffsetNotInLog
 from tidelog.observer.status import stopped_group
-from tidelog.observer.topic_groups import SINK, SOURCE, FollowedTopic, follow, followed_topics, source_topic
+from tidelog.observer.topic_groups import (
+    RESTORED,
+    SINK,
+    SOURCE,
+    FollowedTopic,
+    Halt,
+    follow,
+    followed_topics,
+    source_topic,
+)
 from tidelog_events.instants import SECOND, from_datetime
 
 if TYPE_CHECKING:
@@ -82,6 +91,13 @@ async def reset_offsets(
     group = await stopped_group(log, topics, observer_id)
     known = (await followed_topics(log, topics)).get(observer_id) if observer_id.startswith(SOURCE) else None
     topic = source_topic(group, known) if observer_id.startswith(SOURCE) else topics.transitions
+    is_adrift = (known is not None and known.id == RESTORED) or any(
+        map(Halt.EXPIRED.cause_in, group.notes.values())
+    )
+    if start == "retained" and is_adrift:
+        raise OffsetNotInLog(
+            f"{observer_id} does not know where it was, so choose a time. Nothing was changed."
+        )
     offsets = await start_offsets(log, topic, "beginning" if start == "retained" else start)
     for tp, offset in group.committed.items() if start == "retained" else ():
         if tp.topic == topic and offsets[tp.partition] <= offset <= await log.end_offset(tp):

@@ -46,6 +46,8 @@ from tidelog_events.jsontext import dumps
 from tidelog_events.specs import traceparent_in
 from tidelog_events.transitions import JobEvent, Purged, Succeeded
 
+_GROW_SECONDS: Final = 60.0
+"""How often a sink whose batches were too large tries larger ones again."""
 _PURGED: Final[bytes] = dumps(Purged.TYPE)
 _Offsets: TypeAlias = dict[TopicPartition, int]
 _Outputs: TypeAlias = list[tuple[SinkRecord, str | None]]
@@ -71,6 +73,7 @@ class SinkConsumer(TopicConsumer):
         self._outputs: _Outputs = []
         self._most = READ_RECORDS
         """The most outputs in one transaction. Kafka applies a topic's size limit to whole batches."""
+        self._grows_at = 0.0
 
     async def _consume(self, member: Member, topic_id: str, stop: asyncio.Event) -> None:
         if 0 not in member.assignment:
@@ -148,6 +151,7 @@ class SinkConsumer(TopicConsumer):
                     raise
                 if isinstance(error, RecordTooLarge):
                     self._most = len(self._outputs) // 2 or READ_RECORDS
+                    self._grows_at = time.monotonic() + _GROW_SECONDS
                     if len(self._outputs) > 1:
                         raise _Released from None
                 problem = "there is no such topic" if isinstance(error, UnknownTopic) else error
@@ -155,6 +159,8 @@ class SinkConsumer(TopicConsumer):
             await self._commit([], self._committed, Halt.FAILING.note(cause))
             await wait(cause)
         self._committed, self._outputs = dict(self._progress), []
+        if time.monotonic() >= self._grows_at:
+            self._most, self._grows_at = min(2 * self._most, READ_RECORDS), time.monotonic() + _GROW_SECONDS
 
     async def _commit(self, outputs: _Outputs, offsets: _Offsets, note: str, partitions: int = 0) -> None:
         assert self._writer is not None  # noqa: S101  `_take_over` comes first
