@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
+from aiokafka.consumer.fetcher import Fetcher
 from aiokafka.protocol.fetch import FetchRequest
 from tests.client.core_engine import until
 from tests.log.conformance.cluster import record, values
@@ -84,6 +85,32 @@ async def test_a_partition_that_moves_to_its_broker_does_not_wait_for_it(cluster
     await producer.append([record(topic, "a", partition=1)], timeout=10)
     assert await next_values(reader) == ["a"]
     await asyncio.gather(moved.close(), log.close())
+
+
+async def test_fetches_that_end_almost_at_once_are_both_repeated(cluster, waits, second_broker, monkeypatch):
+    fetch, ended, both = Fetcher._proc_fetch_request, [], asyncio.Event()  # noqa: SLF001
+
+    async def end_together(*arguments):
+        result = await fetch(*arguments)
+        ended.append(result)
+        if len(ended) == 1:
+            await both.wait()
+        elif not both.is_set():
+            both.set()
+            for _ in range(2):
+                await asyncio.sleep(0)
+        return result
+
+    monkeypatch.setattr(Fetcher, "_proc_fetch_request", end_together)
+    monkeypatch.setattr("tidelog.log.kafka.reader._WAKE_MS", _LONG_MS)
+    topic = await cluster.new_topic(2)
+    second_broker.is_listed, second_broker.leads = True, {1}
+    async with await cluster.connect() as log:
+        await log.reader({TopicPartition(topic, 0): 0, TopicPartition(topic, 1): 0})
+        try:
+            await until(lambda: waits.count(_LONG_MS) == 2, timeout=15)
+        finally:
+            await second_broker.disconnect()
 
 
 async def test_a_marker_that_was_fetched_long_ago_is_no_sign_of_a_silent_broker(cluster, log, monkeypatch):

@@ -419,12 +419,22 @@ def use_broker_client(client: Client) -> None:
 
 
 def fetch_after_metadata(consumer: AIOKafkaConsumer) -> None:
-    """Make a consumer turn to a new leader at once, and not after its `consumer_timeout_ms`."""
+    """Make a consumer turn to a new leader at once, and not after its `consumer_timeout_ms`.
+
+    The same holds for a broker whose fetch has just ended. If two end within a turn of the event loop,
+    aiokafka takes the second one for still running.
+    """
     fetcher = consumer._fetcher  # noqa: SLF001 - there is no public name for it
 
-    def wake(_: ClusterMetadata) -> None:
+    def wake(_: object) -> None:
         fetcher._notify(fetcher._wait_consume_future)  # noqa: SLF001
 
+    class InFlight(set[object]):
+        def discard(self, broker: object) -> None:
+            super().discard(broker)
+            wake(broker)
+
+    fetcher._in_flight = InFlight(fetcher._in_flight)  # noqa: SLF001
     broker_client(consumer).cluster.add_listener(wake)
 
 
