@@ -89,6 +89,8 @@ def test_a_stored_log_moves_whole(host_with_own_broker: Host, version, kills) ->
         assert ("replies" in topics_on_kafka(host)) == (step in STEPS[2:])
     host.run(init)
     assert "all topics exist" in host.run(init)  # the second `up`
+    # A killed move stays a member of the observers' groups until its session ends.
+    until(lambda: not any(each["processes"] for each in host.installation.json("observers")["observers"]))
     assert_reads_as_stored(host.installation, stored)
 
     host.up({name: services[name] for name in ("init", "engine", "projector")})
