@@ -8,7 +8,7 @@ import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
-from django.db import connection
+from django.db import connection, connections
 from django.http import HttpResponse
 from django.urls import path
 from psycopg.conninfo import conninfo_to_dict
@@ -111,7 +111,10 @@ def cancel(_, key):
 
 def catalogue(_):
     """Has nothing to do with Tidelog."""
-    backend()
+    # After `--preload`, all greenlets share Django's default connection, which only the first one may use.
+    own = connections.create_connection("default")
+    own.cursor().close()
+    own.close()
     return HttpResponse(" ".join(["ok", *waiting]))
 
 
