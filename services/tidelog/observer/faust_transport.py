@@ -6,6 +6,8 @@
   record that is still being processed.
 - After a rebalance, records are delivered only once Faust has sought to the committed offsets. It resumes the
   partitions first, and then discards or repeats what has arrived meanwhile.
+- A fetch takes no records of a partition that is paused or waits for that seek. Faust would discard them,
+  and they would not come again.
 - Before a stop or a rebalance, the records that were delivered are processed and committed.
 - A new topic gets the replication of Tidelog's topics, and is used only once all brokers know it.
 """
@@ -15,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict, deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from aiokafka.errors import InvalidConfigurationError, KafkaError, PolicyViolationError
 from aiokafka.protocol.metadata import MetadataRequest
@@ -24,9 +26,10 @@ from faust.transport.drivers import aiokafka as driver
 from tidelog.log.kafka.topic_configs import MIN_INSYNC
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
+    from collections.abc import AsyncIterator, Callable, Iterable
 
     import aiokafka
+    from faust.transport.consumer import RecordMap
     from faust.types import TP, AppT, Message
     from mode import Service
     from yarl import URL
@@ -52,6 +55,16 @@ class _CommittedConsumerThread(driver.AIOKafkaConsumerThread):
     def topic_partitions(self, topic: str) -> int | None:
         # aiokafka says 0 for a topic that it has not loaded yet, which a table would report as a mismatch.
         return super().topic_partitions(topic) or None
+
+
+class _Fetchable:
+    """Tells a running fetch which partitions it may take now. To aiokafka, an empty set would mean all."""
+
+    def __init__(self, is_fetchable: Callable[[TP], bool]) -> None:
+        self._is_fetchable = is_fetchable
+
+    def __contains__(self, tp: TP) -> bool:
+        return self._is_fetchable(tp)
 
 
 class CountingConsumer(driver.Consumer):
@@ -82,6 +95,16 @@ class CountingConsumer(driver.Consumer):
                     del self._processed_to[tp]
                 delivered.append(message.offset)
             yield tp, message
+
+    async def _getmany(self, active_partitions: set[TP] | None, timeout: float) -> RecordMap:
+        if active_partitions is None:  # an app that is only a client has no assignment
+            return await super()._getmany(None, timeout)
+
+        def is_fetchable(tp: TP) -> bool:
+            # Faust changes the set during a fetch. A new partition is in it until Faust pauses it.
+            return tp in active_partitions and (self._held is None or self._is_changelog_tp(tp))
+
+        return await super()._getmany(cast("set[TP]", _Fetchable(is_fetchable)), timeout)
 
     def ack(self, message: Message) -> bool:
         """Count a record as processed. Without its C extension, Faust also calls this for one it skips."""

@@ -73,6 +73,41 @@ async def follow(stream):
             await asyncio.Event().wait()
         note("seen", event.sequence)
 """
+COUNTING = """
+counts = app.Table("counts", default=int)
+
+@app.agent(events)
+async def count(stream):
+    async for event in stream:
+        counts["all"] += 1
+        note("seen", event.sequence)
+"""
+LATE_FETCH = """
+from faust.transport.drivers.aiokafka import AIOKafkaConsumerThread as Thread, Consumer
+
+async def fetch_late(*args, fetch=Thread._fetch_records, **options):
+    await asyncio.sleep(2)  # the last fetch of the recovery runs after the seek
+    return await fetch(*args, **options)
+
+async def resume_late(self, seek=Consumer.seek_to_committed):
+    offsets = await seek(self)
+    await asyncio.sleep(4)
+    return offsets
+
+Thread._fetch_records, Consumer.seek_to_committed = fetch_late, resume_late
+"""
+LATE_PAUSE = """
+from aiokafka.consumer.fetcher import Fetcher
+
+async def fetch_long(self, partitions, fetch=Fetcher.fetched_records, **options):
+    return await fetch(self, partitions, timeout=5)  # one fetch lasts through the rebalance
+
+async def pause_late(revoked, assigned, rebalance=app.agents.on_rebalance):
+    await asyncio.sleep(2)
+    await rebalance(revoked, assigned)
+
+Fetcher.fetched_records, app.agents.on_rebalance = fetch_long, pause_late
+"""
 PAGE = """
 @app.page("/counts/")
 async def page(web, request):
@@ -116,6 +151,14 @@ class Stream:
         tp = TopicPartition(self.topics.transitions, partition)
         return sum(group.committed.get(tp, 0) for group in await self.log.groups(self.topics.prefix))
 
+    async def wait_for_members(self, count: int) -> None:
+        async with asyncio.timeout(90):
+            while True:
+                groups = await self.log.groups(self.topics.prefix)
+                if any(group.is_stable and len(group.members) == count for group in groups):
+                    return
+                await asyncio.sleep(0.1)
+
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(90):
@@ -149,17 +192,32 @@ async def test_a_clean_restart_repeats_nothing(stream: Stream, no_cython: str, m
     assert stream.seen("count-0") == stream.seen("count-1") == list(range(1, 56))
 
 
+async def test_a_restart_misses_no_event_while_a_table_is_recovered(stream: Stream) -> None:
+    await stream.write(range(4))
+    with stream.worker(COUNTING) as worker:
+        await until(lambda: len(stream.seen("seen")) == 4)
+        await stop(worker)
+    await stream.write(range(4, 8))
+    with stream.worker(COUNTING + LATE_FETCH):
+        await until(lambda: len(stream.seen("seen")) == 8)
+    assert stream.seen("seen") == list(range(8))
+
+
+async def test_a_takeover_misses_no_event_of_a_partition_without_a_commit(stream: Stream) -> None:
+    with stream.worker(HANGING + LATE_PAUSE, HANGS_AT="-1"):
+        with stream.worker(HANGING + LATE_PAUSE, HANGS_AT="-1"):
+            await stream.wait_for_members(2)
+        await stream.write(range(4))  # the killed worker still has its partition
+        await until(lambda: len(stream.seen("seen")) == 4)
+    assert stream.seen("seen") == list(range(4))
+
+
 async def test_a_rebalance_repeats_nothing(stream: Stream) -> None:
     await stream.write(range(20))
     with stream.worker(HANGING, HANGS_AT="-1") as first:
         await until(lambda: len(stream.seen("seen")) == 20)
         with stream.worker(HANGING, HANGS_AT="-1") as second:
-            async with asyncio.timeout(90):
-                while True:
-                    (group,) = await stream.log.groups(stream.topics.prefix)
-                    if group.is_stable and len(group.members) == 2:
-                        break
-                    await asyncio.sleep(0.1)
+            await stream.wait_for_members(2)
             await stream.write(range(20, 30))
             await until(lambda: {28, 29} <= set(stream.seen("seen")))
             await stop(second)
