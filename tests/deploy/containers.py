@@ -52,7 +52,7 @@ def until(condition):
     """Repeat until the result is true, and return it."""
     deadline = time.monotonic() + SECONDS
     while not (result := condition()):
-        assert time.monotonic() < deadline
+        assert time.monotonic() < deadline, f"The result was still {result!r} after {SECONDS:g} s."
         time.sleep(0.2)
     return result
 
@@ -144,6 +144,7 @@ class Host(ExitStack):
         self.folder, self.postgres, self.kafka = folder, postgres, f"kafka://{broker}"
         self.settings = {"TIDELOG_PREFIX": f"deploy-{uuid4().hex}", "TIDELOG_PARTITIONS": "3"}
         self.running: list[Running] = []
+        self.started: list[Running] = []
         self.installation = Installation(folder)
         """For commands in this process, with the settings of the container that started last."""
         if os.geteuid() == 0:
@@ -177,7 +178,8 @@ class Host(ExitStack):
             popen = self._popen(container, container.command, folder, replaced, stdout=out, stderr=errors)
         self.enter_context(popen)
         self.callback(popen.kill)
-        return Running(container, popen, folder, replaced)
+        self.started.append(Running(container, popen, folder, replaced))
+        return self.started[-1]
 
     def _popen(self, container, command, folder, replaced, **streams) -> subprocess.Popen[bytes]:
         def local(text: str) -> str:
