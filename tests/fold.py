@@ -14,6 +14,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from tidelog_events.bounds import MAX_JOB_TAGS
+from tidelog_events.calls import Caller
 from tidelog_events.identity import JobId, Partition, QueueName, ScheduleId, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL
@@ -79,6 +80,7 @@ class Folded:
     tags: tuple[Tag, ...]
     retry: RetryPolicy
     pinned_retry: bool
+    caller: Caller | None
     trace_context: str | None
     workflow_id: str | None
     schedule_id: ScheduleId | None
@@ -138,6 +140,7 @@ class Folded:
             tags=tuple(birth.tags),
             retry=birth.retry,
             pinned_retry=birth.pinned_retry,
+            caller=birth.caller,
             trace_context=birth.trace_context,
             workflow_id=birth.workflow_id,
             schedule_id=birth.schedule_id,

@@ -21,6 +21,12 @@ MAX_ALL_STEPS_BYTES = 262_144
 MAX_STEPS = 1_000
 """The steps of one job, including sleeps and signals."""
 MAX_STEP_NAME_CHARS = 200
+MAX_CALL_NAME_CHARS = 190
+"""The names of a call's steps have a prefix."""
+MAX_CALL_DEPTH = 20
+"""A job that no job has called may have this many levels of children below it."""
+MAX_CALL_CAUSE_BYTES = 500
+"""The caller of a failed child gets this much of its terminal cause."""
 MAX_CURSOR_BYTES = 8_192
 MAX_TEXT_BYTES = 8_192
 """Longer errors, failure details, reasons and causes are truncated, so that a job fits into a record."""

@@ -28,6 +28,8 @@ class CancelKind(Enum):
     """A job with the same unique key replaced it. The detail is the id of that job."""
     DEADLINE_PASSED = "deadline-passed"
     """The job had not started at its deadline, or waited for another attempt."""
+    CALLER_ENDED = "caller-ended:"
+    """The job that had called it no longer waits for it. The detail is the id of that job."""
     NAMED = ""
     """The detail is the actor of a command, or the cause that a worker gave."""
 

@@ -382,7 +382,8 @@ class Report(Command):
 class RecordStep(JobCommand):
     """Record the value of a step of a running job. The first value of a name stays.
 
-    With the `kind` Sleep or Timeout, it records that a wait has ended while the attempt was running.
+    With the `kind` Sleep or Timeout, it records that a wait has ended while the attempt was running. With
+    Call, it begins a call, and `value` is the child as in `follow_ups`.
     """
 
     TYPE = "record_step"

@@ -11,6 +11,7 @@ from typing import Any, Self
 from msgspec.structs import replace
 
 from tidelog_events.bounds import MAX_JOB_TAGS
+from tidelog_events.calls import Caller
 from tidelog_events.causes import CancelCause
 from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence, WorkerId
@@ -63,7 +64,8 @@ class JobRecord(JobHeader, JobSpec):
         returned: the number of attempts that workers returned. They do not count.
         expired: the number of expired leases, if the `retry` has `max_expiries`. They do not count.
         batch: for a batch, the counts after the last event about its members.
-        wait: the snooze, sleep or signal for which the last attempt ended. None once the job runs again.
+        caller: the job that has started this one with `ctx.call`.
+        wait: the snooze, sleep, signal or call for which the last attempt ended. None once it runs again.
         order_position: its place among the jobs with its `order_key`: the lowest one runs first. None once it
             has succeeded, was cancelled or was skipped.
         deadline: no attempt starts at or after this time.
@@ -86,6 +88,7 @@ class JobRecord(JobHeader, JobSpec):
     signal: JobSignal | None = None
     batch: BatchCounts | None = None
     member_of: JobId | None = None
+    caller: Caller | None = None
     pinned_retry: bool = False
     order_position: Sequence | None = None
     progress: Progress | None = None
@@ -148,6 +151,8 @@ class JobRecord(JobHeader, JobSpec):
         record.member_of = event.member_of
         record.pinned_retry = event.pinned_retry
         copy_job_spec(event, record)
+        if event.caller is not None:
+            record.caller = event.caller
         if event.signal is not None:
             record.signal = derive(JobSignal, event.signal)
         if event.batch:

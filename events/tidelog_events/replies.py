@@ -7,6 +7,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
+from tidelog_events.calls import Caller
 from tidelog_events.identity import CommandId, JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
@@ -52,6 +53,7 @@ class Result(StrEnum):
     SCHEDULE_NOT_FOUND = "ScheduleNotFound"
     NOT_WAITING = "NotWaiting"
     STALE_LEASE = "StaleLease"
+    CALL_REFUSED = "CallRefused"
 
 
 class RowResult(StrEnum):
@@ -108,7 +110,7 @@ class SignalReply(Reply):
 
 
 class StepReply(Reply):
-    """Has a `message` with `PayloadTooLarge`. A `Duplicate` of `record_step` has the stored `step`.
+    """A refusal has a `message`, and a `Duplicate` of `record_step` has the stored `step`.
 
     `missed` are the signals and ends of waits that were recorded during the attempt, just before the step.
     """
@@ -130,6 +132,9 @@ class Grant(JobHeader, JobSpec):
     `returned` and `expired` are the numbers of earlier attempts that did not count, because a worker returned
     the job or its lease expired. They are absent if there are none. So are `waits`, the number of returned
     attempts that ended in a wait, the `steps` that the job has recorded, and its `cursor`.
+
+    The child of a call has its `caller`. A job with failed calls has `steps_at_requeue` after a requeue: the
+    calls that failed among so many first steps may be tried again.
     """
 
     attempt: int
@@ -147,6 +152,8 @@ class Grant(JobHeader, JobSpec):
     waits: int | UnsetType = UNSET
     steps: tuple[StepValue, ...] | UnsetType = UNSET
     cursor: JsonBytes | UnsetType = UNSET
+    caller: Caller | UnsetType = UNSET
+    steps_at_requeue: int | UnsetType = UNSET
 
     @property
     def charged(self) -> int:

@@ -87,6 +87,7 @@ LATER_FIELDS: Final = frozenset(
         "signal",
         "batch",
         "member_of",
+        "caller",
         "progress",
         "wait",
         "paused",

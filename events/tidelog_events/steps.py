@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, TypeAlias
 from msgspec import UNSET, UnsetType
 
 from tidelog_events.bounds import MAX_CURSOR_BYTES, MAX_STEP_BYTES, MAX_STEP_NAME_CHARS, MAX_STEPS
+from tidelog_events.calls import Child
 from tidelog_events.fields import (
     JSON,
     InvalidValue,
@@ -54,14 +55,21 @@ class StepKind(StrEnum):
     """The payload of a signal."""
     TIMEOUT = "Timeout"
     """The signal did not come in time. The value is null."""
+    CALL = "Call"
+    """A call has begun. The value is null."""
+    OUTPUT = "Output"
+    """The output of the child of a call."""
+    CALL_FAILED = "CallFailed"
+    """The child of a call gave no output. The value has its `state` and the `cause`."""
 
 
 class StepValue(Message):
-    """A recorded step, as a worker gets it."""
+    """A recorded step, as a worker gets it. Those of a call have its `child`."""
 
     name: str
     kind: StepKind
     value: JsonBytes
+    child: Child | UnsetType = UNSET
 
 
 class StepRecord(StepValue):
@@ -73,14 +81,15 @@ class StepRecord(StepValue):
 
 @dataclass(frozen=True, slots=True)
 class JobStep:
-    """A step, sleep, signal or timeout that a job has recorded.
+    """A step, sleep, signal, timeout or part of a call that a job has recorded.
 
     Attributes:
         name: unique within the job.
-        kind: which of the four it is.
+        kind: which of these it is.
         value: plain JSON values.
-        attempt: the attempt that recorded it. For a signal or a timeout, the last one before it, or 0.
+        attempt: the attempt that recorded it. For what came from outside, the last one before it, or 0.
         at: when it was recorded.
+        child_id: the job that a call has started. None for other steps.
     """
 
     name: str
@@ -88,6 +97,7 @@ class JobStep:
     value: Any
     attempt: int
     at: Instant
+    child_id: str | None = None
 
 
 class WaitKind(StrEnum):
@@ -96,10 +106,11 @@ class WaitKind(StrEnum):
     SNOOZE = "Snooze"
     SLEEP = "Sleep"
     SIGNAL = "Signal"
+    CALL = "Call"
 
 
 class NamedWait(Message):
-    """A sleep that ends at `until`, or a wait for a signal that times out then."""
+    """A sleep that ends at `until`, a wait for a signal that times out then, or a call, which has no end."""
 
     kind: WaitKind
     name: StepNameField
@@ -113,9 +124,10 @@ class NamedWait(Message):
 
 
 class WaitSpec(Message):
-    """What a job waits for between two attempts. A sleep and a signal have a name, a snooze has none.
+    """What a job waits for between two attempts. Only a snooze has no name.
 
-    `others` are the waits beside this one, if there are any. The job is due when any of them ends.
+    `others` are the waits beside this one, if there are any. The job is due when any of them ends. With
+    `all_calls`, the output of a call makes it due only if it is the last one of these.
     """
 
     kind: WaitKind
@@ -124,6 +136,7 @@ class WaitSpec(Message):
         Annotated[tuple[NamedWait, ...], list_of(object_of(NamedWait), min_items=1, max_items=MAX_STEPS)]
         | UnsetType
     ) = UNSET
+    all_calls: bool | UnsetType = UNSET
 
 
 class JobWait(WaitSpec):
@@ -153,6 +166,8 @@ def _with_fitting_names(wait: WaitSpec) -> WaitSpec:
 def _recordable(kind: StepKind) -> StepKind:
     if kind is StepKind.SIGNAL:
         raise InvalidValue("cannot be Signal; send `signal_job` instead")
+    if kind in (StepKind.OUTPUT, StepKind.CALL_FAILED):
+        raise InvalidValue(f"cannot be {kind}; only the end of a child records that")
     return kind
 
 

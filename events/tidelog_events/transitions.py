@@ -10,6 +10,7 @@ from typing import ClassVar, Final, NamedTuple
 
 import msgspec
 
+from tidelog_events.calls import Caller, Child
 from tidelog_events.compat import act_as_dataclasses
 from tidelog_events.identity import (
     ClientId,
@@ -113,8 +114,8 @@ class JobTransition(JobEvent):
 class Enqueued(JobTransition, JobSpec):
     """A job was created. It is Scheduled, AwaitingParent, or Cancelled because of a parent or its deadline.
 
-    `worker_id` is set if it is a follow-up of a job that this worker ran. If `retry` is the default policy,
-    the handler's policy replaces it at a lease, unless the command has named it: `pinned_retry`.
+    `worker_id` is set if it is a follow-up or a child of a job that this worker ran. If `retry` is the
+    default policy, the handler's replaces it at a lease, unless the command has named it: `pinned_retry`.
     """
 
     TYPE = "enqueued"
@@ -138,6 +139,7 @@ class Enqueued(JobTransition, JobSpec):
     member_of: JobId | None = None
     worker_id: WorkerId | None = None
     pinned_retry: bool = False
+    caller: Caller | None = None
 
 
 class Released(JobTransition):
@@ -270,7 +272,8 @@ class Cancelled(JobTransition):
 class Requeued(JobTransition):
     """A dead-lettered or quarantined job runs again. `attempt` is 0. It may wait for its signal or turn.
 
-    With `kept_steps`, it keeps only so many of its first steps, and loses its cursor.
+    With `kept_steps`, it keeps only so many of its first steps, and loses its cursor. It is `automatic`
+    if its caller has tried the call again.
     """
 
     TYPE = "requeued"
@@ -280,6 +283,7 @@ class Requeued(JobTransition):
     due_time: Instant
     order_position: Sequence | None = None
     kept_steps: int | None = None
+    automatic: bool = False
 
 
 class Revived(JobTransition):
@@ -306,7 +310,7 @@ class LeaseRenewed(JobEvent):
 
 
 class StepRecorded(JobEvent):
-    """The job has a value under a name. `position` counts its steps from 0."""
+    """The job has a value under a name. `position` counts its steps from 0. A call has its `child`."""
 
     TYPE = "step_recorded"
     CHANGES: ClassVar[tuple[str, ...]] = ()
@@ -316,10 +320,11 @@ class StepRecorded(JobEvent):
     name: str
     kind: StepKind
     value: JsonBytes
+    child: Child | msgspec.UnsetType = msgspec.UNSET
 
 
 class JobSignalled(StepRecorded):
-    """The job has recorded a signal for its handler. If it waited for it, it is due at `due_time`."""
+    """The job has recorded a signal, or the end of a call. If that ends its wait, it is due at `due_time`."""
 
     TYPE = "job_signalled"
     CHANGES = ("due_time", "wait")
@@ -339,11 +344,13 @@ class CursorSaved(JobEvent):
 
 
 class CancelRequested(JobEvent):
-    """The worker that runs the job was asked to cancel it."""
+    """The worker that runs the job was asked to cancel it. If `automatic`, because of the job's caller."""
 
     TYPE = "cancel_requested"
     CHANGES = ("cancel_requested",)
     AUDIT = AuditSpec("cancel", Result.CANCELLATION_REQUESTED)
+
+    automatic: bool = False
 
 
 class ParentResolved(JobEvent):
@@ -614,4 +621,4 @@ TRANSITION_CLASSES = typed_classes(globals(), Transition)
 JOB_EVENT_CLASSES: Final = typed_classes(globals(), JobEvent)
 CHANGING_FIELDS: Final = frozenset(ALWAYS_CHANGED).union(*(cls.CHANGES for cls in JOB_EVENT_CLASSES))
 """The fields of `JobRecord` that may change after the enqueue."""
-act_as_dataclasses(Transition, SignalSpec, BatchCounts, Progress, JobWait)
+act_as_dataclasses(Transition, SignalSpec, BatchCounts, Progress, JobWait, Caller, Child)

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from tidelog.handler.source_record import SourceRecord
     from tidelog.handler.step_gate import InvalidStep
     from tidelog.handler.topics import Sink, Source
-    from tidelog.handler.waits import SignalTimeout, Snooze
+    from tidelog.handler.waits import CallFailed, SignalTimeout, Snooze
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
     from tidelog.retry import Retry
@@ -88,6 +88,7 @@ __all__ = [
     "BatchTooLarge",
     "BatchUnconfirmed",
     "BulkResult",
+    "CallFailed",
     "CallNext",
     "CatchUp",
     "Client",

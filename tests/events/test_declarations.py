@@ -158,6 +158,7 @@ STORED_CAUSES = {
     "no-member-failed": CancelCause(CancelKind.NO_MEMBER_FAILED),
     "replaced-by:q/a:1": CancelCause(CancelKind.REPLACED, "q/a:1"),
     "deadline-passed": CancelCause(CancelKind.DEADLINE_PASSED),
+    "caller-ended:q/a": CancelCause(CancelKind.CALLER_ENDED, "q/a"),
     "no-parent-failed, said ann": CancelCause(CancelKind.NAMED, "no-parent-failed, said ann"),
 }
 

@@ -124,6 +124,7 @@ async def test_a_job_has_a_row_with_tags_and_parents(projection: Projection, tab
         "parents_remaining": 2,
         "cancel_requested": False,
         "pinned_retry": False,
+        "caller": None,
         "paused": False,
         "due_time": start.replace(hour=12),
         "at": start.replace(hour=12),

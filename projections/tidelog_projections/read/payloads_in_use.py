@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidelog_events.identity import JobId, QueueName, ScheduleId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
-from tidelog_events.steps import StepKind, StepValue
+from tidelog_events.steps import StepValue
+from tidelog_projections.tables.job_steps import STEP_FIELDS, read_step
 from tidelog_projections.tables.statistics import OTHER
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ WHERE state_ordinal < 3 AND (state_ordinal, at, job_id) > ($1, $2, $3)
 ORDER BY state_ordinal, at, job_id LIMIT 200
 """
 _STEPS: Final = (
-    "SELECT job_id, name, kind, value FROM tidelog.job_steps WHERE job_id = ANY($1) ORDER BY job_id, position"
+    f"SELECT {STEP_FIELDS}, job_id FROM tidelog.job_steps"  # noqa: S608  only our own identifiers
+    " WHERE job_id = ANY($1) ORDER BY job_id, position"
 )
 _SCHEDULES: Final = """
 SELECT schedule_id, queue, wire_name, payload FROM tidelog.schedules
@@ -66,8 +68,8 @@ async def live_jobs(connection: Connection, after: LiveJob | None) -> list[LiveJ
     """The next page of the jobs that have not ended. One whose state changes may be missed or repeated."""
     rows = await connection.fetch(_LIVE, *((-1, 0, "") if after is None else after[:3]))
     jobs = {row["job_id"]: LiveJob(**dict(row), steps=[]) for row in rows}
-    for job_id, name, kind, value in await connection.fetch(_STEPS, list(jobs)):
-        jobs[job_id].steps.append(StepValue(name=name, kind=StepKind(kind), value=value))
+    for row in await connection.fetch(_STEPS, list(jobs)):
+        jobs[row["job_id"]].steps.append(read_step(row))
     return list(jobs.values())
 
 

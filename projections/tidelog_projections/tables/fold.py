@@ -37,6 +37,7 @@ from tidelog_events.transitions import (
     AuditSpec,
     BatchClosed,
     Cancelled,
+    CancelRequested,
     ConcurrencyLimitSet,
     Enqueued,
     FairnessSet,
@@ -52,6 +53,7 @@ from tidelog_events.transitions import (
     QueuePaused,
     QueueResumed,
     RateLimitSet,
+    Requeued,
     Rescheduled,
     ScheduleEvent,
     Succeeded,
@@ -385,8 +387,10 @@ def _is_automatic(event: Transition) -> bool:
     match event:
         case BatchClosed() | QueuePaused():
             return event.worker_id is not None
-        case QueueResumed() | JobSkipped():
+        case QueueResumed() | JobSkipped() | Requeued() | CancelRequested():
             return event.automatic
+        case JobSignalled():
+            return bool(event.child)
         case Cancelled():
             # Released engines stored an actor as the cause even if it looks like one of their own.
             is_cascade = event.actor is None and CancelCause.parse(event.terminal_cause).is_automatic

@@ -1,16 +1,21 @@
-"""What handlers have recorded with `ctx.step`, `ctx.sleep` and `ctx.wait_for`: the table `job_steps`."""
+"""What handlers have recorded with `ctx.step`, `ctx.call` and their waits: the table `job_steps`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET
+
+from tidelog_events.calls import Child
 from tidelog_events.steps import StepKind, StepRecord
 from tidelog_events.transitions import JobEvent, JobSignalled, Requeued, StepRecorded
-from tidelog_events.wire import derive
+from tidelog_events.wire import decode, derive, encode
 from tidelog_projections.postgres.statements import execute_rows, insert, storable, unnest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    import asyncpg
 
     from tidelog_events.identity import JobId
     from tidelog_projections.postgres.connection import Connection
@@ -25,6 +30,7 @@ _COLUMNS: Final = (
     ("value", "json"),
     ("attempt", "integer"),
     ("at", "timestamptz"),
+    ("child", "json"),
 )
 # A projector of an earlier release does not delete the steps of a job that it purges. Their id may be reused.
 _INSERT: Final = insert(
@@ -36,9 +42,8 @@ _DROP: Final = (
     f"DELETE FROM job_steps s USING {unnest(_COLUMNS[:2])}"
     " WHERE s.job_id = new.job_id AND s.position >= new.position"
 )
-_READ: Final = (
-    "SELECT name, kind, value, attempt, at FROM tidelog.job_steps WHERE job_id = $1 ORDER BY position"
-)
+STEP_FIELDS: Final = "name, kind, value, attempt, at, child"
+_READ: Final = f"SELECT {STEP_FIELDS} FROM tidelog.job_steps WHERE job_id = $1 ORDER BY position"
 
 
 class JobStepChanges:
@@ -71,7 +76,7 @@ class JobStepChanges:
         """Write the changes, in the caller's transaction."""
         await execute_rows(connection, _DROP, self._kept.items())
         rows = (
-            (job_id, position, step.name, step.kind, step.value, step.attempt, step.at)
+            (job_id, position, step.name, step.kind, step.value, step.attempt, step.at, _child_text(step))
             for job_id, steps in self._added.items()
             for position, step in steps.items()
         )
@@ -80,7 +85,15 @@ class JobStepChanges:
 
 async def job_steps(connection: Connection, job_id: JobId) -> list[StepRecord]:
     """The steps of a job, in the order of recording. Empty if the job does not exist."""
-    return [
-        StepRecord(name=name, kind=StepKind(kind), value=value, attempt=attempt, at=at)
-        for name, kind, value, attempt, at in await connection.fetch(_READ, storable(job_id))
-    ]
+    return list(map(read_step, await connection.fetch(_READ, storable(job_id))))
+
+
+def read_step(row: asyncpg.Record) -> StepRecord:
+    """A step from a row that begins with `STEP_FIELDS`."""
+    name, kind, value, attempt, at, text, *_ = row
+    child = UNSET if text is None else decode(Child, text)
+    return StepRecord(name=name, kind=StepKind(kind), value=value, attempt=attempt, at=at, child=child)
+
+
+def _child_text(step: StepRecord) -> bytes | None:
+    return encode(step.child) if step.child else None

@@ -14,7 +14,7 @@ from zlib import crc32
 import msgspec
 
 from tidelog.core.evolve import index_job, index_live_job, index_timeouts
-from tidelog.core.messages import LinkParent
+from tidelog.core.messages import LinkParent, StartChild
 from tidelog.core.state.archive import Archive
 from tidelog.core.state.entities import REMOTE_DEPENDENTS, Job, PendingEnqueue, RemoteDependent, Table
 from tidelog.core.state.partition import PartitionState
@@ -317,6 +317,15 @@ def awaited_parents(entries: Mapping[str, bytes], partition: int, partitions: in
                     pending_number=number,
                     parent_id=parent_id,
                 )
+
+
+def awaited_children(entries: Mapping[str, bytes]) -> Iterator[StartChild]:
+    """A message that asks for the end of each call that is open. Raises `UnreadableState`."""
+    for key, raw in entries.items():
+        if is_job_key(key) and b'"calls"' in raw:
+            job = decode_job(raw)
+            for name, child_id in job.open_calls().items():
+                yield StartChild(caller=job.as_caller(name), child_id=child_id)
 
 
 def is_job_key(key: str) -> bool:

@@ -10,6 +10,9 @@ from typing import Final
 
 from tidelog.core.decision import Decision, Position, Rules
 from tidelog.core.messages import (
+    CallMessage,
+    CancelChild,
+    ChildEnded,
     DependentEnded,
     DependentRequeued,
     FollowUp,
@@ -18,8 +21,9 @@ from tidelog.core.messages import (
     ParentEnded,
     ParentLinked,
     PartitionMessage,
+    StartChild,
 )
-from tidelog.core.rules import batches, control, queue_control, schedules, signals, steps
+from tidelog.core.rules import batches, calls, control, queue_control, schedules, signals, steps
 from tidelog.core.rules.claim import claim, end_waits, serve_parked, wake_due_queues
 from tidelog.core.rules.deadlines import drop_overdue_jobs
 from tidelog.core.rules.dependencies import (
@@ -49,6 +53,7 @@ RULES: Final[Rules] = {
     **queue_control.RULES,
     **signals.RULES,
     **steps.RULES,
+    **calls.RULES,
     **batches.RULES,
     **schedules.RULES,
 }
@@ -83,6 +88,11 @@ def receive(
             decided. Commands before that offset may still create a parent that is unknown now.
     """
     decision = _begin(state, now)
+    _apply_message(decision, message, until)
+    return _finish(decision)
+
+
+def _apply_message(decision: Decision, message: PartitionMessage, until: int | None) -> None:
     decision.cause = message.cause_command_id
     match message:
         case LinkParent():
@@ -99,7 +109,12 @@ def receive(
             follow_up(decision, message)
         case FollowUpsSent():
             follow_ups_sent(decision, message)
-    return _finish(decision)
+        case StartChild():
+            calls.start_child(decision, message)
+        case CancelChild():
+            calls.cancel_child(decision, message)
+        case ChildEnded():
+            calls.child_ended(decision, message)
 
 
 def commands_decided(state: PartitionState, now: Instant, decided: int) -> Decision:
@@ -155,11 +170,14 @@ def _apply_rule(decision: Decision, command: Command | Invalid, position: Positi
 
 
 def _finish(decision: Decision) -> Decision:
-    """Decide the held commands that were released, then serve the parked claims."""
+    """Decide the released commands and the messages about calls, then serve the parked claims."""
     while decision.next_commands:
         commands, decision.next_commands = decision.next_commands, []
         for command in commands:
-            _apply_rule(decision, command, ())
+            if isinstance(command, CallMessage):
+                _apply_message(decision, command, None)
+            else:
+                _apply_rule(decision, command, ())
     if decision.woken:
         serve_parked(decision)
     return decision

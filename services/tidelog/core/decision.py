@@ -9,18 +9,27 @@ from typing import Any, TypeAlias, TypedDict
 import msgspec
 
 from tidelog.core.evolve import evolve
-from tidelog.core.messages import DependentEnded, DependentRequeued, PartitionMessage
+from tidelog.core.messages import (
+    CallMessage,
+    CancelChild,
+    ChildEnded,
+    DependentEnded,
+    DependentRequeued,
+    PartitionMessage,
+    target_of,
+)
 from tidelog.core.state.entities import HeldCommand, Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.queue import Queue
 from tidelog_events.bounds import MAX_REPLY_BYTES
+from tidelog_events.calls import Caller, CallFailure
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import Command
 from tidelog_events.identity import ClientId, CommandId, JobId, Partition, QueueName, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import Invalid
 from tidelog_events.replies import AnyReply, InvalidReply, Reply, Result
-from tidelog_events.states import SCHEDULED, JobState
+from tidelog_events.states import SCHEDULED, SUCCEEDED, JobState
 from tidelog_events.transitions import (
     Cancelled,
     DeadLettered,
@@ -97,6 +106,14 @@ class DependencyFields(TypedDict):
     cause_command_id: CommandId | None
 
 
+class CallFields(TypedDict):
+    """The fields of every message about a call."""
+
+    caller: Caller
+    child_id: JobId
+    cause_command_id: CommandId | None
+
+
 class Decision:
     """The results of one command, one message, or the timers due at one instant.
 
@@ -105,7 +122,8 @@ class Decision:
         position: where the command is in its input.
         outputs: events and replies, in the order of contract section 6.
         messages: the messages to other partitions, in the order in which to send them.
-        next_commands: commands that were held for a pending enqueue, to be decided next.
+        next_commands: to be decided next: commands that were held for a pending enqueue, and messages about
+            calls within the partition.
         woken: queues whose parked claims are served at the end of the decision.
     """
 
@@ -119,7 +137,7 @@ class Decision:
         self.outputs: list[Output] = []
         self.woken: dict[QueueName, Queue] = {}
         self.messages: list[PartitionMessage] = []
-        self.next_commands: list[HeldCommand] = []
+        self.next_commands: list[HeldCommand | CallMessage] = []
 
     def emit(self, event: Transition) -> None:
         """Add an event, and apply it to the state at once."""
@@ -129,6 +147,40 @@ class Decision:
             job = self.state.jobs[event.job_id]
             if job.pending_number is not None:
                 self._notify_remote_parents(job, job.pending_number, event)
+            if (job.caller is not None or job.journal is not None) and event.state.is_terminal:
+                self._end_calls(job)
+
+    def _end_calls(self, job: Job) -> None:
+        """Tell the caller of a job that has ended. A cancellation or the deadline also stops its children."""
+        if job.caller is not None:
+            self.tell_caller(job, job.caller)
+        is_late = job.state is not SUCCEEDED and job.deadline is not None and job.deadline <= self.now
+        if job.state is JobState.CANCELLED or is_late:
+            self.cancel_children(job, job.open_calls())
+
+    def tell_caller(self, child: Job, caller: Caller) -> None:
+        """Send the end of a child to its caller."""
+        failure = CallFailure(state=child.state, cause=child.terminal_cause)
+        fields = self.call_fields(caller, child.job_id)
+        self.tell(
+            ChildEnded(**fields, output=child.output, failure=None if child.state is SUCCEEDED else failure)
+        )
+
+    def cancel_children(self, job: Job, calls: Mapping[str, JobId]) -> None:
+        """Cancel children through the log, even in this partition. A tree may be too large for a decision."""
+        for name, child_id in calls.items():
+            self.messages.append(CancelChild(**self.call_fields(job.as_caller(name), child_id)))
+
+    def tell(self, message: CallMessage) -> None:
+        """Send a message about a call. One for this partition is decided at the end of this decision."""
+        if target_of(message, self.state.partitions) == self.state.partition:
+            self.next_commands.append(message)
+        else:
+            self.messages.append(message)
+
+    def call_fields(self, caller: Caller, child_id: JobId) -> CallFields:
+        """The fields of a message about a call."""
+        return {"caller": caller, "child_id": child_id, "cause_command_id": self.cause}
 
     def _notify_remote_parents(self, job: Job, pending_number: int, event: JobTransition) -> None:
         """Notify the partitions of a job's parents when it ends or is requeued.

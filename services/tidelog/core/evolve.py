@@ -28,6 +28,7 @@ from tidelog_events.states import (
 )
 from tidelog_events.transitions import (
     JOB_EVENT_CLASSES,
+    CancelRequested,
     ConcurrencyLimitSet,
     CursorSaved,
     Enqueued,
@@ -218,7 +219,7 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
 
 def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None:
     """Make an ended job live again."""
-    job.purge_requested = False
+    job.purge_requested = job.is_abandoned = False
     job.signal_deadline = None  # a job that was created as Cancelled still has one
     if isinstance(event, Revived):
         _set_parents(state, job, tuple(job.parents))
@@ -239,6 +240,8 @@ def _apply_fact(state: PartitionState, job: Job, event: JobEvent) -> None:
             SIGNAL.watch(state, job)
     elif isinstance(event, Signalled):
         SIGNAL.unwatch(state, job)
+    elif isinstance(event, CancelRequested):
+        job.is_abandoned = event.automatic
     elif isinstance(event, JobSkipped):
         state.retained.purge_if_due(job, event.at)
     elif isinstance(event, PurgeRequested):

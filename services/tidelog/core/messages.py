@@ -1,4 +1,4 @@
-"""Messages between partitions, about dependencies and follow-ups (docs/architecture.md, section 4).
+"""Messages between partitions, about dependencies, follow-ups and calls (docs/architecture.md, section 4).
 
 A message about a parent identifies the dependency by the child's partition, the number of its pending
 enqueue, and the parent. Job ids are reused, but these numbers are not. So a late message about an earlier job
@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from tidelog_events.calls import Caller, CallFailure
 from tidelog_events.commands import Enqueue
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import (
@@ -23,6 +24,7 @@ from tidelog_events.identity import (
     partition_of,
     queue_of,
 )
+from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.states import JobState
 from tidelog_events.wire import Message, Unreadable, decode, encode, typed_classes
 
@@ -143,6 +145,45 @@ class FollowUpsSent(PartitionMessage):
     @property
     def queue(self) -> QueueName:
         return queue_of(self.batch_id)
+
+
+class CallMessage(PartitionMessage):
+    """The fields that identify a try of a call."""
+
+    caller: Caller
+    child_id: JobId
+
+    @property
+    def queue(self) -> QueueName:
+        return queue_of(self.child_id)
+
+
+class StartChild(CallMessage):
+    """Create or requeue the child of a call. Without a `command`, only ask whether it has ended."""
+
+    TYPE = "start_child"
+
+    command: Enqueue | None = None
+    worker_id: WorkerId | None = None
+
+
+class CancelChild(CallMessage):
+    """Cancel the child of a call."""
+
+    TYPE = "cancel_child"
+
+
+class ChildEnded(CallMessage):
+    """To the caller's partition: the child has an `output`, unless there is a `failure`."""
+
+    TYPE = "child_ended"
+
+    output: JsonBytes = NULL
+    failure: CallFailure | None = None
+
+    @property
+    def queue(self) -> QueueName:
+        return queue_of(self.caller.job_id)
 
 
 _BY_TYPE: Final = {cls.TYPE: cls for cls in typed_classes(globals(), PartitionMessage)}

@@ -22,6 +22,7 @@ from tidelog.encryption.envelope import (
 from tidelog.encryption.keys import Encryption, key_named, unwrap, wrap
 from tidelog.encryption.stores import KeyStoreUnavailable
 from tidelog_events.causes import data_key_erased
+from tidelog_events.identity import queue_of
 from tidelog_events.steps import StepKind, StepValue
 from tidelog_events.transitions import StepRecorded
 from tidelog_projections.tables.data_keys import StoredKey
@@ -175,4 +176,6 @@ def place_of_step(step: StepValue | StepRecorded, queue: str, wire_name: str) ->
     """Where a recorded value belongs. The sender of a signal does not know the wire name."""
     if step.kind is StepKind.SIGNAL:
         return Place(f"signal:{step.name}", queue)
+    if step.child:
+        return Place("output", queue_of(step.child.job_id), step.child.wire_name)
     return Place(f"step:{step.name}", queue, wire_name)

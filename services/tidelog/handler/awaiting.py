@@ -52,6 +52,17 @@ class AwaitGraph:
                 self.awaiter[future] = awaiter
                 stack += [(each, future) for each in self._awaited_by(future, awaiter)]
 
+    def awaits_only_all(self, tasks: Collection[AnyTask], function: str) -> bool:
+        """Whether several tasks run only this function, and no code goes on before all have returned."""
+        awaiters = {self.awaiter.get(task) for task in tasks}
+        if len(tasks) <= 1 or len(awaiters) > 1 or None in awaiters:
+            return False
+        is_gather = hasattr(awaiters.pop(), "_children")
+        return (is_gather or not self.is_race) and all(
+            getattr(task.get_coro(), "__qualname__", None) == function and len(_callbacks(task)) == 1
+            for task in tasks
+        )
+
     def _awaited_by(self, future: AnyFuture, awaiter: AnyFuture | None) -> Iterable[AnyFuture]:
         if isinstance(future, asyncio.Task):
             if future in self._known:

@@ -40,7 +40,7 @@ from tidelog_events.wire import Tag
 
 if TYPE_CHECKING:
     from tidelog.client.building.job_request import JobRequest
-    from tidelog.client.building.newjob import FollowUpOptions
+    from tidelog.client.building.newjob import CallOptions, FollowUpOptions
     from tidelog.client.client import Client
     from tidelog.client.sync import SyncClient
     from tidelog.handler.steps import Steps
@@ -175,7 +175,14 @@ class JobContext(Generic[StateT_co]):
 
         Reading a value that cannot be decrypted raises, as for `dependency_output`. You get no envelopes.
         """
-        return guarded_client(self._client, self._refuse_value)
+        return guarded_client(self._client, self._refuse_value, self._warn_of_wait)
+
+    def _warn_of_wait(self) -> None:
+        self._steps.warn_once(
+            "client.wait",
+            "ctx.client.wait holds a slot of the worker, so the job that it waits for may never get one. "
+            "ctx.call starts a job and waits without a slot",
+        )
 
     @cached_property
     def sync_client(self) -> SyncClient:
@@ -481,6 +488,52 @@ class JobContext(Generic[StateT_co]):
         """As `wait_for`, for handlers in threads."""
         return self._steps.wait_blocking(self._steps.new_signal(name, timeout), payload_type)
 
+    @overload
+    async def call(self, name: str, job: JobRequest[Awaitable[T]], **options: Unpack[CallOptions]) -> T: ...
+    @overload
+    async def call(self, name: str, job: JobRequest[T], **options: Unpack[CallOptions]) -> T: ...
+    @overload
+    async def call(
+        self, name: str, job: str, payload: object = None, **options: Unpack[CallOptions]
+    ) -> Any: ...
+    async def call(
+        self, name: str, job: JobRequest | str, payload: object = None, **options: Unpack[CallOptions]
+    ) -> Any:
+        """Enqueue another job exactly once, and return its output. Until it has ended, wait as `sleep` does.
+
+        The output is read by the return annotation of the child's handler. Without one, or with a wire name,
+        you get plain JSON values. Cancelling this job, or its deadline, cancels the child.
+
+        Args:
+            name: as for `step`, with at most 190 characters. Later attempts get the same child.
+            job: what `handler.job(...)` returned, or a wire name.
+            payload: any JSON value. Only with a wire name.
+            options: those of `Client.enqueue`, without `parents`, `mode`, `batch`, `actor` and `command_id`.
+                The child has the data key and the trace of this job by default.
+
+        Raises:
+            CallFailed: the child was dead-lettered, quarantined or cancelled, or could not be created.
+            InvalidStep: the name is in use, a bound is exceeded, or the child needs this job's order key.
+            InvalidCommand, PayloadTooLarge, WireNameTooLong: the job is malformed.
+        """
+        return await self._steps.call(name, job, payload, options)
+
+    @overload
+    def call_blocking(
+        self, name: str, job: JobRequest[Awaitable[T]], **options: Unpack[CallOptions]
+    ) -> T: ...
+    @overload
+    def call_blocking(self, name: str, job: JobRequest[T], **options: Unpack[CallOptions]) -> T: ...
+    @overload
+    def call_blocking(
+        self, name: str, job: str, payload: object = None, **options: Unpack[CallOptions]
+    ) -> Any: ...
+    def call_blocking(
+        self, name: str, job: JobRequest | str, payload: object = None, **options: Unpack[CallOptions]
+    ) -> Any:
+        """As `call`, for handlers in threads. Their calls run one after another."""
+        return self._steps.call_blocking(name, job, payload, options)
+
     @property
     def _steps(self) -> Steps:
         with _creating_steps:  # threads of one handler must share them
@@ -507,12 +560,13 @@ class JobContext(Generic[StateT_co]):
             Undecryptable: its key is missing. The job is returned, even if this is caught.
             TidelogError: Postgres cannot be read.
         """
-        return (await self.client.wait(job_id, _OUTPUT_SECONDS)).output_value
+        client = guarded_client(self._client, self._refuse_value)  # it does not warn
+        return (await client.wait(job_id, _OUTPUT_SECONDS)).output_value
 
     def dependency_output_blocking(self, job_id: str, *, timeout: float | timedelta = _OUTPUT_SECONDS) -> Any:
         """As `dependency_output`, for handlers in threads."""
-        timeout = in_seconds(timeout)
-        return self.sync_client.wait(job_id, timeout).output_value
+        timeout, client = in_seconds(timeout), guarded_client(self._client, self._refuse_value)
+        return client.wait_in_thread(client.wait(job_id, timeout), timeout).output_value
 
     def members(self) -> AsyncIterator[JobRecord]:
         """The records of this batch's members, in the order of their enqueues. Reads 500 at a time.

@@ -75,7 +75,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         result: R_co = self.function(*args, **kwargs)
         return result
 
-    def job(self, *args: P.args, **kwargs: P.kwargs) -> JobRequest:
+    def job(self, *args: P.args, **kwargs: P.kwargs) -> JobRequest[R_co]:
         """A job to enqueue. Takes the arguments of the handler, without its `JobContext`.
 
         Raises:
@@ -84,8 +84,9 @@ class JobDefinition(Generic[CallP, P, R_co]):
                 or is a secret although the application has no encryption.
         """
         payload = self.signature.encode_arguments(args, kwargs)
-        request = SecretJobRequest if type(payload) is WithSecrets else JobRequest
-        return request(self.wire_name, bytes(payload), self.queue, self.retry, self._encryption)
+        request: type[JobRequest] = SecretJobRequest if type(payload) is WithSecrets else JobRequest
+        returns = self.signature.result_hint
+        return request(self.wire_name, bytes(payload), self.queue, self.retry, self._encryption, returns)
 
     def __repr__(self) -> str:
         return f"<job {self.wire_name!r} on {self.queue}>"

@@ -22,7 +22,7 @@ from typing import Final
 
 from tidelog.handler.awaiting import AnyFuture, AnyTask, AwaitGraph, is_awaited
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.steps import NamedWait, StepKind, StepValue
+from tidelog_events.steps import NamedWait, StepKind, StepValue, WaitKind
 
 PATIENCE: Final = 5.0
 _BETWEEN_STEPS: Final = 60.0
@@ -53,7 +53,8 @@ class Sequencer:
         root: the handler's task.
         running: the task of each step and wait that has begun and not ended, by name. None for a thread.
         now: the current time.
-        suspend: ends the attempt with these waits, and returns its ending. It is told if work is left.
+        suspend: ends the attempt with these waits, and returns its ending. It is told if work is left, and
+            if only the last output of the calls among them matters.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class Sequencer:
         root: AnyTask,
         running: Mapping[str, AnyTask | None],
         now: Callable[[], Instant],
-        suspend: Callable[[list[NamedWait], bool], BaseException],
+        suspend: Callable[[list[NamedWait], bool, bool], BaseException],
     ) -> None:
         self.root = root
         self._loop = root.get_loop()
@@ -96,7 +97,7 @@ class Sequencer:
 
         Returns False if the wait's time is up while steps keep the attempt running.
         """
-        is_failure = result is not None and result.kind is StepKind.TIMEOUT
+        is_failure = result is not None and result.kind in (StepKind.TIMEOUT, StepKind.CALL_FAILED)
         return await self._block(
             wait.name, _OPEN if position is None else position, wait, is_failure=is_failure
         )
@@ -104,7 +105,7 @@ class Sequencer:
     def recorded(self, name: str, position: float) -> None:
         """A wait has got its result."""
         if (turn := self._turns.get(name)) is not None and turn.position == _OPEN:
-            turn.position, turn.is_failure = position, True  # it may be a timeout
+            turn.position, turn.is_failure = position, True  # it may be a timeout, or a failed call
 
     def is_cancelled(self, name: str) -> bool:
         """Whether the task with this name was cancelled, and has not noticed yet."""
@@ -197,7 +198,9 @@ class Sequencer:
             if (left := self._last_progress + patience - self._loop.time()) > _INSTANT:
                 self._end_overdue(turns, left)
             else:
-                self.interrupt(self._suspend([turn.wait for turn in turns if turn.wait is not None], is_busy))
+                waits = [turn.wait for turn in turns if turn.wait is not None]
+                calls = [turn.task for turn in turns if turn.wait and turn.wait.kind is WaitKind.CALL]
+                self.interrupt(self._suspend(waits, is_busy, graph.awaits_only_all(calls, "JobContext.call")))
 
     def _holds(self, is_needed: bool) -> bool:
         """Whether results are held up for now."""

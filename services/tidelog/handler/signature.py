@@ -33,6 +33,7 @@ from tidelog.client.roundtrip import (
     kind_of_error,
     omission,
 )
+from tidelog.client.values import UnfitValue, value_type
 from tidelog.handler.context import JobContext
 from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
 from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
@@ -301,6 +302,17 @@ class HandlerSignature:
         if loss is not None:
             raise OutputNotJson(f"the output{loss.path} of {self._what} {self._reason(loss)}")
         return output
+
+    def encode_for_caller(self, value: object) -> JsonBytes:
+        """As `encode_output`, for the child of a call. The caller must get an equal value."""
+        if self.result_hint is Any or self._output_options:  # a sink's format stays, and has the aliases
+            return self.encode_output(value)
+        try:
+            return value_type(self.result_hint).encode_equal(value)
+        except UnfitValue as error:
+            raise OutputNotJson(
+                f"the output of {self._what} would not reach its caller: it {error}"
+            ) from None
 
 
 def _hints(function: Callable[..., object], what: str) -> dict[str, Any]:

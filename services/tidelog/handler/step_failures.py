@@ -20,7 +20,7 @@ from tidelog.handler.step_gate import StepChanged, StepGate
 from tidelog.handler.step_port import StepHost
 from tidelog.handler.step_records import StepRecords
 from tidelog.handler.stored_errors import MissingClass, Restorer, describe
-from tidelog.handler.waits import Waiting
+from tidelog.handler.waits import CallFailed, Waiting
 from tidelog_events.bounds import MAX_STEP_NAME_CHARS
 from tidelog_events.jsontext import JsonBytes, from_python, loads
 from tidelog_events.steps import FAILURE_NAME
@@ -216,7 +216,7 @@ class StepFailures:
             value: dict[str, object] = {"step": failure.step}
             if failure.cancelled is not None:
                 value["cancelled"] = failure.cancelled
-            elif failure.error is not None:
+            elif failure.error is not None and not isinstance(failure.error, CallFailed):  # it has a step
                 value["error"] = describe(failure.error, self._redact)
             self._unsent[name] = from_python(
                 value | {"times": failure.times, "after": failure.after, "batch": batch}

@@ -153,7 +153,7 @@ class StepGate:
                 raise asyncio.CancelledError("the handler has ended")
             self.end_with(Waiting.for_all([wait]))
 
-    def _suspend(self, waits: list[NamedWait], leaves_work: bool) -> BaseException:
+    def _suspend(self, waits: list[NamedWait], leaves_work: bool, all_calls: bool) -> BaseException:
         if leaves_work:
             self._host.warn_once(
                 "leaves work",
@@ -161,7 +161,7 @@ class StepGate:
                 "That task starts again only when a wait ends. Put slow work into a step",
             )
         with self._lock:
-            self.ending = self.ending or Waiting.for_all(waits)
+            self.ending = self.ending or Waiting.for_all(waits, all_calls=all_calls)
             return self.ending
 
     def _tell_sequencer(self, call: Callable[[Sequencer], None]) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Protocol, TypeVar
 
+from tidelog.client.building.newjob import NewJob
 from tidelog.handler.cursor import ReadCursor
 from tidelog.util.redaction import Redact
 from tidelog_events.instants import Instant
@@ -59,6 +60,9 @@ class StepCipher(Protocol):
 
     def capacity(self, envelope_bytes: int) -> int:
         """The size of the largest value whose envelope has at most this many bytes."""
+
+    async def encrypt_child(self, job: NewJob) -> NewJob:
+        """The child of a call as it is sent. Raises `Undecryptable` or `KeyStoreUnavailable`."""
 
     async def decrypt_step(self, step: StepValue) -> StepValue:
         """A step with its plain value. Raises `TidelogError`."""

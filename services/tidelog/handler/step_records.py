@@ -5,17 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
+from tidelog.client.building.newjob import NewJob
 from tidelog.client.values import NO_HINT, UnfitValue, ValueType
+from tidelog.encryption import KeyStoreUnavailable, Undecryptable
+from tidelog.encryption.rows import attempt_refusal, raise_error
 from tidelog.handler.step_gate import StepChanged, StepGate
 from tidelog.handler.step_port import StepCipher, StepHost
 from tidelog.handler.waits import SignalTimeout
 from tidelog_events.bounds import MAX_STEP_BYTES, MAX_STEPS
+from tidelog_events.calls import Child
 from tidelog_events.errors import TidelogError
-from tidelog_events.jsontext import JsonBytes
-from tidelog_events.replies import Grant, Result
+from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.replies import Grant, Result, StepReply
 from tidelog_events.steps import StepKind, StepValue
 
 FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
+_FEWER_CALLS: Final = (
+    "Each call takes two steps. Call jobs that each make a part of the calls, or use a batch."
+)
 
 
 class StepRecords:
@@ -68,6 +75,25 @@ class StepRecords:
         reply = await self._host.record(name, kind, self.encrypted(f"step:{name}", text))
         if reply.result is Result.PAYLOAD_TOO_LARGE:
             self._refuse_size(name, reply.message)
+        await self._add_after_missed(StepValue(name=name, kind=kind, value=text), reply)
+
+    async def encrypted_child(self, job: NewJob) -> NewJob:
+        """The child of a call as it is sent. A key that is not available returns the job."""
+        try:
+            return job if self._cipher is None else await self._cipher.encrypt_child(job)
+        except (Undecryptable, KeyStoreUnavailable) as error:
+            (attempt_refusal.get() or raise_error)(error)
+
+    async def begin_call(self, call: str, name: str, entry: JsonBytes, child: Child) -> None:
+        """Record a try of a call under `name`, which starts the child."""
+        reply = await self._host.record(name, StepKind.CALL, entry)
+        if reply.result is Result.PAYLOAD_TOO_LARGE:
+            self._gate.refuse(f"The call {call!r} is refused: {reply.message}. {_FEWER_CALLS}")
+        if reply.result is Result.CALL_REFUSED:
+            self._gate.refuse(f"The call {call!r} is refused: {reply.message}.")
+        await self._add_after_missed(StepValue(name=name, kind=StepKind.CALL, value=NULL, child=child), reply)
+
+    async def _add_after_missed(self, sent: StepValue, reply: StepReply) -> None:
         for step in reply.missed if reply.step is None else (*reply.missed, reply.step):
             try:
                 self._add(step if self._cipher is None else await self._cipher.decrypt_step(step))
@@ -75,13 +101,14 @@ class StepRecords:
                 self._gate.end_with(
                     StepChanged(f"the recorded value of {step.name!r} is unreadable: {error}")
                 )
-        self._add(StepValue(name=name, kind=kind, value=text))
+        self._add(sent)
 
     def _add(self, step: StepValue) -> None:
         position = self.positions.setdefault(step.name, len(self.positions))
         self.steps.setdefault(step.name, step)
         if (sequencer := self._gate.sequencer) is not None:
-            sequencer.recorded(step.name, position)
+            is_failed_call = step.kind is StepKind.CALL_FAILED
+            sequencer.recorded(step.name.partition(":")[2] if is_failed_call else step.name, position)
 
     def value_of(self, name: str, kind: StepKind, expected: ValueType) -> Any:
         """The recorded value of a name. Raises `SignalTimeout`."""
@@ -89,7 +116,10 @@ class StepRecords:
         if step.kind is StepKind.TIMEOUT and kind is StepKind.SIGNAL:
             raise SignalTimeout(name)
         if step.kind is not kind:
-            self._gate.refuse(f"The name {name!r} is that of a {step.kind.lower()}, not of a {kind.lower()}.")
+            found, wanted = (
+                "call" if each is StepKind.OUTPUT else each.lower() for each in (step.kind, kind)
+            )
+            self._gate.refuse(f"The name {name!r} is that of a {found}, not of a {wanted}.")
         try:
             value = expected.decode(step.value)
         except UnfitValue as error:

@@ -1,4 +1,4 @@
-"""Runs the steps and the waits of one attempt (contract section 8, Steps and waits).
+"""Runs the steps, the waits and the calls of one attempt (contract section 8, Steps and waits).
 
 Guarantees:
 
@@ -21,9 +21,11 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, NoReturn, Self, TypeVar
 
+from tidelog.client.building.newjob import CallOptions
 from tidelog.client.values import ValueType, return_type, value_type
 from tidelog.handler.atomic import AtCommit, watch_writes
 from tidelog.handler.awaiting import AnyTask, expire_timeout, expired_timeout
+from tidelog.handler.calls import Call
 from tidelog.handler.cursor import Cursor
 from tidelog.handler.django_connections import connections_in_atomic
 from tidelog.handler.failure import DueTime
@@ -32,7 +34,7 @@ from tidelog.handler.step_failures import StepFailure, StepFailures
 from tidelog.handler.step_gate import InvalidStep, StepGate
 from tidelog.handler.step_port import StepCipher, StepHost
 from tidelog.handler.step_records import StepRecords
-from tidelog.handler.waits import Waiting
+from tidelog.handler.waits import CallFailed, Waiting
 from tidelog_events.bounds import MAX_CURSOR_BYTES
 from tidelog_events.instants import SECOND
 from tidelog_events.jsontext import NULL, JsonBytes
@@ -79,10 +81,12 @@ class _DeferredCancellation:
 
 
 class Steps:
-    """What `JobContext` does for steps, waits and the cursor. It is created when a handler first uses one."""
+    """What `JobContext` does for steps, waits, calls and the cursor. It is created at their first use."""
 
     def __init__(self, grant: Grant, host: StepHost, cipher: StepCipher | None = None) -> None:
+        self._grant = grant
         self._host = host
+        self.warn_once = host.warn_once
         self.gate = StepGate(host)
         self._records = records = StepRecords(grant, host, self.gate, cipher)
         self._failures = StepFailures(records, self.gate, host, is_encrypted=cipher is not None)
@@ -113,7 +117,7 @@ class Steps:
 
     def step_blocking(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
         """As `step`, in the handler's thread."""
-        _refuse_event_loop()
+        _refuse_event_loop("ctx.step")
         self._settle_commits()
         if name in self._uncommitted and self._uncommitted[name].is_rolled_back:
             del self._uncommitted[name]
@@ -270,6 +274,61 @@ class Steps:
         if (sequencer := self.gate.sequencer) is not None and sequencer.is_cancelled(name):
             await asyncio.sleep(0)
 
+    # Calls
+
+    async def call(self, name: str, job: object, payload: object, options: CallOptions) -> Any:
+        """The output of a child. Raises `CallFailed`, or `Waiting` if the job must wait for it."""
+        task = asyncio.current_task()
+        await self._let_loser_leave(name)
+        try:
+            with self.gate.using(name, "ctx.call", task):
+                call = Call(name, (job, payload, options), self._grant, self._records, self.gate)
+                call.caught = self._failures.begin(name, task)
+                await self._failures.record()
+                if not call.is_new:
+                    await self._turn_of_call(call)
+                # A failure is retried only in its turn. The call may have lost a race before that.
+                if call.is_new or call.is_retried:
+                    with _DeferredCancellation() as cancellation:
+                        await cancellation.complete(call.start)
+                    await self._turn_of_call(call)
+        except Waiting as waiting:
+            await self.gate.leave(waiting)
+        return self._result_of(call, task)
+
+    def call_blocking(self, name: str, job: object, payload: object, options: CallOptions) -> Any:
+        """As `call`, in a thread."""
+        _refuse_event_loop("ctx.call")
+        self._settle_commits()
+        with self.gate.using(name, "ctx.call", None):
+            call = Call(name, (job, payload, options), self._grant, self._records, self.gate)
+            call.caught = self._failures.begin(name)
+            if call.is_new or call.is_retried:
+                if connections_in_atomic():
+                    self.gate.refuse(f"The call {name!r} is within `atomic`, which its wait would roll back.")
+                self._host.wait_in_thread(self._failures.record())
+                self._host.wait_in_thread(call.start())
+            if call.end is None:
+                self.gate.suspend_for(call.wait)
+        return self._result_of(call, None)
+
+    async def _turn_of_call(self, call: Call) -> None:
+        if (sequencer := self.gate.sequencer) is not None:
+            end = call.end
+            await sequencer.wait(call.wait, end, None if end is None else self._records.positions[end.name])
+        if call.end is None:
+            self.gate.suspend_for(call.wait)
+
+    def _result_of(self, call: Call, task: AnyTask | None) -> Any:
+        try:
+            return call.result()
+        except CallFailed as error:
+            if call.caught is None:
+                self._failed(error.name, error, task)
+            else:
+                call.caught.error = error
+            raise
+
     # The cursor
 
     def save_cursor(self, value: object) -> None:
@@ -320,9 +379,9 @@ def _seconds(duration: float | timedelta, what: str) -> float:
         raise TypeError(f"The {what} must be seconds or a timedelta, not {duration!r}.") from None
 
 
-def _refuse_event_loop() -> None:
+def _refuse_event_loop(method: str) -> None:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         return
-    raise RuntimeError("ctx.step_blocking would block the event loop. Use `await ctx.step(...)` here.")
+    raise RuntimeError(f"{method}_blocking would block the event loop. Use `await {method}(...)` here.")

@@ -10,13 +10,14 @@ from typing import cast
 
 from msgspec import UNSET
 
-from tidelog.handler.failure import DueTime
+from tidelog.handler.failure import DueTime, GiveUp
 from tidelog_events.errors import TidelogError
+from tidelog_events.states import JobState
 from tidelog_events.steps import NamedWait, WaitKind, WaitSpec
 
 
 class Waiting(BaseException):
-    """Ends an attempt because the job waits. `ctx.sleep` and `ctx.wait_for` raise it."""
+    """Ends an attempt because the job waits. `ctx.sleep`, `ctx.wait_for` and `ctx.call` raise it."""
 
     def __init__(self, wait: WaitSpec, end: DueTime, *, pause_queue: bool = False) -> None:
         super().__init__()
@@ -25,10 +26,12 @@ class Waiting(BaseException):
         self.pause_queue = pause_queue
 
     @classmethod
-    def for_all(cls, waits: list[NamedWait]) -> Waiting:
-        """The job waits until any of these sleeps and waits for signals ends."""
+    def for_all(cls, waits: list[NamedWait], *, all_calls: bool = False) -> Waiting:
+        """The job waits until any of these waits ends. `all_calls` is as in `WaitSpec`."""
         first, *others = waits
-        spec = WaitSpec(kind=first.kind, name=first.name, others=tuple(others) or UNSET)
+        spec = WaitSpec(
+            kind=first.kind, name=first.name, others=tuple(others) or UNSET, all_calls=all_calls or UNSET
+        )
         return cls(spec, DueTime(at=first.until))
 
 
@@ -71,6 +74,32 @@ class SignalTimeout(TidelogError):
     def __init__(self, name: str) -> None:
         super().__init__(f"The signal {name!r} did not come in time.")
         self.name = name
+
+
+class CallFailed(GiveUp):
+    """The child of `ctx.call` gave no output. Unless this is caught, the job is dead-lettered at once.
+
+    The child has had its own retries, so every later attempt would get this exception, too.
+
+    Attributes:
+        name: the name of the call.
+        job_id: the id of the child.
+        state: DeadLettered, Quarantined or Cancelled. None if the child could not be created, for example
+            because its `unique_key` is taken.
+        cause: the first 500 bytes of its terminal cause, or why it was not created.
+    """
+
+    __module__ = "tidelog"
+
+    def __init__(
+        self, name: str, job_id: str, state: JobState | None = None, cause: str | None = None
+    ) -> None:
+        super().__init__(name, job_id, state, cause)
+        self.name, self.job_id, self.state, self.cause = name, job_id, state, cause or ""
+
+    def __str__(self) -> str:
+        end = "was not created" if self.state is None else f"is {self.state}"
+        return f"The child {self.job_id} of the call {self.name!r} {end}" + (self.cause and f": {self.cause}")
 
 
 def wait_in(error: BaseException) -> Waiting | None:

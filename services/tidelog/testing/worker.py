@@ -107,6 +107,7 @@ class VirtualWorker:
         # An idle worker also starts jobs of queues without a claim, see `_skip_to_due_queue`.
         queues = self._queues if self._driver.is_idle else self._held
         due = [due for queue in queues if (due := self._engine.next_due(queue)) is not None]
+        due = [each for each in due if each < LAST_INSTANT]  # that job waits for a child, not for a time
         if not self._driver.is_idle:
             wake = min([self._driver.next_wake(), *(held.until for held in self._held.values())])
             if wake < inf:

@@ -16,6 +16,7 @@ from tidelog.admin.move.cut import Cut, RestoreRefused, find_cut, records_of, un
 from tidelog.core.changelog import (
     POSITION_KEY,
     InputPositions,
+    awaited_children,
     awaited_parents,
     misplaced_queue,
     relocate,
@@ -261,7 +262,7 @@ class Restore:
         return await newest_values(self.source, TopicPartition(self.old.state, partition), cut.state_end)
 
     async def _copy_state(self, partition: int, cut: Cut) -> None:
-        """Write the state. Jobs ask again for parents in other partitions, which have their own cuts."""
+        """Write the state. Jobs ask again for parents and children, whose partitions have their own cuts."""
         entries = {} if cut.position is None else rewound(await self._entries(partition, cut))
         origin = await current_origin(self.target, self.new, self.partitions)
         commands_end = await self.target.end_offset(TopicPartition(self.new.commands, partition))
@@ -274,7 +275,7 @@ class Restore:
                 encode_message(link),
                 (MESSAGE,),
             )
-            for link in awaited_parents(entries, partition, self.partitions)
+            for link in (*awaited_parents(entries, partition, self.partitions), *awaited_children(entries))
         ]
         entries[POSITION_KEY] = entries.pop(POSITION_KEY)  # it comes last, and makes the others valid
         records += [

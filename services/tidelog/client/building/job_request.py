@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import Any, ClassVar, Generic
+
+from typing_extensions import TypeVar
 
 from tidelog.encryption import Encryption
 from tidelog_events.identity import QueueName
 from tidelog_events.retry import RetryPolicy
 
+R_co = TypeVar("R_co", covariant=True, default=Any)  # typing has no defaults before Python 3.13
+
 
 @dataclass(frozen=True, slots=True)
-class JobRequest:
+class JobRequest(Generic[R_co]):
     """A job with its arguments, as `handler.job(...)` returns it. Pass it to `Client.enqueue`.
 
     Attributes:
         payload: the arguments as a JSON object.
         encryption: the encryption of the handler's application. The outbox uses it.
+        returns: the type of the handler's result, by which `ctx.call` reads the output.
     """
 
     wire_name: str
@@ -24,6 +29,7 @@ class JobRequest:
     queue: QueueName
     retry: RetryPolicy
     encryption: Encryption | None = field(default=None, repr=False, compare=False)
+    returns: Any = field(default=Any, repr=False, compare=False)
     has_secrets: ClassVar[bool] = False
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -32,7 +38,7 @@ class JobRequest:
         return cls, (self.wire_name, self.payload, self.queue, self.retry)
 
 
-class SecretJobRequest(JobRequest):
+class SecretJobRequest(JobRequest[Any]):
     """A job whose payload contains secrets. It must be encrypted, and its `repr` hides the payload."""
 
     __slots__ = ()

@@ -60,11 +60,10 @@ class Signal:
     timeout: float | timedelta | None = None
 
 
-class _SharedOptions(TypedDict, total=False):
+class _PlainOptions(TypedDict, total=False):
     queue: str | None
     delay: float | timedelta | None
     due: datetime | None
-    mode: DependencyMode | str
     tags: Sequence[TagLike]
     retry: Retry | None
     trace_context: str | None
@@ -73,12 +72,23 @@ class _SharedOptions(TypedDict, total=False):
     concurrency_key: str | None
     unique_key: str | None
     on_conflict: OnConflictName
-    batch: bool
     member_of: str | None
     order_key: str | None
     expires_in: float | timedelta | None
     deadline: datetime | None
     data_key: str | None
+
+
+class CallOptions(_PlainOptions, total=False):
+    """The keyword arguments of `JobContext.call`."""
+
+    key: str | None
+    workflow_id: str | None
+
+
+class _SharedOptions(_PlainOptions, total=False):
+    mode: DependencyMode | str
+    batch: bool
 
 
 class WorkflowJobOptions(_SharedOptions, total=False):
@@ -309,7 +319,7 @@ def new_follow_up(
 
 
 def follow_up_entry(job: NewJob) -> JsonBytes:
-    """A job in the report of an attempt. Raises `NeedsEncryption`."""
+    """A follow-up in the report of an attempt, or the child of a call. Raises `NeedsEncryption`."""
     if job.needs_encryption:
         raise NeedsEncryption(job.job_id)
     fields = to_wire(job.command())

@@ -33,7 +33,7 @@ AskTimeline: TypeAlias = Callable[[JobId], Awaitable[Timeline | None]]
 class ClientBase:
     """The two ports of a client, and its keys."""
 
-    __slots__ = ("__dict__", "__weakref__", "_refuse")
+    __slots__ = ("__dict__", "__weakref__", "_on_wait", "_refuse")
 
     def __init__(
         self,
@@ -50,6 +50,7 @@ class ClientBase:
         self._explain = explain
         self._timeline = timeline
         self._refuse: Refuse | None = None
+        self._on_wait: Callable[[], None] | None = None
         self.reads = reads
         """The port through which it reads."""
         self.cipher = dispatcher.cipher
@@ -104,9 +105,9 @@ class ClientBase:
         return self._dispatcher.partition(queue_of(job_or_schedule_id))
 
 
-def guarded_client(client: ClientT, refuse: Refuse) -> ClientT:
+def guarded_client(client: ClientT, refuse: Refuse, on_wait: Callable[[], None] | None = None) -> ClientT:
     """A view of a client whose reads are guarded, even in a thread without the context of an attempt."""
     view = object.__new__(type(client))
-    view.__dict__ = client.__dict__  # only the slot is its own, so a test's patch of one applies to both
-    view._refuse = refuse
+    view.__dict__ = client.__dict__  # only the slots are its own, so a test's patch of one applies to both
+    view._refuse, view._on_wait = refuse, on_wait
     return view

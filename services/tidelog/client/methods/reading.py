@@ -37,7 +37,7 @@ class ReadMethods(ClientBase):
         return None if record is None else await self._readable(record)
 
     async def steps(self, job_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT) -> list[JobStep]:
-        """Read the steps, sleeps and signals of a job, as `get` reads a job, in the order of recording."""
+        """Read the steps, waits and calls of a job, as `get` reads a job, in the order of recording."""
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
         model = await self.reads.current(self._partition_of(known), timeout)
@@ -48,7 +48,7 @@ class ReadMethods(ClientBase):
         return [] if job is None else [await self._decrypted(step, _job_step, job) for step in found]
 
     async def wait(self, job_id: str, timeout: float | timedelta = DEFAULT_TIMEOUT) -> JobRecord:
-        """Wait until a job has ended, successfully or not: check its `state`.
+        """Wait until a job has ended, successfully or not: check its `state`. In a handler, use `ctx.call`.
 
         Raises:
             WaitTimeout: the job did not end within `timeout` seconds, or is not in Postgres.
@@ -56,6 +56,8 @@ class ReadMethods(ClientBase):
         """
         timeout = in_seconds(timeout)
         known = check_job_id(job_id)
+        if self._on_wait is not None:
+            self._on_wait()
         # Without catching up, a job that this client has just requeued would still look ended.
         left = await self.reads.catch_up(self._partition_of(known), timeout)
         model = await self.reads.model()
@@ -132,4 +134,5 @@ class ReadMethods(ClientBase):
 
 
 def _job_step(step: StepRecord) -> JobStep:
-    return JobStep(step.name, step.kind, loads(step.value), step.attempt, step.at)
+    child_id = step.child.job_id if step.child else None
+    return JobStep(step.name, step.kind, loads(step.value), step.attempt, step.at, child_id)

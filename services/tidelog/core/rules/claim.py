@@ -183,7 +183,10 @@ def _grant_of(job: Job) -> Grant:
         member_of=job.member_of,
     )
     copy_job_spec(job, grant)
+    if job.caller is not None:
+        grant.caller = job.caller
     if (journal := job.journal) is not None:
+        grant.steps_at_requeue = journal.steps_at_requeue or UNSET
         grant.waits, grant.steps = journal.waits or UNSET, journal.values() or UNSET
         grant.cursor = UNSET if journal.cursor == NULL else journal.cursor
     return grant

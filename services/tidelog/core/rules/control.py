@@ -6,6 +6,7 @@ from collections.abc import Set
 from typing import Final
 
 from tidelog.core.decision import Decision, Rules
+from tidelog.core.messages import StartChild
 from tidelog.core.rules.deadlines import is_too_late
 from tidelog.core.rules.dependencies import has_line, leave_line, resolve_dependents
 from tidelog.core.rules.enqueue import revive_job
@@ -65,16 +66,20 @@ def cancel(decision: Decision, command: Cancel) -> None:
     if job is None:
         return
     if job.state is JobState.LEASED:
-        _request_cancellation(decision, command, job)
+        request_cancellation(decision, job, command)
     else:
         decision.cancel(job, CancelCause.given(command.actor), actor=command.actor)
         resolve_dependents(decision, job)
         decision.reply(command, Result.CANCELLED_IMMEDIATELY)
 
 
-def _request_cancellation(decision: Decision, command: Cancel, job: Job) -> None:
-    decision.emit(CancelRequested(**decision.fact_fields(job, command.actor)))
-    decision.reply(command, Result.CANCELLATION_REQUESTED)
+def request_cancellation(decision: Decision, job: Job, command: Cancel | None) -> None:
+    """Ask the worker of a job to stop, and cancel the job's children. Without a command, its caller asks."""
+    actor = None if command is None else command.actor
+    decision.emit(CancelRequested(**decision.fact_fields(job, actor), automatic=command is None))
+    decision.cancel_children(job, job.open_calls())
+    if command is not None:
+        decision.reply(command, Result.CANCELLATION_REQUESTED)
     if job.lease_owner is None or job.lease is None:
         raise ValueError(f"{job.job_id} is leased, but has no lease")
     decision.send(
@@ -98,17 +103,24 @@ def requeue(decision: Decision, command: Requeue) -> None:
     kept_steps = 0 if command.fresh else None
     if command.from_step is not None and job.journal is not None:
         kept_steps = job.journal.position_of(command.from_step)
-    is_key_taken = job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key)
-    if is_key_taken or (command.from_step is not None and kept_steps is None):
-        decision.reply(command, Result.NOT_REQUEUEABLE)
-        return
+    is_unknown_step = command.from_step is not None and kept_steps is None
+    is_requeued = not is_unknown_step and requeue_job(decision, job, command, kept_steps)
+    decision.reply(command, Result.REQUEUED if is_requeued else Result.NOT_REQUEUEABLE)
+
+
+def requeue_job(decision: Decision, job: Job, command: Requeue | None, kept_steps: int | None) -> bool:
+    """Requeue a job, unless its unique key is taken. Without a command, its caller tries the call again."""
+    if job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
+        return False
+    calls = job.open_calls()
     position, is_waiting = job.order_position, SIGNAL.is_closed(job)
     if job.order_key is not None and position is None:  # it was skipped, and goes to the end
         position, is_waiting = decision.state.sequence, has_line(decision.state, job.queue, job.order_key)
     decision.emit(
         Requeued(
             **decision.transition_fields(job),
-            actor=command.actor,
+            actor=None if command is None else command.actor,
+            automatic=command is None,
             state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
             order_position=position,
             attempt=0,
@@ -117,7 +129,12 @@ def requeue(decision: Decision, command: Requeue) -> None:
         )
     )
     decision.wake_claims(job.queue)
-    decision.reply(command, Result.REQUEUED)
+    kept = job.open_calls()
+    decision.cancel_children(job, {name: child for name, child in calls.items() if kept.get(name) != child})
+    for name, child in kept.items():
+        if calls.get(name) != child:  # the end of the call was dropped, but not its beginning
+            decision.tell(StartChild(**decision.call_fields(job.as_caller(name), child)))
+    return True
 
 
 def revive(decision: Decision, command: Revive) -> None:

@@ -25,6 +25,7 @@ from tidelog.core.rules.unique import replace_waiting
 from tidelog.core.state.entities import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
 from tidelog.core.state.gates import GATES, PARENTS, SIGNAL, ParentStates
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
+from tidelog_events.calls import Caller
 from tidelog_events.causes import DEADLINE_PASSED, CancelCause
 from tidelog_events.commands import Enqueue, Revive
 from tidelog_events.identity import JobId, WorkerId, derived_key
@@ -106,6 +107,7 @@ def create_job(
     *,
     reporter: Job | None = None,
     worker_id: WorkerId | None = None,
+    caller: Caller | None = None,
 ) -> EnqueueRefusal | None:
     """Create a job whose parents are known. Returns the refusal if it cannot be created.
 
@@ -116,6 +118,7 @@ def create_job(
         parents: the state of each parent.
         reporter: for a follow-up, the running job that it follows, if that is in this partition.
         worker_id: for a follow-up, the worker that reported the success.
+        caller: for the child of a call, the job that waits for it.
     """
     if command.member_of is not None and not may_join(decision, command.member_of, reporter):
         return EnqueueRefusal(Result.BATCH_NOT_OPEN, f"{command.member_of} is not an open batch")
@@ -166,6 +169,8 @@ def create_job(
     copy_job_spec(command, event)
     event.deadline = deadline
     event.retry, event.pinned_retry = stored_retry(command.retry)
+    if caller is not None:
+        event.caller = caller
     if command.signal is not None:
         event.signal = SignalSpec(
             key=command.signal.key or job_id, timeout_seconds=command.signal.timeout_seconds

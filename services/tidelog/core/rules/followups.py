@@ -19,7 +19,7 @@ from tidelog.core.state.entities import Job, ParentState, PendingEnqueue
 from tidelog_events.bounds import MAX_FOLLOW_UPS, MAX_FOLLOW_UPS_BYTES
 from tidelog_events.commands import Command, Enqueue, Report, Success
 from tidelog_events.identity import JobId, WorkerId, derived_key, partition_of, queue_of
-from tidelog_events.jsontext import loads
+from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
 from tidelog_events.wire import derive
@@ -101,12 +101,9 @@ def _read(
         return None
     found: list[tuple[JobId, Enqueue]] = []
     for number, text in enumerate(row.follow_ups):
-        fields = loads(text)
-        if not isinstance(fields, dict) or not _COMMON_FIELDS.isdisjoint(fields):
-            return None
-        command = parse_command({"type": Enqueue.TYPE, **fields})
+        command = parse_entry(text)
         if (
-            not isinstance(command, Enqueue)
+            command is None
             or exceeded_limit(command) is not None
             or any(parent != reporter.job_id for parent in command.parents)
         ):
@@ -120,6 +117,15 @@ def _read(
             (job_id, replace(command, command_id=report.command_id, actor=report.actor, job_id=job_id))
         )
     return found
+
+
+def parse_entry(text: JsonBytes) -> Enqueue | None:
+    """The command for a follow-up or the child of a call. None if it is invalid."""
+    fields = loads(text)
+    if not isinstance(fields, dict) or not _COMMON_FIELDS.isdisjoint(fields):
+        return None
+    command = parse_command({"type": Enqueue.TYPE, **fields})
+    return command if isinstance(command, Enqueue) else None
 
 
 def follow_up(decision: Decision, message: FollowUp) -> None:

@@ -16,7 +16,7 @@ from tidelog.core.rules.steps import begin_wait
 from tidelog.core.rules.unique import yield_to_newer
 from tidelog.core.state.entities import Job
 from tidelog_events.bounds import MAX_OUTPUT_BYTES
-from tidelog_events.causes import CancelCause
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import (
     CancelledOutcome,
     Failure,
@@ -120,6 +120,8 @@ def _event_of(
                 event = DeadLettered(state=JobState.DEAD_LETTERED, **fields)
         case CancelledOutcome():
             cause = CancelCause.given(row.cause).text
+            if job.is_abandoned and job.caller is not None:
+                cause = CancelCause(CancelKind.CALLER_ENDED, job.caller.job_id).text
             event = Cancelled(state=JobState.CANCELLED, terminal_at=now, terminal_cause=cause, **fields)
         case Unroutable():
             event = Quarantined(

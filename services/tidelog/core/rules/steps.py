@@ -17,43 +17,47 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.lease import leased_job
 from tidelog.core.state.entities import Job
-from tidelog.core.state.journal import Journal, sender_of
+from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, sender_of
+from tidelog_events.calls import Child
 from tidelog_events.commands import RecordStep, Report, SignalJob
-from tidelog_events.instants import Instant, parse_instant
+from tidelog_events.instants import LAST_INSTANT, Instant, parse_instant
 from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import REQUEUEABLE_STATES
-from tidelog_events.steps import (
-    MAX_WAIT_NAMES_BYTES,
-    JobWait,
-    NamedWait,
-    StepKind,
-    StepValue,
-    WaitKind,
-    WaitSpec,
-)
+from tidelog_events.steps import MAX_WAIT_NAMES_BYTES, JobWait, NamedWait, StepKind, WaitKind, WaitSpec
 from tidelog_events.transitions import JobSignalled, StepRecorded
-from tidelog_events.wire import encode
+from tidelog_events.wire import derive, encode
 
 
-def record_step(decision: Decision, command: RecordStep) -> None:
-    """Record the value of a step, if the worker still holds the job and the name has no value."""
+def new_step(decision: Decision, command: RecordStep) -> Job | None:
+    """The job, if the worker still holds it and the name has no value. Otherwise replies."""
     job = leased_job(decision, command.worker_id, command)
     if job is None:
         decision.reply(command, Result.STALE_LEASE, StepReply)
-        return
-    journal, name = job.journal or Journal(), command.name
-    if (stored := journal.steps.get(name)) is not None:
-        step = StepValue(name=name, kind=stored.kind, value=stored.value)
-        missed = journal.missed_before(name, job.attempt)
-        decision.reply(command, Result.DUPLICATE, StepReply, step=step, missed=missed)
-    elif (message := journal.exceeded_bound({name: command.value})) is not None:
-        decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
+    elif job.journal is not None and (stored := job.journal.steps.get(command.name)) is not None:
+        missed = job.journal.missed_before(command.name, job.attempt)
+        decision.reply(command, Result.DUPLICATE, StepReply, step=stored.named(command.name), missed=missed)
     else:
-        fields = _step_fields(decision, job, name, command.kind, command.value, command.actor)
-        decision.emit(StepRecorded(**fields, worker_id=command.worker_id))
-        missed = journal.missed_before(name, job.attempt) if journal.steps else ()
-        decision.reply(command, Result.OK, StepReply, missed=missed)
+        return job
+    return None
+
+
+def record_value(
+    decision: Decision, command: RecordStep, job: Job, value: JsonBytes, child: Child | None = None
+) -> bool:
+    """Record a new step, and reply. Returns whether it fits. A call also needs room for its end."""
+    journal, name = job.journal or Journal(), command.name
+    values = (
+        {name: value} if child is None else {name: value, name.replace("call", "ended", 1): SHORTEST_FAILURE}
+    )
+    if (message := journal.exceeded_bound(values, child)) is not None:
+        decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
+        return False
+    fields = step_fields(decision, job, name, command.kind, value, command.actor)
+    decision.emit(StepRecorded(**fields, worker_id=command.worker_id, child=child or UNSET))
+    missed = journal.missed_before(name, job.attempt) if journal.steps else ()
+    decision.reply(command, Result.OK, StepReply, missed=missed)
+    return True
 
 
 def signal_job(decision: Decision, command: SignalJob) -> None:
@@ -78,8 +82,8 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
     elif (message := journal.exceeded_bound({name: command.payload})) is not None:
         decision.reply(command, Result.PAYLOAD_TOO_LARGE, StepReply, message=message)
     else:
-        due_time = min(job.due_time, decision.now) if _waits_for(job, name) else None
-        fields = _step_fields(decision, job, name, StepKind.SIGNAL, command.payload, command.actor)
+        due_time = min(job.due_time, decision.now) if ends_wait(job, name) else None
+        fields = step_fields(decision, job, name, StepKind.SIGNAL, command.payload, command.actor)
         decision.emit(JobSignalled(**fields, due_time=due_time))
         decision.wake_claims(job.queue)
         decision.reply(command, Result.OK, StepReply)
@@ -89,7 +93,7 @@ def time_out_signals(decision: Decision, job: Job) -> None:
     """Record the timeouts and sleeps that are due. A job that waits for one becomes due by itself."""
     for wait in () if job.journal is None else job.journal.open_waits():
         if wait.until <= decision.now:
-            decision.emit(StepRecorded(**_step_fields(decision, job, wait.name, *wait.ending())))
+            decision.emit(StepRecorded(**step_fields(decision, job, wait.name, *wait.ending())))
 
 
 def begin_wait(
@@ -108,16 +112,20 @@ def begin_wait(
     journal = job.journal or Journal()
     ends = journal.timeouts | journal.sleeps | dict.fromkeys(journal.steps, decision.now)
     asked = NamedWait(kind=wait.kind, name=wait.name, until=until), *(wait.others or ())
+    if calls := [each.name for each in asked if each.kind is WaitKind.CALL]:
+        ends |= {name: LAST_INSTANT if name in journal.calls else decision.now for name in calls}
+        if wait.all_calls and not journal.calls.keys().isdisjoint(calls):  # outputs alone end nothing yet
+            ends |= {name: LAST_INSTANT for name in calls if journal.has_output(name)}
     first, *others = waits = sorted(
         (replace(each, until=ends.get(each.name, each.until)) for each in asked), key=attrgetter("until")
     )
-    if new := [each for each in waits if each.name not in journal.steps]:
+    if new := [each for each in waits if each.name not in journal.steps and each.kind is not WaitKind.CALL]:
         if journal.exceeded_bound({each.name: each.ending()[1] for each in new}) is not None:
             return None
         if not others and first.kind is WaitKind.SLEEP:
-            fields = _step_fields(decision, job, first.name, *first.ending(), report.actor)
+            fields = step_fields(decision, job, first.name, *first.ending(), report.actor)
             decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
-    return JobWait(kind=first.kind, name=first.name, until=first.until, others=tuple(others) or UNSET)
+    return derive(JobWait, first, others=tuple(others) or UNSET, all_calls=wait.all_calls or UNSET)
 
 
 def end_of_sleep(job: Job, kept_steps: int | None) -> Instant | None:
@@ -137,16 +145,22 @@ def _instant(value: JsonBytes) -> Instant | None:
     return None
 
 
-def _waits_for(job: Job, name: str) -> bool:
-    waits = () if job.wait is None else job.wait.named
-    return any(each.kind is WaitKind.SIGNAL and each.name == name for each in waits)
+def ends_wait(job: Job, name: str, *, is_output: bool = False) -> bool:
+    """Whether a signal or the end of a call, which is about to be recorded, makes a job due."""
+    if job.wait is None or job.journal is None:
+        return False
+    kinds = {each.name: each.kind for each in job.wait.named}
+    if is_output and job.wait.all_calls and (kinds.keys() & job.journal.calls.keys()) - {name}:
+        return False
+    return kinds.get(name) in (WaitKind.SIGNAL, WaitKind.CALL)
 
 
-def _step_fields(
+def step_fields(
     decision: Decision, job: Job, name: str, kind: StepKind, value: JsonBytes, actor: str | None = None
 ) -> dict[str, Any]:
+    """The fields of the event that records the next step of a job."""
     position = 0 if job.journal is None else len(job.journal.steps)
     return dict(decision.fact_fields(job, actor), position=position, name=name, kind=kind, value=value)
 
 
-RULES: Final[Rules] = {RecordStep: record_step, SignalJob: signal_job}
+RULES: Final[Rules] = {SignalJob: signal_job}

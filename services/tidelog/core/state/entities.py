@@ -13,15 +13,15 @@ from typing import Final, Generic, TypeAlias, TypeVar
 import msgspec
 
 from tidelog.core.messages import LinkParent
-from tidelog.core.state.journal import Journal
+from tidelog.core.state.journal import OWN_KINDS, Journal
 from tidelog.core.state.limits import TokenBucket
+from tidelog_events.calls import Caller
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
 from tidelog_events.identity import NO_SEQUENCE, ClientId, CommandId, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant, later
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
-from tidelog_events.steps import StepKind
 from tidelog_events.transitions import CursorSaved, Enqueued, JobEvent, Leased, StepRecorded
 from tidelog_events.wire import Message
 
@@ -80,6 +80,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         member_failure: for a batch, the state of the first member that ended without success.
         revived_at: for a batch, the sequence of its last `revived`. The batch counts only the first end of
             each member after that event.
+        is_abandoned: whether its caller has asked for its cancellation.
         journal: its steps, cursor and waits; None if it has never had any.
     """
 
@@ -102,6 +103,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     revived_at: Sequence = Sequence(0)
     journal: Journal | None = None
     leased_at: Instant | None = None
+    is_abandoned: bool = False
 
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
@@ -119,12 +121,27 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
 
     @property
     def is_half_done(self) -> bool:
-        """Whether its handler has recorded a step.
+        """Whether its handler has recorded a step or begun a call.
 
         The engine does not cancel such a job on its own, because a cancellation is final.
         """
         steps = () if self.journal is None else self.journal.steps.values()
-        return any(step.kind is StepKind.STEP for step in steps)
+        return any(step.kind in OWN_KINDS for step in steps)
+
+    def open_calls(self) -> dict[str, JobId]:
+        """The child of each call that has not ended, by the name of the call."""
+        if (journal := self.journal) is None:
+            return {}
+        return {name: child.job_id for name in journal.calls if (child := journal.child_of(name))}
+
+    def as_caller(self, name: str) -> Caller:
+        """What the child of a call knows of this job."""
+        depth, keys = (0, ()) if self.caller is None else (self.caller.depth, self.caller.order_keys)
+        if self.order_key is not None:
+            keys = (*keys, (self.queue, self.order_key))
+        return Caller(
+            job_id=self.job_id, sequence=self.enqueue_sequence, name=name, depth=depth + 1, order_keys=keys
+        )
 
     @property
     def timer_key(self) -> tuple[Sequence, JobId]:

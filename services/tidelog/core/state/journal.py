@@ -1,4 +1,4 @@
-"""What a job keeps from one attempt to the next: its steps, its cursor and its waits.
+"""What a job keeps from one attempt to the next: its steps, its cursor, its waits and its calls.
 
 The journal is a part of the job's entry, so it is archived, restored and purged with the job. Its events are
 deferred (`checkpoint.py`), so recording a step does not write the earlier ones again.
@@ -15,24 +15,41 @@ from typing import Final
 import msgspec
 
 from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEP_BYTES, MAX_STEPS
+from tidelog_events.calls import CALL_NAME, Child, failure_name, last_try, start_name
 from tidelog_events.identity import CommandId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, dumps
 from tidelog_events.steps import FAILURE_NAME, JobWait, NamedWait, StepKind, StepRecord, StepValue, WaitKind
 from tidelog_events.transitions import CursorSaved, JobEvent, Requeued, Rescheduled, Returned, StepRecorded
-from tidelog_events.wire import Message
+from tidelog_events.wire import Message, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
+SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"Succeeded","lost":true}')
+"""No `CallFailure` without a cause is longer."""
+OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
+"""The kinds of steps that only the handler itself records."""
 
 
 class StoredStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A step in a journal. `sender` identifies the command of a signal, so that a repeat is recognized."""
+    """A step in a journal.
+
+    `sender` identifies the command of a signal, so that a repeat is recognized. For a call it is the child.
+    """
 
     kind: StepKind
     value: JsonBytes
     attempt: int
     at: Instant
-    sender: str | None = None
+    sender: str | Child | None = None
+
+    @property
+    def child(self) -> Child | None:
+        """The child, if this is a step of a call."""
+        return self.sender if isinstance(self.sender, Child) else None
+
+    def named(self, name: str) -> StepValue:
+        """The step as a worker gets it."""
+        return StepValue(name=name, kind=self.kind, value=self.value, child=self.child or msgspec.UNSET)
 
 
 def sender_of(command_id: CommandId | None) -> str | None:
@@ -40,8 +57,8 @@ def sender_of(command_id: CommandId | None) -> str | None:
     return None if command_id is None else blake2b(command_id.encode(), digest_size=8).hexdigest()
 
 
-def _size_of(name: str, value: JsonBytes) -> int:
-    return len(dumps(name)) - len('""') + len(value)
+def _size_of(name: str, value: JsonBytes, child: Child | None = None) -> int:
+    return len(dumps(name)) - len('""') + len(value) + (len(encode(child)) if child else 0)
 
 
 class Journal(Message, omit_defaults=True):
@@ -53,6 +70,9 @@ class Journal(Message, omit_defaults=True):
         timeouts: the timeout of each signal that the job has waited for and not received.
         sleeps: the end of each unfinished sleep that began beside another wait.
         waits: how many of the job's `returned` attempts ended in a wait.
+        calls: the number of the current try of each call that has not ended.
+        reserved: the bytes that the failures of these calls would take.
+        steps_at_requeue: as in `Grant`.
     """
 
     steps: dict[str, StoredStep] = {}  # noqa: RUF012  msgspec copies it
@@ -61,6 +81,9 @@ class Journal(Message, omit_defaults=True):
     cursor: JsonBytes = NULL
     waits: int = 0
     sleeps: dict[str, Instant] = {}  # noqa: RUF012
+    calls: dict[str, int] = {}  # noqa: RUF012
+    reserved: int = 0
+    steps_at_requeue: int = 0
 
     @property
     def next_timeout(self) -> Instant | None:
@@ -77,32 +100,42 @@ class Journal(Message, omit_defaults=True):
 
     def values(self) -> tuple[StepValue, ...]:
         """The steps for a grant."""
-        return tuple(StepValue(name=name, kind=s.kind, value=s.value) for name, s in self.steps.items())
+        return tuple(step.named(name) for name, step in self.steps.items())
+
+    def child_of(self, name: str) -> Child | None:
+        """The child of the newest try of a call. None if there is no such call."""
+        step = self.steps.get(start_name(name, last_try(name, self.steps)))
+        return None if step is None else step.child
+
+    def has_output(self, name: str) -> bool:
+        """Whether the child of a call has succeeded."""
+        return name in self.steps and self.steps[name].kind is StepKind.OUTPUT
 
     def missed_before(self, name: str, attempt: int) -> tuple[StepValue, ...]:
         """The signals and ends of waits directly before a step, if they came after the attempt's grant."""
         earlier = dropwhile(lambda item: item[0] != name, reversed(self.steps.items()))
         next(earlier)
-        missed = takewhile(
-            lambda item: item[1].kind is not StepKind.STEP and item[1].attempt == attempt, earlier
-        )
-        return tuple(StepValue(name=name, kind=step.kind, value=step.value) for name, step in missed)[::-1]
+        missed = takewhile(lambda item: item[1].kind not in OWN_KINDS and item[1].attempt == attempt, earlier)
+        return tuple(step.named(name) for name, step in missed)[::-1]
 
     def records(self) -> list[StepRecord]:
         """The steps for a rebuild."""
         return [
-            StepRecord(name=name, kind=step.kind, value=step.value, attempt=step.attempt, at=step.at)
+            derive(StepRecord, step.named(name), attempt=step.attempt, at=step.at)
             for name, step in self.steps.items()
         ]
 
-    def exceeded_bound(self, values: Mapping[str, JsonBytes]) -> str | None:
-        """Why new steps do not fit, or None. Room is reserved for each open wait, so its end always fits."""
+    def exceeded_bound(self, values: Mapping[str, JsonBytes], child: Child | None = None) -> str | None:
+        """Why new steps do not fit, or None. Room is reserved for the end of each open wait and call."""
         if (size := max(map(len, values.values()))) > MAX_STEP_BYTES:
             return f"the value has {size} bytes of compact JSON; at most {MAX_STEP_BYTES} are allowed"
         places = {**dict.fromkeys(self.timeouts, NULL), **dict.fromkeys(self.sleeps, _LONGEST_TIME), **values}
-        if len(self.steps) + len(places) > MAX_STEPS:
+        ended = [call for name in values if (call := self._ended_call(name)) is not None]
+        if len(self.steps) + len(places) + len(self.calls) - len(ended) > MAX_STEPS:
             return f"the job has {MAX_STEPS} steps already, which is the limit"
-        if (size := self.size + sum(starmap(_size_of, places.items()))) > MAX_ALL_STEPS_BYTES:
+        size = self.size + sum(starmap(_size_of, places.items())) + self.reserved
+        size += (len(encode(child)) * len(values) if child else 0) - sum(map(self._room_of, ended))
+        if size > MAX_ALL_STEPS_BYTES:
             return f"the steps of the job would have {size} bytes; at most {MAX_ALL_STEPS_BYTES} are allowed"
         return None
 
@@ -111,15 +144,15 @@ class Journal(Message, omit_defaults=True):
         match event:
             case StepRecorded():
                 sender = sender_of(event.cause_command_id) if event.kind is StepKind.SIGNAL else None
-                self.steps[event.name] = StoredStep(event.kind, event.value, event.attempt, event.at, sender)
-                self.size += _size_of(event.name, event.value)
+                step = StoredStep(event.kind, event.value, event.attempt, event.at, event.child or sender)
+                self._add(event.name, step)
                 self._close(event.name)
             case CursorSaved():
                 self.cursor = event.cursor
             case Returned() if wait is not None:
                 self.waits += 1
                 for each in wait.named:
-                    if each.name not in self.steps:
+                    if each.name not in self.steps and each.kind is not WaitKind.CALL:
                         self._close(each.name)  # a deploy may have changed its kind
                         ends = self.sleeps if each.kind is WaitKind.SLEEP else self.timeouts
                         ends[each.name] = each.until
@@ -130,14 +163,17 @@ class Journal(Message, omit_defaults=True):
                 self.waits = 0
                 if event.kept_steps is not None:
                     self._keep_only(event.kept_steps)
+                has_failed_calls = any(step.kind is StepKind.CALL_FAILED for step in self.steps.values())
+                self.steps_at_requeue = len(self.steps) if has_failed_calls else 0
             case _ if event.state.is_terminal:
                 self.timeouts.clear()
                 self.sleeps.clear()
 
     def position_of(self, name: str) -> int | None:
-        """The position of a step, or of its first recorded failure. None if there is neither."""
-        for position, stored in enumerate(self.steps):
-            if name == stored or ((failure := FAILURE_NAME.fullmatch(stored)) and failure["step"] == name):
+        """The position of a step, or of its first recorded failure or call. None if there is none."""
+        for position, (stored, step) in enumerate(self.steps.items()):
+            parts = (CALL_NAME if step.child else FAILURE_NAME).fullmatch(stored)
+            if name == stored or (parts and parts["step"] == name):
                 return position
         return None
 
@@ -145,8 +181,30 @@ class Journal(Message, omit_defaults=True):
         self.timeouts.pop(name, None)
         self.sleeps.pop(name, None)
 
+    def _add(self, name: str, step: StoredStep) -> None:
+        self.steps[name] = step
+        self.size += _size_of(name, step.value, step.child)
+        if (call := self._ended_call(name)) is not None:
+            self.reserved -= self._room_of(call)
+            del self.calls[call]
+        if step.kind is StepKind.CALL and (parts := CALL_NAME.fullmatch(name)):
+            call, number = parts["step"], int(parts["number"])
+            if call not in self.steps and failure_name(call, number) not in self.steps:
+                self.calls[call] = number
+                self.reserved += self._room_of(call)
+
+    def _ended_call(self, name: str) -> str | None:
+        """The open call that a step with this name ends. The step may be of any kind, such as a signal."""
+        if not self.calls or name in self.calls:
+            return name if self.calls else None
+        call = name.partition(":")[2]
+        return call if call in self.calls and name == failure_name(call, self.calls[call]) else None
+
+    def _room_of(self, call: str) -> int:
+        return _size_of(failure_name(call, self.calls[call]), SHORTEST_FAILURE, self.child_of(call))
+
     def _keep_only(self, count: int) -> None:
-        self.cursor = NULL
-        while len(self.steps) > count:
-            name, step = self.steps.popitem()
-            self.size -= _size_of(name, step.value)
+        kept = list(self.steps.items())[:count]
+        self.cursor, self.steps, self.size, self.calls, self.reserved = NULL, {}, 0, {}, 0
+        for name, step in kept:
+            self._add(name, step)

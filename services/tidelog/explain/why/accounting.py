@@ -33,6 +33,7 @@ _WAITS: Final = {
     WaitKind.SNOOZE: TimeKind.SNOOZED,
     WaitKind.SLEEP: TimeKind.SLEEPING,
     WaitKind.SIGNAL: TimeKind.SIGNAL,
+    WaitKind.CALL: TimeKind.CALL,
 }
 
 

@@ -21,6 +21,7 @@ _BECAUSE: Final = {
     CancelKind.NO_MEMBER_FAILED: "no member failed, and the batch was to run after a failure",
     CancelKind.REPLACED: "a job with the same unique key replaced it: {}",
     CancelKind.DEADLINE_PASSED: "its deadline passed",
+    CancelKind.CALLER_ENDED: "its caller {} no longer waits for it",
 }
 
 

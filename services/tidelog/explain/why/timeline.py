@@ -39,6 +39,8 @@ class TimeKind(StrEnum):
     """`jobs` are its parents."""
     SIGNAL = "signal"
     """`subject` is the key or name of the signal."""
+    CALL = "call"
+    """`subject` is the name of the call, or of the first of several."""
     MEMBERS = "members"
     ORDER_KEY = "order_key"
     """`subject` is the key. `jobs` has the job that came directly before it."""
@@ -71,6 +73,7 @@ _PHRASES: Final = {
     TimeKind.SLEEPING: "sleeping in {subject!r}",
     TimeKind.PARENTS: "waiting for its parents",
     TimeKind.SIGNAL: "waiting for the signal {subject!r}",
+    TimeKind.CALL: "waiting for the call {subject!r}",
     TimeKind.MEMBERS: "waiting for the members of its batch",
     TimeKind.ORDER_KEY: "behind earlier jobs with the order key {subject!r}",
     TimeKind.JOB_PAUSED: "the job was paused{by}",

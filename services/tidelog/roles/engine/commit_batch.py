@@ -48,6 +48,7 @@ _REFUSED: Final = frozenset(
         Result.NOT_SKIPPABLE,
         Result.NOT_WAITING,
         Result.STALE_LEASE,
+        Result.CALL_REFUSED,
     }
 )
 """The results that mean a command was refused. Results that mean "already done" are not among them."""

@@ -79,6 +79,12 @@ class AttemptCipher:
         self._with_other_keys[entry] = new
         return new.job_id, entry
 
+    async def encrypt_child(self, job: NewJob) -> NewJob:
+        """The child of a call, with this job's key unless it names another. Raises as `keys_to_write`."""
+        if job.data_key in (None, self._key.data_key):
+            return job.encrypted(self._key)
+        return job.encrypted((await self._cipher.keys_to_write([job.data_key]))[job.data_key])
+
     async def fetch_keys_of_follow_ups(self) -> None:
         """Encrypt the follow-ups that have data keys of their own. Raises as `Cipher.keys_to_write`."""
         keys = await self._cipher.keys_to_write(new.data_key for new in self._with_other_keys.values())

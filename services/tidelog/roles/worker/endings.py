@@ -71,8 +71,11 @@ class Endings:
     def returned(self, run: HandlerRun, value: object) -> Outcome:
         """The outcome of a handler that returned. It counts even if the handler was asked to stop."""
         tags = run.context.added_tags
+        signature = run.definition.signature
         try:
-            output = run.definition.signature.encode_output(value)
+            output = (
+                signature.encode_for_caller(value) if run.grant.caller else signature.encode_output(value)
+            )
         except OutputNotJson as error:
             self._executor.raised(run.grant, error)
             message = (

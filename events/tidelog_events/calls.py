@@ -1,0 +1,73 @@
+"""A job that calls another one, as events, records and grants have it (contract section 3, Calls).
+
+A call is recorded among the steps of the caller. Steps never change, so each try has names of its own:
+`call#1:invoice` when it begins, and `ended#1:invoice` if it fails. The output has the name itself, `invoice`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container
+from typing import Final
+
+from tidelog_events.identity import JobId, QueueName, Sequence
+from tidelog_events.states import JobState
+from tidelog_events.wire import Message
+
+CALL_NAME: Final = re.compile(r"(?P<verb>call|ended)#(?P<number>[1-9][0-9]{0,2}):(?P<step>.+)")
+
+
+class Caller(Message, omit_defaults=True):
+    """The job that has called this one, and waits for its output.
+
+    Attributes:
+        sequence: the `enqueue_sequence` of the caller, since its id may be reused.
+        name: the name of the call.
+        depth: 1 if no job has called the caller.
+        order_keys: the queues and order keys that the caller and the jobs above it hold.
+    """
+
+    job_id: JobId
+    sequence: Sequence
+    name: str
+    depth: int
+    order_keys: tuple[tuple[QueueName, str], ...] = ()
+
+
+class Child(Message):
+    """The job that a call has started. Its output is encrypted for its queue and wire name."""
+
+    job_id: JobId
+    wire_name: str
+
+
+class CallFailure(Message, omit_defaults=True):
+    """The value of a step of the kind `CallFailed`.
+
+    Attributes:
+        state: how the child has ended. Absent if it could not be created, or is gone.
+        cause: its terminal cause, or the reason. Truncated, or absent if the steps have no room for it.
+        lost: the child may have succeeded, but its output is gone or does not fit. No handler may go on.
+    """
+
+    state: JobState | None = None
+    cause: str | None = None
+    lost: bool = False
+
+
+def start_name(name: str, number: int) -> str:
+    """The name of the step with which a try of a call begins."""
+    return f"call#{number}:{name}"
+
+
+def failure_name(name: str, number: int) -> str:
+    """The name of the step with which a try of a call fails."""
+    return f"ended#{number}:{name}"
+
+
+def last_try(name: str, steps: Container[str]) -> int:
+    """The number of the newest try of a call. 0 if it has not begun."""
+    number = 0
+    while start_name(name, number + 1) in steps:
+        number += 1
+    return number

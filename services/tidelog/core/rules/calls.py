@@ -1,0 +1,158 @@
+"""Calls: a job starts a child, and gets its end as a step (contract section 3, Calls).
+
+The two sides talk only in messages, even within a partition. `Decision.emit` sends those that follow from the
+end of a job, so no way of ending can leave the other side waiting.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from tidelog.core.decision import Decision, Rules
+from tidelog.core.messages import CancelChild, ChildEnded, StartChild
+from tidelog.core.rules.control import request_cancellation, requeue_job
+from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.rules.enqueue import create_job, exceeded_limit
+from tidelog.core.rules.followups import parse_entry
+from tidelog.core.rules.steps import ends_wait, new_step, record_value, step_fields
+from tidelog.core.state.entities import Job
+from tidelog.core.state.journal import SHORTEST_FAILURE, Journal
+from tidelog_events.bounds import MAX_CALL_CAUSE_BYTES, MAX_CALL_DEPTH, MAX_CALL_NAME_CHARS, cut_text
+from tidelog_events.calls import CALL_NAME, Caller, CallFailure, Child, failure_name, last_try, start_name
+from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.commands import Enqueue, RecordStep
+from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.replies import Result, StepReply
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.steps import StepKind
+from tidelog_events.transitions import JobSignalled, StepRecorded
+from tidelog_events.wire import encode
+
+# The caller's side
+
+
+def record_step(decision: Decision, command: RecordStep) -> None:
+    """Record the value of a step or begin a call, if the worker holds the job and the name has no value."""
+    if (job := new_step(decision, command)) is None:
+        return
+    if command.kind is StepKind.CALL:
+        _begin_call(decision, command, job)
+    else:
+        record_value(decision, command, job, command.value)
+
+
+def _begin_call(decision: Decision, command: RecordStep, job: Job) -> None:
+    parts, steps = CALL_NAME.fullmatch(command.name), (job.journal or Journal()).steps
+    name = command.name if parts is None else parts["step"]
+    caller, enqueue = job.as_caller(name), parse_entry(command.value)
+    if command.name != start_name(name, last_try(name, steps) + 1) or len(name) > MAX_CALL_NAME_CHARS:
+        refusal = f"its step must be named call#<next number>:<at most {MAX_CALL_NAME_CHARS} characters>"
+    elif job.journal is not None and name in job.journal.calls:
+        refusal = "its last try has not ended"
+    elif enqueue is None or enqueue.job_id is None:
+        refusal = "its value must have the fields of a valid enqueue, with a job_id"
+    elif (refusal := _refusal(caller, enqueue)) is None:  # type: ignore[assignment]
+        child = Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name)
+        # The child of the last try may have succeeded just now. The call then has its output already.
+        if record_value(decision, command, job, NULL, child) and name not in steps:
+            decision.state.jobs.changed[job.job_id] = None  # a restore finds open calls in the entries
+            enqueue = replace(enqueue.written_at(decision.now), actor=command.actor)
+            fields = decision.call_fields(caller, child.job_id)
+            decision.tell(StartChild(**fields, command=enqueue, worker_id=command.worker_id))
+        return
+    decision.reply(command, Result.CALL_REFUSED, StepReply, message=refusal)
+
+
+def _refusal(caller: Caller, enqueue: Enqueue) -> str | None:
+    """Why no child can come of a valid enqueue, or why it could never end."""
+    if (exceeded := exceeded_limit(enqueue)) is not None:
+        return exceeded.message
+    if enqueue.parents or enqueue.batch:
+        return "a child cannot have parents, or be a batch"
+    if caller.depth > MAX_CALL_DEPTH:
+        return f"calls are nested {MAX_CALL_DEPTH} deep already, which is the limit"
+    if (enqueue.target_queue, enqueue.order_key) in caller.order_keys:
+        return (
+            f"the child would wait forever for the order key {enqueue.order_key!r} in the queue "
+            f"{enqueue.target_queue}, which this job or one of its callers holds. Leave the key out"
+        )
+    return None
+
+
+def child_ended(decision: Decision, message: ChildEnded) -> None:
+    """Record the end of a child, if its caller may still run. If that ends its wait, the caller is due."""
+    job, name = decision.state.jobs.find(message.caller.job_id, message.caller.sequence), message.caller.name
+    if job is None or (journal := job.journal) is None or name in journal.steps:
+        return
+    if job.state.is_terminal and job.state not in REQUEUEABLE_STATES:
+        return
+    if (child := journal.child_of(name)) is None or child.job_id != message.child_id:
+        return  # a requeue has dropped the call
+    failure = message.failure
+    if failure is None and (bound := journal.exceeded_bound({name: message.output}, child)) is not None:
+        failure = CallFailure(state=JobState.SUCCEEDED, cause=f"its output does not fit: {bound}", lost=True)
+    if failure is None:  # also after a failure: an operator has requeued the child, which may be purged soon
+        step, kind, value = name, StepKind.OUTPUT, message.output
+    elif name in journal.calls:
+        step, kind = failure_name(name, journal.calls[name]), StepKind.CALL_FAILED
+        value = JsonBytes(encode(replace(failure, cause=cut_text(failure.cause or "", MAX_CALL_CAUSE_BYTES))))
+        if journal.exceeded_bound({step: value}, child) is not None:
+            value = JsonBytes(encode(replace(failure, cause=None)))
+            assert len(value) <= len(SHORTEST_FAILURE)  # noqa: S101  the call has reserved this room
+    else:
+        return
+    fields = step_fields(decision, job, step, kind, value)
+    fields["child"] = child
+    if ends_wait(job, name, is_output=failure is None):
+        decision.emit(JobSignalled(**fields, due_time=min(job.due_time, decision.now)))
+        decision.wake_claims(job.queue)
+    elif job.state.is_terminal:  # the entry of an ended job is never deferred
+        decision.emit(JobSignalled(**fields))
+    else:
+        decision.emit(StepRecorded(**fields))
+
+
+# The child's side
+
+
+def start_child(decision: Decision, message: StartChild) -> None:
+    """Create a child. If it exists from an earlier try, requeue it, or tell the caller how it has ended."""
+    state, command, job_id = decision.state, message.command, message.child_id
+    failure = None
+    if (child := _child(decision, message)) is not None:
+        if command is not None and child.state in REQUEUEABLE_STATES:
+            requeue_job(decision, child, None, None)
+        if child.state.is_terminal:
+            decision.tell_caller(child, message.caller)
+    elif command is None:
+        failure = CallFailure(cause="it was purged or lost", lost=True)
+    elif state.is_taken(job_id):
+        failure = CallFailure(cause="another job has its id, or had it")
+    elif refusal := create_job(
+        decision, command, job_id, {}, worker_id=message.worker_id, caller=message.caller
+    ):
+        failure = CallFailure(cause=refusal.message)
+    if failure is not None:
+        decision.tell(ChildEnded(**decision.call_fields(message.caller, job_id), failure=failure))
+
+
+def cancel_child(decision: Decision, message: CancelChild) -> None:
+    """Cancel a child that has not ended, since nobody waits for it any more."""
+    child = _child(decision, message)
+    if child is None or child.state.is_terminal:
+        return
+    if child.state is not JobState.LEASED:
+        decision.cancel(child, CancelCause(CancelKind.CALLER_ENDED, message.caller.job_id))
+        resolve_dependents(decision, child)
+    elif not child.cancel_requested:
+        request_cancellation(decision, child, None)
+
+
+def _child(decision: Decision, message: StartChild | CancelChild) -> Job | None:
+    job = decision.state.jobs.load(message.child_id)
+    return job if job is not None and job.caller == message.caller else None
+
+
+RULES: Final[Rules] = {RecordStep: record_step}

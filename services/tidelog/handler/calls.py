@@ -1,0 +1,100 @@
+"""One `ctx.call` of an attempt: whether its child must be started, and what the handler gets of its end."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tidelog.client.building.newjob import CallOptions, NewJob, follow_up_entry, request_of
+from tidelog.client.invalid import shown
+from tidelog.client.values import value_type
+from tidelog.handler.step_failures import StepFailure
+from tidelog.handler.step_gate import StepGate
+from tidelog.handler.step_records import StepRecords
+from tidelog.handler.waits import CallFailed
+from tidelog_events.bounds import MAX_CALL_NAME_CHARS
+from tidelog_events.calls import CallFailure, Child, failure_name, last_try, start_name
+from tidelog_events.instants import LAST_INSTANT
+from tidelog_events.replies import Grant
+from tidelog_events.states import JobState
+from tidelog_events.steps import NamedWait, StepKind, StepValue, WaitKind
+from tidelog_events.wire import decode
+
+
+class Call:
+    """A call, as the steps of its job show it. Raises as `NewJob` if the arguments are no job.
+
+    Attributes:
+        caught: set if an earlier attempt has caught the call's failure and gone on. That failure then stays.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        arguments: tuple[object, object, CallOptions],
+        grant: Grant,
+        records: StepRecords,
+        gate: StepGate,
+    ) -> None:
+        job, payload, self._options = arguments
+        self._request = request_of(job, payload)
+        self._name, self._grant, self._records, self._gate = name, grant, records, gate
+        if len(name) > MAX_CALL_NAME_CHARS:
+            gate.refuse(f"The name {shown(name)} of ctx.call has more than {MAX_CALL_NAME_CHARS} characters.")
+        if unknown := self._options.keys() - CallOptions.__optional_keys__:
+            gate.refuse(f"{min(unknown)!r} is not an option of ctx.call.")
+        self._returns = records.type_of(name, value_type, self._request.returns)
+        self.wait = NamedWait(kind=WaitKind.CALL, name=name, until=LAST_INSTANT)
+        self.caught: StepFailure | None = None
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the job has recorded nothing of it."""
+        return self.end is None and not self._number
+
+    @property
+    def end(self) -> StepValue | None:
+        """The step with its output or its failure. None while its child has not ended."""
+        steps = self._records.steps
+        failure = steps.get(failure_name(self._name, self._number))
+        return failure if failure is not None and self.caught else steps.get(self._name, failure)
+
+    @property
+    def is_retried(self) -> bool:
+        """Whether it has failed, the handler has not dealt with that, and the job was requeued since."""
+        if (end := self.end) is None or end.kind is not StepKind.CALL_FAILED or self.caught:
+            return False
+        return self._records.positions[end.name] < (self._grant.steps_at_requeue or 0)
+
+    @property
+    def _number(self) -> int:
+        return last_try(self._name, self._records.steps)
+
+    async def start(self) -> None:
+        """Begin the next try, unless that has happened. Raises as `NewJob`."""
+        if not (self.is_new or self.is_retried):
+            return
+        options, end = self._options.copy(), self.end
+        if end is not None and end.child and end.child.wire_name == self._request.wire_name:
+            state = decode(CallFailure, end.value).state
+            if state is not None:  # the child is requeued and keeps its steps, but a cancellation is final
+                options["key"] = None if state is JobState.CANCELLED else end.child.job_id.partition("/")[2]
+        job = NewJob(self._request, **options)
+        if job.command().trace_context is None and self._grant.trace_context is not None:  # no span is open
+            job = NewJob(self._request, **options | {"trace_context": self._grant.trace_context})
+        entry = follow_up_entry(await self._records.encrypted_child(job))
+        child = Child(job_id=job.command().job_id, wire_name=job.wire_name)  # type: ignore[arg-type]
+        await self._records.begin_call(self._name, start_name(self._name, self._number + 1), entry, child)
+
+    def result(self) -> Any:
+        """The output of the child, once it has ended. Raises `CallFailed`."""
+        end = self.end
+        if end is None or not end.child or end.kind is not StepKind.CALL_FAILED:
+            return self._records.value_of(
+                self._name if end is None else end.name, StepKind.OUTPUT, self._returns
+            )
+        failure = decode(CallFailure, end.value)
+        error = CallFailed(self._name, end.child.job_id, failure.state, failure.cause)
+        if failure.lost:  # an `except` would take it for a child that has done nothing
+            cause = failure.cause or "the steps of this job have no room for its output"
+            self._gate.refuse(f"The call {self._name!r} gets no result from {error.job_id}, because {cause}.")
+        raise error

@@ -1,0 +1,167 @@
+"""What a requeue does to the calls of a job."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from tests.testing.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
+
+from tidelog import CallFailed, GiveUp, JobContext
+
+# ruff: noqa: F811
+
+
+async def repaired(h, shop: Shop, *job_ids: str, **options) -> None:
+    """Fix the children, and requeue these jobs in turn."""
+    await h.run_until_idle()
+    assert h.job(JOB).state == "DeadLettered"
+    shop.broken.clear()
+    shop.ran.clear()
+    for job_id in job_ids:
+        await h.requeue(job_id, **options)
+        await h.run_until_idle()
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_one_requeue_repairs_a_tree_and_repeats_only_what_failed(shop: Shop, is_plain: bool) -> None:
+    shop.broken |= {1, 3}
+
+    @shop.app.job("middle")
+    async def middle(ctx: JobContext) -> int:
+        await ctx.step("once", shop.ran.append, "step")
+        return sum(await asyncio.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(5))))
+
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("middle", middle.job())
+
+    def plain(ctx: JobContext) -> int:
+        return ctx.call_blocking("middle", middle.job())
+
+    async with await shop.start(plain if is_plain else parent) as h:
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == (100, [1, 3])
+        assert [job.state for job in h.jobs()] == ["Succeeded"] * 7
+
+
+@pytest.mark.parametrize("order", ["child first", "child purged", "both at once"])
+async def test_the_child_may_be_requeued_too(shop: Shop, order: str) -> None:
+    shop.broken.add(1)
+
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("one", shop.child.job(1, seconds=5))
+
+    async with await shop.start(parent) as h:
+        await repaired(h, shop)
+        await h.requeue(children(h)[0].job_id)
+        await h.advance({"child first": 9, "child purged": 2 * 86_400, "both at once": 0}[order])
+        await h.requeue(JOB)
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, shop.ran) == (10, [1])
+
+
+async def test_a_failed_child_that_was_purged_is_created_again(shop: Shop) -> None:
+    shop.broken.add(1)
+
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("one", shop.child.job(1))
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        await h.purge(children(h)[0].job_id)
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == (10, [1])
+
+
+async def test_children_that_the_deadline_has_cancelled_are_replaced(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> list[int]:
+        calls = (ctx.call(str(n), shop.child.job(n, seconds=n), key=f"k{n}") for n in (1, 30))
+        return await asyncio.gather(*calls)
+
+    async with await shop.start(parent, enqueue={"expires_in": 20}) as h:
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == ([10, 300], [30])
+        assert [job.state for job in children(h)] == ["Succeeded", "Cancelled", "Succeeded"]
+
+
+@pytest.mark.parametrize("is_child_requeued", [False, True])
+async def test_a_failure_that_the_handler_has_dealt_with_stays(shop: Shop, is_child_requeued: bool) -> None:
+    shop.broken |= {1, 3}
+
+    async def parent(ctx: JobContext) -> list[int]:
+        try:
+            paid = await ctx.call("card", shop.child.job(1))
+        except CallFailed:
+            paid = await ctx.call("voucher", shop.child.job(2))
+        return [paid, await ctx.call("ship", shop.child.job(3))]
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        await repaired(h, shop, *[children(h)[0].job_id] * is_child_requeued, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == ([20, 30], [1] * is_child_requeued + [3])
+
+
+async def test_a_failure_that_is_raised_again_after_a_clean_up_is_retried(shop: Shop) -> None:
+    shop.broken.add(1)
+
+    async def parent(ctx: JobContext) -> int:
+        try:
+            return await ctx.call("one", shop.child.job(1))
+        except CallFailed as error:
+            await ctx.call("tell", shop.child.job(2))
+            raise RuntimeError("no invoice") from error
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert shop.ran == [1, 1, 2], "the retries of the caller must not requeue the child"
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == (10, [1])
+
+
+async def test_a_call_that_has_lost_a_race_is_not_retried(shop: Shop) -> None:
+    shop.broken |= {1, 2}
+
+    async def parent(ctx: JobContext) -> int:
+        call = asyncio.create_task(ctx.call("slow", shop.child.job(1, seconds=20)))
+        await asyncio.wait([call, asyncio.create_task(ctx.sleep("nap", 5))], return_when="FIRST_COMPLETED")
+        call.cancel()
+        return await ctx.call("instead", shop.child.job(2))
+
+    async with await shop.start(parent) as h:
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == (20, [2])
+
+
+async def test_from_step_makes_new_children_and_cancels_the_dropped_ones(shop: Shop) -> None:
+    numbers = [1, 2, 3]
+    shop.broken.add(2)
+
+    async def parent(ctx: JobContext) -> list[int]:
+        calls = zip("abc", numbers, (0, 0, 60), strict=True)
+        return await asyncio.gather(*(ctx.call(name, shop.child.job(n, wait)) for name, n, wait in calls))
+
+    async with await shop.start(parent) as h:
+        await h.advance(5)
+        numbers[:] = [4, 5, 6]
+        await h.requeue(JOB, from_step="b")
+        await h.run_until_idle()
+        assert h.job(JOB).output_value == [10, 50, 60], "the output of a is asked for again"
+        assert [job.state for job in children(h)][:3] == ["Succeeded", "DeadLettered", "Cancelled"]
+
+
+async def test_a_dropped_output_whose_child_is_gone_is_not_taken_for_a_failure(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int | None:
+        with suppress(CallFailed):
+            one, _ = await asyncio.gather(ctx.call("one", shop.child.job(1, 5)), ctx.step("step", int))
+            if not shop.broken:
+                return one
+            raise GiveUp("broken")
+
+    shop.broken.add(0)
+    async with await shop.start(parent) as h:
+        await h.advance(2 * 86_400)
+        await repaired(h, shop, JOB, from_step="step")
+        assert "because it was purged or lost" in h.job(JOB).terminal_cause
+        await repaired(h, shop, JOB)
+        assert h.job(JOB).output_value == 10

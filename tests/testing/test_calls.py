@@ -1,0 +1,510 @@
+"""Jobs that call jobs, with the real worker on virtual time. Repairs are in `test_call_repairs.py`."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import date
+from decimal import Decimal
+
+import pytest
+from pydantic import BaseModel, Field
+
+from tidelog import App, CallFailed, GiveUp, JobContext, Retry, Signal
+from tidelog.testing import Harness, WorkerSettings
+
+JOB = "default/a"
+ONE_SLOT = WorkerSettings(concurrency=1)
+
+
+class Invoice(BaseModel):
+    number: str = Field("none", alias="No")
+    day: date
+    total: Decimal
+
+
+class Shop:
+    """An application whose job `child` does as it is told. `ran` has its arguments in each attempt."""
+
+    def __init__(self, queue: str = "default", **options) -> None:
+        self.app, self.ran, self.broken = App(**options), [], set()
+
+        @self.app.job("child", queue=queue, retry=Retry(max_attempts=2, delays=[1]))
+        async def child(n: int, seconds: float = 0) -> int:
+            self.ran.append(n)
+            await asyncio.sleep(seconds)
+            if n in self.broken:
+                raise ValueError(f"{n} is broken")
+            return n * 10
+
+        self.child = child
+
+    async def start(self, handler, *, enqueue=None, **options) -> Harness:
+        """A harness in which `JOB` has run as far as it can now."""
+        self.app.job("parent")(handler)
+        h = Harness(self.app, **options)
+        await h.enqueue("parent", key="a", **enqueue or {})
+        await h.run_due()
+        return h
+
+
+@pytest.fixture(params=["default", "elsewhere"])
+def shop(request) -> Shop:
+    """The child is in the caller's partition, or in another."""
+    return Shop(request.param)
+
+
+def children(h: Harness):
+    return sorted(h.jobs(wire_name="child"), key=lambda job: job.enqueue_sequence)
+
+
+def test_the_queues_of_these_tests_have_different_partitions() -> None:
+    from tidelog.settings import DEFAULT_PARTITIONS
+    from tidelog_events.identity import partition_of
+
+    assert partition_of("default", DEFAULT_PARTITIONS) != partition_of("elsewhere", DEFAULT_PARTITIONS)
+
+
+async def test_one_slot_finishes_a_tree_three_deep() -> None:
+    app = App()
+
+    @app.job("leaf", queue="elsewhere")
+    def leaf(path: str) -> str:
+        return path
+
+    @app.job("twig")
+    def twig(ctx: JobContext, path: str) -> list[str]:
+        return [ctx.call_blocking(side, leaf.job(path + side)) for side in "ab"]
+
+    @app.job("branch")
+    async def branch(ctx: JobContext, path: str) -> list[list[str]]:
+        return await asyncio.gather(*(ctx.call(side, twig.job(path + side)) for side in "ab"))
+
+    @app.job("tree")
+    async def tree(ctx: JobContext) -> list[str]:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(ctx.call(side, branch.job(side))) for side in "ab"]
+        return [path for task in tasks for pair in task.result() for path in pair]
+
+    async with Harness(app, worker=ONE_SLOT) as h:
+        await h.set_concurrency_limit("default", 1)
+        await h.enqueue(tree.job(), key="a")
+        await h.run_due()
+        assert h.job(JOB).output_value == [a + b + c for a in "ab" for b in "ab" for c in "ab"]
+        assert len(h.jobs()) == 15
+        assert {job.caller.depth for job in h.jobs(wire_name="leaf")} == {3}
+
+
+async def test_the_output_has_its_type_and_outlasts_the_child(shop: Shop) -> None:
+    invoice, got = Invoice(No="7", day=date(2026, 3, 1), total=Decimal("1.10")), []
+
+    @shop.app.job("bill", queue=shop.child.queue)
+    async def bill() -> tuple[Invoice, None]:
+        return invoice, None
+
+    async def parent(ctx: JobContext) -> None:
+        first = await ctx.call("invoice", bill.job(), key="bill")
+        await ctx.sleep("month", 30 * 86_400)
+        got.extend([first, await ctx.call("plain", "child", {"n": 1}, queue=bill.queue)])
+
+    async with await shop.start(parent) as h:
+        await h.advance(29 * 86_400)
+        assert h.job(f"{bill.queue}/bill") is None
+        await h.advance(86_400)
+        assert got == [(invoice, None), 10]
+        steps = [(step.name, step.kind, step.child_id) for step in await h.steps(JOB)]
+        child = f"{bill.queue}/bill"
+        assert steps[:2] == [("call#1:invoice", "Call", child), ("invoice", "Output", child)]
+
+
+@pytest.mark.parametrize("value", [None, {"day": date(2026, 3, 1)}])
+async def test_an_output_that_would_arrive_changed_fails_the_child(value) -> None:
+    shop = Shop()
+
+    @shop.app.job("wrong")
+    async def wrong() -> dict:
+        return value
+
+    async def parent(ctx: JobContext) -> None:
+        await ctx.call("wrong", wrong.job(), key="b")
+
+    async with await shop.start(parent) as h:
+        assert "would not reach its caller" in h.job("default/b").terminal_cause
+        assert h.job(JOB).state == "DeadLettered"
+
+
+async def test_retries_of_the_caller_start_no_second_child(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int:
+        task = asyncio.create_task(ctx.call("one", shop.child.job(1, seconds=10)))
+        if ctx.counted_attempt <= 3:
+            await ctx.step(f"step-{ctx.counted_attempt}", lambda: None)
+            raise ConnectionError
+        return await task
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, shop.ran) == (10, [1])
+
+
+async def test_a_child_that_waits_or_retries_does_not_wake_its_caller(shop: Shop) -> None:
+    @shop.app.job("slow", queue=shop.child.queue)
+    async def slow(ctx: JobContext) -> str:
+        await ctx.sleep("first", 60)
+        if ctx.counted_attempt == 1:
+            raise ConnectionError
+        return await ctx.wait_for("go", str, timeout=3_600)
+
+    async def parent(ctx: JobContext) -> str:
+        return await ctx.call("slow", slow.job(), key="b")
+
+    async with await shop.start(parent) as h:
+        await h.advance(600)
+        assert (h.job(JOB).state, h.job(JOB).attempt, h.job(JOB).wait.kind) == ("Scheduled", 1, "Call")
+        await h.signal_job(f"{slow.queue}/b", "go", "done")
+        await h.run_due()
+        assert (h.job(JOB).output_value, h.job(JOB).attempt) == ("done", 2)
+
+
+@pytest.mark.parametrize(
+    ("how", "state", "cause"),
+    [
+        ("raises", "DeadLettered", "ValueError: 1 is broken"),
+        ("cancelled", "Cancelled", "ann"),
+        ("cancelled while it runs", "Cancelled", "operator-cancel"),
+        ("replaced", "Cancelled", "replaced-by:"),
+        ("late", "Cancelled", "deadline-passed"),
+        ("late at once", "Cancelled", "deadline-passed"),
+        ("without its signal", "DeadLettered", "Signal 'go' did not come in time."),
+        ("unknown", "Quarantined", "no handler registered"),
+        ("key taken", None, "has the unique key 'u'"),
+        ("id taken", None, "another job has its id"),
+    ],
+)
+async def test_every_end_of_a_child_reaches_its_caller(shop: Shop, how: str, state, cause: str) -> None:
+    queue, errors = shop.child.queue, []
+    options = {
+        "cancelled": {"delay": 60},
+        "replaced": {"delay": 60, "unique_key": "u"},
+        "late": {"signal": Signal("go"), "expires_in": 5},
+        "late at once": {"deadline": Harness(App()).now},
+        "without its signal": {"signal": Signal("go", timeout=5)},
+        "key taken": {"unique_key": "u"},
+    }.get(how, {})
+    shop.broken.add(1)
+
+    async def parent(ctx: JobContext) -> None:
+        await ctx.sleep("start", 1)
+        name = "nothing" if how == "unknown" else "child"
+        try:
+            await ctx.call("one", name, {"n": 1, "seconds": 5}, queue=queue, key="b", **options)
+        except CallFailed as error:
+            errors.append(error)
+
+    async with await shop.start(parent) as h:
+        if how.endswith("taken"):
+            await h.enqueue(shop.child.job(2), key="b" if how == "id taken" else "c", unique_key="u", delay=9)
+        await h.advance(2)
+        if how.startswith("cancelled"):
+            await h.cancel(f"{queue}/b", actor="ann")
+        elif how == "replaced":
+            await h.enqueue(shop.child.job(2), unique_key="u", on_conflict="replace")
+        await h.advance(1_000)
+        [error] = errors
+        assert (error.name, error.job_id, error.state) == ("one", f"{queue}/b", state)
+        assert cause in error.cause
+        assert h.job(JOB).state == "Succeeded"
+
+
+async def test_an_uncaught_failure_dead_letters_the_callers_without_retries(shop: Shop) -> None:
+    shop.broken.add(1)
+
+    async def parent(ctx: JobContext) -> None:
+        await ctx.call("one", shop.child.job(1), key="b")
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, h.job(JOB).attempt, shop.ran) == ("DeadLettered", 2, [1, 1])
+        assert h.job(JOB).terminal_cause == (
+            f"tidelog.CallFailed: The child {shop.child.queue}/b of the call 'one' is DeadLettered: "
+            "ValueError: 1 is broken"
+        )
+
+
+# Side by side
+
+
+@pytest.mark.parametrize("how", ["gather", "group", "wait"])
+async def test_two_hundred_children_wake_their_caller_once(shop: Shop, how: str) -> None:
+    async def parent(ctx: JobContext) -> list[int]:
+        calls = [ctx.call(f"page-{n}", shop.child.job(n, seconds=1 + n * 7 % 50)) for n in range(200)]
+        if how == "gather":
+            return await asyncio.gather(*calls)
+        if how == "group":
+            async with asyncio.TaskGroup() as group:
+                tasks = list(map(group.create_task, calls))
+        else:
+            await asyncio.wait(tasks := list(map(asyncio.create_task, calls)))
+        return [task.result() for task in tasks]
+
+    async with await shop.start(parent, worker=WorkerSettings(concurrency=200)) as h:
+        await h.advance(50)
+        assert (h.job(JOB).output_value, h.job(JOB).attempt) == (list(range(0, 2_000, 10)), 2)
+
+
+async def test_branches_go_on_one_by_one_and_share_a_wake_if_they_end_together(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> list[int]:
+        async def branch(n: int) -> int:
+            first = await ctx.call(f"first-{n}", shop.child.job(n, seconds=1 if n else 100))
+            return await ctx.call(f"second-{n}", shop.child.job(first + 1_000))
+
+        return await asyncio.gather(*map(branch, range(100)))
+
+    async with await shop.start(parent, worker=WorkerSettings(concurrency=200)) as h:
+        await h.advance(2)
+        assert len(shop.ran) == 199
+        await h.advance(98)
+        assert h.job(JOB).output_value == [n * 100 + 10_000 for n in range(100)]
+        assert h.job(JOB).attempt < 10
+
+
+async def test_one_failure_ends_a_gather_while_the_others_run(shop: Shop) -> None:
+    shop.broken.add(0)
+
+    async def parent(ctx: JobContext) -> None:
+        await asyncio.gather(*(ctx.call(str(n), shop.child.job(n, seconds=n * 60)) for n in range(3)))
+
+    async with await shop.start(parent) as h:
+        await h.advance(2)
+        assert [job.state for job in (h.job(JOB), *children(h))] == ["DeadLettered"] * 2 + ["Leased"] * 2
+
+
+@pytest.mark.parametrize(("seconds", "signal_at", "first"), [(5, 8, "call"), (20, 8, "go"), (20, 15, "nap")])
+async def test_a_race_has_the_same_winner_in_every_attempt(shop: Shop, seconds, signal_at, first) -> None:
+    winners = []
+
+    async def parent(ctx: JobContext) -> None:
+        tasks = {
+            asyncio.create_task(ctx.sleep("nap", 10)): "nap",
+            asyncio.create_task(ctx.wait_for("go", timeout=99)): "go",
+            asyncio.create_task(ctx.call("call", shop.child.job(1, seconds))): "call",
+        }
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        winners.extend(tasks[task] for task in done)
+        await ctx.sleep("later", 60)
+
+    async with await shop.start(parent) as h:
+        await h.advance(signal_at)
+        await h.signal_job(JOB, "go")
+        await h.run_until_idle()
+        assert (set(winners), h.job(JOB).state, shop.ran) == ({first}, "Succeeded", [1])
+        assert len(winners) >= 2
+
+
+async def test_a_child_runs_beside_a_slow_step_and_may_end_before_the_wait(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> list[object]:
+        return await asyncio.gather(
+            ctx.call("one", shop.child.job(1, seconds=30)), ctx.step("slow", asyncio.sleep, 40)
+        )
+
+    async with await shop.start(parent) as h:
+        await h.advance(40)
+        assert (h.job(JOB).output_value, h.job(JOB).attempt) == ([10, None], 1)
+
+
+async def test_children_outlive_a_caller_that_succeeds(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int:
+        calls = [ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (9, 1)]
+        return await next(asyncio.as_completed(calls))
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, [job.state for job in children(h)]) == (10, ["Succeeded"] * 2)
+
+
+# Cancellation
+
+
+@pytest.mark.parametrize("how", ["waits", "runs", "deadline"])
+async def test_the_end_of_a_caller_cancels_the_whole_tree(shop: Shop, how: str) -> None:
+    @shop.app.job("middle")
+    async def middle(ctx: JobContext) -> None:
+        await asyncio.gather(
+            ctx.call("done", shop.child.job(1)),
+            ctx.call("runs", shop.child.job(2, seconds=50)),
+            ctx.call("waits", shop.child.job(3), delay=50),
+        )
+
+    async def parent(ctx: JobContext) -> None:
+        busy = ctx.step("busy", asyncio.sleep, 50 if how == "runs" else 0)
+        await asyncio.gather(ctx.call("middle", middle.job(), key="b"), busy)
+
+    async with await shop.start(parent, enqueue={"expires_in": 20}) as h:
+        if how != "deadline":
+            await h.cancel(JOB)
+        await h.advance(20)
+        assert h.job(JOB).state == ("DeadLettered" if how == "deadline" else "Cancelled")
+        assert h.job("default/b").terminal_cause == f"caller-ended:{JOB}"
+        assert [job.terminal_cause for job in children(h)] == [None] + ["caller-ended:default/b"] * 2
+
+
+async def test_a_child_that_starts_after_the_request_to_cancel_is_cancelled(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> None:
+        task = asyncio.create_task(ctx.call("one", shop.child.job(1), delay=5))
+        await ctx.client.cancel(ctx.job_id)
+        await task
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert ([job.state for job in h.jobs()], shop.ran) == (["Cancelled"] * 2, [])
+
+
+async def test_a_caller_is_not_replaced() -> None:
+    shop = Shop()
+
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("one", shop.child.job(1, seconds=5))
+
+    async with await shop.start(parent, enqueue={"unique_key": "u"}) as h:
+        await h.enqueue("parent", unique_key="u", on_conflict="replace")
+        await h.run_until_idle()
+        assert h.job(JOB).output_value == 10
+
+
+# Refusals
+
+
+async def refusal(shop: Shop, handler, **options) -> str:
+    async def parent(ctx: JobContext) -> None:
+        try:
+            await handler(ctx)
+        except Exception:  # noqa: BLE001  a refusal must hold anyway
+            return
+
+    async with await shop.start(parent, **options) as h:
+        await h.run_until_idle()
+        [cause] = [job.terminal_cause for job in h.jobs() if "InvalidStep" in (job.terminal_cause or "")[:20]]
+        return cause
+
+
+async def test_a_child_cannot_have_the_order_key_of_a_job_above_it() -> None:
+    shop = Shop()
+
+    @shop.app.job("middle", queue="elsewhere")
+    async def middle(ctx: JobContext) -> None:
+        await ctx.call("other queue", shop.child.job(1), queue="elsewhere", order_key="k")
+        await ctx.call("same queue", shop.child.job(2), order_key="k")
+
+    cause = await refusal(shop, lambda ctx: ctx.call("middle", middle.job()), enqueue={"order_key": "k"})
+    assert "'same queue' is refused: the child would wait forever for the order key 'k'" in cause
+    assert shop.ran == [1]
+
+
+async def test_the_depth_has_a_bound() -> None:
+    shop = Shop()
+
+    @shop.app.job("deeper")
+    async def deeper(ctx: JobContext, depth: int) -> None:
+        shop.ran.append(depth)
+        await ctx.call("deeper", deeper.job(depth + 1))
+
+    assert "nested 20 deep" in await refusal(shop, lambda ctx: ctx.call("deeper", deeper.job(1)))
+    assert max(shop.ran) == 20
+
+
+async def test_the_number_of_calls_has_a_bound() -> None:
+    shop = Shop()
+
+    def calls(ctx: JobContext):
+        return asyncio.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(501)))
+
+    assert "The call '500' is refused: the job has 1000 steps" in await refusal(shop, calls)
+    assert len(shop.ran) == 500
+
+
+async def test_an_output_without_room_is_not_taken_for_a_failed_child(shop: Shop) -> None:
+    @shop.app.job("large", queue=shop.child.queue)
+    async def large() -> str:
+        return "x" * 60_000
+
+    cause = await refusal(shop, lambda ctx: asyncio.gather(*(ctx.call(n, large.job()) for n in "abcde")))
+    assert "The call 'e' gets no result from" in cause
+    assert "at most 262144 are allowed" in cause
+
+
+@pytest.mark.parametrize(
+    ("misuse", "message"),
+    [
+        (lambda ctx, job: ctx.call("x" * 191, job), "more than 190 characters"),
+        (lambda ctx, job: ctx.call("a", job, parents=[JOB]), "'parents' is not an option of ctx.call"),
+        (lambda ctx, job: asyncio.gather(ctx.call("a", job), ctx.call("a", job)), "used twice"),
+        (lambda ctx, job: ctx.step("a", lambda: ctx.call("b", job)), "ctx.call cannot be used in the step"),
+    ],
+)
+async def test_misuse_dead_letters_the_job(misuse, message: str) -> None:
+    shop = Shop()
+    assert message in await refusal(shop, lambda ctx: misuse(ctx, shop.child.job(1)))
+
+
+async def test_a_failed_call_cannot_be_repeated_under_its_name() -> None:
+    shop = Shop()
+    shop.broken.add(1)
+
+    async def again(ctx: JobContext) -> None:
+        try:
+            await ctx.call("one", shop.child.job(1))
+        except CallFailed:
+            await ctx.call("one", shop.child.job(1))
+
+    assert "used twice" in await refusal(shop, again)
+
+
+async def test_a_signal_is_not_taken_for_the_output(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("one", shop.child.job(1, seconds=5))
+
+    async with await shop.start(parent) as h:
+        await h.signal_job(JOB, "one", 7)
+        await h.run_until_idle()
+        assert "is that of a signal, not of a call" in h.job(JOB).terminal_cause
+
+
+# What else handlers notice
+
+
+async def test_a_child_has_its_options_and_the_trace(shop: Shop) -> None:
+    trace = f"00-{'a' * 32}-{'b' * 16}-01"
+
+    async def parent(ctx: JobContext) -> None:
+        await ctx.call("one", shop.child.job(1), priority="high", tags=["t"], concurrency_key="c")
+        await ctx.call("two", shop.child.job(2), trace_context="")
+
+    async with await shop.start(parent, enqueue={"trace_context": trace}) as h:
+        one, two = children(h)
+        assert (one.priority, one.tags, one.concurrency_key, one.retry.max_attempts) == (3, ("t",), "c", 2)
+        assert (one.caller.job_id, one.caller.name) == (JOB, "one")
+        assert (one.trace_context, two.trace_context) == (trace, "")
+
+
+async def test_waiting_with_the_client_warns_once(caplog) -> None:
+    shop = Shop()
+
+    async def parent(ctx: JobContext) -> None:
+        for n in range(3):
+            job_id = await ctx.client.enqueue(shop.child.job(n))
+            await (ctx.client.wait(job_id) if n else ctx.dependency_output(job_id))
+            assert len(caplog.messages) == min(n, 1)
+        raise GiveUp("checked")
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert "checked" in h.job(JOB).terminal_cause
+        assert "ctx.call" in caplog.messages[0]
+
+
+async def test_a_caller_whose_child_waits_for_its_signal_is_idle(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> None:
+        await ctx.call("one", shop.child.job(1), signal=Signal("go"))
+
+    async with await shop.start(parent) as h:
+        before = h.now
+        await h.run_until_idle()
+        assert (h.now, h.job(JOB).state) == (before, "Scheduled")
