@@ -14,7 +14,7 @@ from tests.core.step_checker import LoggedSteps
 from tests.fold import Folded
 
 from tidelog.core.state.retention import Retention
-from tidelog_events.causes import CancelCause
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import (
     CommandId,
     JobId,
@@ -344,7 +344,8 @@ class LogChecker:
         order_checker.check_event(record, event, self.rivals(record))
         if job.steps.has_work and isinstance(event, Cancelled):
             cause = CancelCause.parse(event.terminal_cause)
-            assert not cause.is_automatic, "the engine cancels no job that has recorded steps"
+            is_abandoned = record.caller and cause == (CancelKind.CALLER_ENDED, record.caller.job_id)
+            assert is_abandoned or not cause.is_automatic, "the engine cancels no job that has recorded steps"
         may_come_between = (
             self.has_late_timers
             and isinstance(event, CancelRequested | StepRecorded)

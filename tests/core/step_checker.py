@@ -1,4 +1,4 @@
-"""Checks the steps, cursors and waits in the events of a partition against the contract."""
+"""Checks the steps, cursors, waits and calls in the events of a partition against the contract."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 
 from tests.fold import Folded
 
-from tidelog_events.instants import Instant
+from tidelog_events.calls import Child
+from tidelog_events.instants import LAST_INSTANT, Instant
 from tidelog_events.replies import Grant
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.steps import JobWait
 from tidelog_events.transitions import (
     CursorSaved,
     JobEvent,
@@ -29,11 +31,32 @@ class LoggedSteps:
     sleeps: dict[str, Instant] = field(default_factory=dict)
     cursor: bytes = b"null"
     waits: int = 0
+    steps_at_requeue: int = 0
 
     @property
     def has_work(self) -> bool:
-        """Whether the handler has recorded a step that is not a wait."""
-        return any(step.kind == "Step" for step in self.steps)
+        """Whether the handler has recorded a step that is not a wait, or has begun a call."""
+        return any(step.kind in ("Step", "Call") for step in self.steps)
+
+    @property
+    def tries(self) -> dict[str, tuple[int, Child]]:
+        """The number and the child of the newest try of each call."""
+        begun = (
+            (*step.name.removeprefix("call#").split(":", 1), step.child)
+            for step in self.steps
+            if step.kind == "Call"
+        )
+        return {name: (int(number), child) for number, name, child in begun}
+
+    @property
+    def open_calls(self) -> dict[str, Child]:
+        """The child of each call that has begun and not ended."""
+        names = {step.name for step in self.steps}
+        return {
+            name: child
+            for name, (number, child) in self.tries.items()
+            if names.isdisjoint([name, f"ended#{number}:{name}"])
+        }
 
     def see(self, event: JobEvent, before: Folded) -> None:
         """Check the next event of the job."""
@@ -52,7 +75,9 @@ class LoggedSteps:
                 self.waits += 1
                 assert all(wait.until <= each.until for each in wait.named)
                 for each in wait.named:
-                    if each.kind == "Sleep" and not wait.others:
+                    if each.kind == "Call":
+                        assert each.until == (event.at if self._is_over(each.name, wait) else LAST_INSTANT)
+                    elif each.kind == "Sleep" and not wait.others:
                         assert each.name in names
                     elif each.name in names:
                         assert event.due_time <= event.at, "no signal is lost"
@@ -67,13 +92,50 @@ class LoggedSteps:
                 self.waits = 0
                 if event.kept_steps is not None:
                     self.steps, self.cursor = self.steps[: event.kept_steps], b"null"
+                has_failure = any(step.kind == "CallFailed" for step in self.steps)
+                self.steps_at_requeue = len(self.steps) if has_failure else 0
         if event.state.is_terminal:
             self.timeouts.clear()
             self.sleeps.clear()
 
-    def _see_step(self, event: StepRecorded, before: Folded) -> None:
+    def _is_over(self, name: str, wait: JobWait) -> bool:
+        """Whether a call makes the job due that has this wait."""
+        calls = self.open_calls
+        has_output = any((step.name, step.kind) == (name, "Output") for step in self.steps)
+        has_others = any(each.kind == "Call" and each.name in calls for each in wait.named)
+        return name not in calls and not (has_output and wait.all_calls and has_others)
+
+    def _see_beginning(self, event: StepRecorded) -> None:
+        name = event.name.partition(":")[2]
+        number, _ = self.tries.get(name, (0, None))
+        assert (event.name, event.value) == (f"call#{number + 1}:{name}", b"null")
+        assert name not in self.open_calls, "a call has one child at a time"
+        assert event.worker_id is not None
+
+    def _see_end(self, event: StepRecorded, before: Folded) -> None:
+        name = event.name if event.kind == "Output" else event.name.partition(":")[2]
+        number, child = self.tries[name]
+        assert (event.child, event.worker_id) == (child, None)
+        if event.kind == "CallFailed":
+            assert event.name == f"ended#{number}:{name}"
+            assert name in self.open_calls
         self.steps.append(event)
+        assert event.state in REQUEUEABLE_STATES or not event.state.is_terminal
+        waits = () if before.wait is None else before.wait.named
+        is_awaited = any(each.name == name and each.kind in ("Call", "Signal") for each in waits)
+        is_due = is_awaited and self._is_over(name, before.wait)
+        assert isinstance(event, JobSignalled) is (is_due or event.state.is_terminal)
+        assert getattr(event, "due_time", None) == (min(before.due_time, event.at) if is_due else None)
+
+    def _see_step(self, event: StepRecorded, before: Folded) -> None:
         timeout, wake_up = self.timeouts.pop(event.name, None), self.sleeps.pop(event.name, None)
+        assert bool(event.child) is (event.kind in ("Call", "Output", "CallFailed"))
+        if event.kind in ("Output", "CallFailed"):
+            self._see_end(event, before)
+            return
+        if event.kind == "Call":
+            self._see_beginning(event)
+        self.steps.append(event)
         if event.state.is_terminal:
             assert event.kind == "Signal"
             assert event.state in REQUEUEABLE_STATES
@@ -83,7 +145,7 @@ class LoggedSteps:
             assert (before.state, before.lease_owner) == (JobState.LEASED, event.worker_id)
         elif isinstance(event, JobSignalled):
             waits = () if before.wait is None else before.wait.named
-            is_awaited = any((each.kind, each.name) == ("Signal", event.name) for each in waits)
+            is_awaited = any(each.name == event.name and each.kind in ("Signal", "Call") for each in waits)
             assert event.due_time == (min(before.due_time, event.at) if is_awaited else None)
             assert not is_overdue
         else:
@@ -92,6 +154,7 @@ class LoggedSteps:
 
     def check_grant(self, grant: Grant) -> None:
         """A worker gets everything that was recorded, so no recorded step runs again."""
-        granted = [(step.name, step.kind, step.value) for step in grant.steps or ()]
-        assert granted == [(step.name, step.kind, step.value) for step in self.steps]
+        granted = [(step.name, step.kind, step.value, step.child) for step in grant.steps or ()]
+        assert granted == [(step.name, step.kind, step.value, step.child) for step in self.steps]
+        assert (grant.steps_at_requeue or 0) == self.steps_at_requeue
         assert (grant.cursor or b"null", grant.waits or 0) == (self.cursor, self.waits)

@@ -12,17 +12,20 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, TypeAlias
 
+from tests.torture.calls import CallAudit
 from tests.torture.history import History, check_handlers, check_parents, check_steps
-from tests.torture.jobs import OBSERVED_STATES, PIPED, expected_state
+from tests.torture.jobs import OBSERVED_STATES, PIPED, Kind, expected_state
 from tests.torture.journal import Journal, Line, runs_of
 from tests.torture.limits import Limits
 from tests.torture.tables import Tables
 
 from tidelog.log.port import Isolation, Log, LogUnavailable, Reader, TopicPartition
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import decode_transition
 from tidelog_events.identity import JobId, Partition, ScheduleId, partition_of
 from tidelog_events.identity import Sequence as Number
 from tidelog_events.instants import SECOND, Instant, Micros, from_datetime
+from tidelog_events.states import JobState
 from tidelog_events.transitions import (
     Enqueued,
     JobEvent,
@@ -89,6 +92,7 @@ class Audit:
         self._margin = margin
         self._handlers = handlers
         self._observers = observers
+        self._calls = CallAudit()
         self._sent: set[JobId] = set()
         self._acknowledged: set[JobId] = set()
         self._events: dict[JobId, list[JobEvent]] = {}
@@ -167,6 +171,7 @@ class Audit:
     def finish(self, tables: Tables | None = None) -> None:
         """Check all jobs that are not purged, and the tables if there are any. The log has ended."""
         histories = {job_id: self._check_job(job_id) for job_id in list(self._events)}
+        self._report(self._calls.finish())
         self._report(f"{job_id} was acknowledged, but is not in the log" for job_id in self._acknowledged)
         self._report(
             f"{job_id} was run by a handler, but is not in the log"
@@ -211,11 +216,15 @@ class Audit:
 
     def _take_job_event(self, event: JobEvent) -> None:
         job_id = event.job_id
+        self._calls.take(event)
         if isinstance(event, Enqueued):
-            # A purge may free an id. `piping` checks the jobs of the source.
-            if job_id not in self._sent and job_id not in self._last_events and event.queue != PIPED:
+            # A purge may free an id. `piping` checks the jobs of the source, and `calls` the children.
+            is_known = job_id in self._sent or job_id in self._last_events
+            if not is_known and event.queue != PIPED and event.caller is None:
                 self._report([f"{job_id} is in the log, but was never sent"])
             self.counts["jobs enqueued"] += 1
+            if event.caller is not None:
+                self.counts["children"] += 1
             self._sent.discard(job_id)
             self._acknowledged.discard(job_id)
             if event.member_of is not None:
@@ -254,11 +263,12 @@ class Audit:
             _, job_id = self._purged.popleft()
             del self._last_events[job_id]
             self._first_ends.pop(job_id, None)
+            self._report(self._calls.forget(job_id))
 
     def _check_job(self, job_id: JobId) -> History:
         history = History(job_id, self._events[job_id])
         self._report(history.check())
-        expected = expected_state(job_id)
+        expected = _expected_end(history)
         if history.state is not expected and not (expected is None and history.state.is_terminal):
             self._report([f"{job_id} ended as {history.state}, not as {expected}"])
         self._report(check_parents(history, self._members.pop(job_id, ()), self._first_ends, self._skew))
@@ -305,6 +315,17 @@ class Audit:
                     delivered.popleft()
                 else:
                     yield f"event {partition}:{sequence} was not delivered"
+
+
+def _expected_end(history: History) -> JobState | None:
+    """A child may have a generated key, so its wire name tells its kind. Its caller may cancel it."""
+    first = history.events[0]
+    if not isinstance(first, Enqueued) or first.caller is None:
+        return expected_state(history.job_id)
+    cause = CancelCause.parse(getattr(history.events[-1], "terminal_cause", None))
+    if first.wire_name not in set(Kind) or cause.kind is CancelKind.CALLER_ENDED:
+        return None
+    return expected_state(JobId(f"{first.queue}/{first.wire_name}"))
 
 
 async def _read(reader: Reader) -> Sequence[Transition]:

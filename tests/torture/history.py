@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from tests.torture.calls import call_of
 from tests.torture.encrypted import plain
 from tests.torture.jobs import SIGNAL, Kind
 from tests.torture.journal import Ending, Line, Run
@@ -15,6 +16,7 @@ from tests.torture.journal import Ending, Line, Run
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, Micros
 from tidelog_events.states import LEGAL_TRANSITIONS, DependencyMode, JobState
+from tidelog_events.steps import FAILURE_NAME
 from tidelog_events.transitions import (
     CursorSaved,
     DeadLettered,
@@ -167,7 +169,7 @@ def check_parents(
 
 
 def check_steps(history: History, lines: Iterable[Line], kept: Collection[str] = ()) -> Iterator[str]:
-    """Find steps that ran again after their record, and lost signals. A requeue has left it `kept`."""
+    """Find steps and calls that were repeated, and lost signals. A requeue has left it `kept`."""
     job_id = history.job_id
     recorded: dict[str, StepRecorded] = {}
     for event in history.events:
@@ -176,12 +178,16 @@ def check_steps(history: History, lines: Iterable[Line], kept: Collection[str] =
         awaits_signal = isinstance(event, Returned) and event.wait is not None and event.wait.name == SIGNAL
         if awaits_signal and SIGNAL in recorded and event.due_time > event.at:
             yield f"{job_id} waits for a signal that it has"
+    begun = Counter(call_of(step) for step in recorded.values() if step.kind == "Call")
+    for name in (name for name, tries in begun.items() if tries > 1):
+        yield f"{job_id}: the call {name} began again without a requeue"
     runs = [(line["step"], line["attempt"]) for line in lines if "step" in line]
     for name, attempt in runs:
         if name in kept or (name in recorded and attempt > recorded[name].attempt):
             yield f"{job_id}: the step {name} ran again in attempt {attempt}"
     for name, step in recorded.items():
-        if step.kind == "Step" and (
+        has_run = step.kind == "Step" and not FAILURE_NAME.fullmatch(name)
+        if has_run and (
             (name, step.attempt) not in runs
             or int(plain(step.value, f"step:{name}", step.queue, step.wire_name)) != step.attempt
         ):
