@@ -66,6 +66,7 @@ nav:
           - how-to/arguments.md
           - how-to/retries.md
           - how-to/steps.md
+          - how-to/calls.md
           - how-to/progress.md
           - how-to/resources.md
           - how-to/middleware.md
