@@ -182,10 +182,12 @@ class Installation:
     folder: str
 
     @asynccontextmanager
-    async def worker(self, concurrency: int, app: str = "bench.jobs:app") -> AsyncIterator[RunningRole]:
+    async def worker(
+        self, concurrency: int, app: str = "bench.jobs:app", *options: str
+    ) -> AsyncIterator[RunningRole]:
         """Run a worker. The block starts when the worker has claimed jobs."""
         commands = await self._reader(self.topics.commands)
-        arguments = ["worker", app, "--concurrency", str(concurrency)]
+        arguments = ["worker", app, "--concurrency", str(concurrency), *options]
         async with running(arguments, self.address, self.topics, self.folder) as worker:
             deadline = time.monotonic() + _START_SECONDS
             while not any(b'"type":"claim"' in (record.value or b"") for record in await _read(commands)):

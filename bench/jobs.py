@@ -48,6 +48,25 @@ async def stepper(ctx: JobContext, count: int) -> tuple[float, float]:
     return median(steps) * 1_000, median(enqueues) * 1_000
 
 
+_calls_began: dict[str, float] = {}
+
+
+@app.job("bench-caller", queue=QUEUE)
+async def caller(ctx: JobContext, queue: str) -> float:
+    """Return the milliseconds from the beginning of a call, in the first attempt, to its output."""
+    began = _calls_began.setdefault(ctx.job_id, time.perf_counter())
+    await ctx.call("child", noop.job(), queue=queue)
+    return (time.perf_counter() - began) * 1_000
+
+
+@app.job("bench-waiter", queue=QUEUE)
+async def waiter(ctx: JobContext, queue: str) -> float:
+    """Return the milliseconds of an enqueue, and of the wait for that job."""
+    began = time.perf_counter()
+    await ctx.dependency_output(await ctx.client.enqueue(noop.job(), queue=queue))
+    return (time.perf_counter() - began) * 1_000
+
+
 @app.job("bench-sleeper", queue=QUEUE)
 async def sleeper(ctx: JobContext) -> None:
     """Record five steps, and sleep for a day."""
