@@ -15,7 +15,7 @@ from typing import Final
 from tests.torture import encrypted
 from tests.torture.journal import Journal, record_step, recorded
 
-from tidelog import App, CatchUp, GiveUp, JobContext, Retry, Schedule, Source, every
+from tidelog import App, CallFailed, CatchUp, GiveUp, JobContext, Retry, Schedule, Source, every
 from tidelog_events.identity import JobId, QueueName
 from tidelog_events.states import JobState
 from tidelog_events.transitions import Transition
@@ -62,6 +62,8 @@ class Kind(StrEnum):
     """The first member of a batch. Its success starts the jobs in `follow_ups_of`."""
     STEPPED = "stepped"
     """It records steps, sleeps, and waits for a signal that the client sends."""
+    CALLING = "calling"
+    """It calls jobs side by side, in its own queue and the next. One fails, and one calls jobs itself."""
     STEERED = "steered"
     """An operator may do anything to it. Only the simulation has such jobs."""
 
@@ -88,8 +90,11 @@ def follow_ups_of(job_id: str) -> list[str]:
         return []
     if queue == encrypted.QUEUE:  # the workers of the others have no keys
         return [f"{queue}/{Kind.ASYNC}.after-{key}"]
-    next_queue = QUEUES[(QUEUES.index(QueueName(queue)) + 1) % len(QUEUES)]
-    return [f"{name}/{Kind.ASYNC}.after-{key}" for name in (queue, next_queue)]
+    return [f"{name}/{Kind.ASYNC}.after-{key}" for name in (queue, _next_queue(queue))]
+
+
+def _next_queue(queue: str) -> str:
+    return queue if queue == encrypted.QUEUE else QUEUES[(QUEUES.index(QueueName(queue)) + 1) % len(QUEUES)]
 
 
 def _every_second(queue: QueueName, catch_up: CatchUp, *, no_overlap: bool = False) -> Schedule:
@@ -181,6 +186,21 @@ async def run_in_steps(ctx: JobContext, seconds: float) -> int:
         await ctx.sleep("nap", seconds / 3)
         await ctx.wait_for(SIGNAL, timeout=86_400)
         await ctx.step("c", _step, ctx, "c", seconds / 3)
+        return ctx.attempt
+
+
+@app.job(Kind.CALLING, queue=QUEUES[0], retry=RETRY)
+async def call_others(ctx: JobContext, seconds: float, depth: int = 1) -> int:
+    with recorded(_journal(), ctx):
+        other = call_others.job(0.0, depth - 1) if depth else run_in_thread.job(0.0)
+        *outputs, failure = await asyncio.gather(
+            ctx.call("near", run_async.job(seconds), queue=ctx.queue),
+            ctx.call("far", other, queue=_next_queue(ctx.queue)),
+            ctx.call("failing", fail.job(0.0), queue=_next_queue(ctx.queue)),
+            return_exceptions=True,
+        )
+        if not (isinstance(failure, CallFailed) and all(type(each) is int for each in outputs)):
+            raise GiveUp(f"the calls gave {outputs} and {failure!r}")
         return ctx.attempt
 
 

@@ -39,7 +39,7 @@ _RETRY_SECONDS: Final = 0.1
 _MUCH_LATER: Final = 24 * 3_600.0
 _CATCH_UP_SECONDS: Final = 5.0
 _PAUSE_EVERY_SECONDS: Final = 10.0
-_OWN_HANDLERS: Final = {Kind.THREAD, Kind.FLAKY, Kind.FAILING, Kind.SPREADING, Kind.STEPPED}
+_OWN_HANDLERS: Final = {Kind.THREAD, Kind.FLAKY, Kind.FAILING, Kind.SPREADING, Kind.STEPPED, Kind.CALLING}
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +173,8 @@ class LoadClient:
             ]
         if self._rng.random() < 0.3:
             batch.append(self._job(queue, Kind.STEPPED))
+        if self._rng.random() < 0.15:
+            batch.append(self._job(queue, Kind.CALLING))
         return batch
 
     def _queue_of_child(self, queue: str) -> str:

@@ -94,6 +94,7 @@ def expected_row(events: Sequence[JobEvent]) -> Row:
         "output": record.output.decode() if record.state is JobState.SUCCEEDED else None,
         "retry": encode(record.retry).decode(),
         "batch": None if record.batch is None else encode(record.batch).decode(),
+        "caller": None if record.caller is None else encode(record.caller).decode(),
         "steps": steps[-MAX_HISTORY_ROWS:],
         "tags": [[tag, None] if isinstance(tag, str) else [*tag] for tag in record.tags],
         "parents": [*getattr(events[0], "parents", ())],

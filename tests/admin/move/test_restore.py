@@ -163,6 +163,39 @@ async def test_a_child_does_not_wait_for_a_message_that_is_lost(site: Site, mome
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("moment", "kind"), [("empty", "CallFailed"), ("done", "Output")])
+async def test_a_caller_does_not_wait_for_a_message_that_is_lost(site: Site, moment: str, kind: str) -> None:
+    """The child's partition has lost the child, or has told the caller already."""
+    old, worker = site.old, {"worker_id": "worker"}
+    async with at_work(Engine(site.log, old)):
+        await site.send(old, "work", enqueue("work/caller"))
+        await site.wait_for(old, "enqueued", "work/caller")
+        await site.send(old, "work", {"type": "claim", "queue": "work", "max_jobs": 9, **worker})
+        child = {"job_id": "far/called", "wire_name": "work"}
+        call = {"job_id": "work/caller", "attempt": 1, "name": "call#1:a", "kind": "Call", "value": child}
+        await site.send(old, "work", {"type": "record_step", **call, **worker})
+        await site.wait_for(old, "enqueued", "far/called")
+        await site.remember("called")
+        await site.send(old, "far", {"type": "resume_queue", "queue": "far"})
+        await site.wait_for(old, "queue_resumed", "far")
+        await site.send(old, "far", {"type": "claim", "queue": "far", **worker})
+        success = {"job_id": "far/called", "attempt": 1, "outcome": "Success", "output": 7}
+        await site.send(old, "far", {"type": "report", "outcomes": [success], **worker})
+        await site.wait_for(old, "succeeded", "far/called")
+    await site.remember("done")
+    await site.fill_mirror(
+        lambda name, number: (
+            [] if name == "links" else site.moments[moment if number else "called"][name, number]
+        )
+    )
+    await site.restore(site.mirror)
+    async with at_work(Engine(site.log, site.new)):
+        await until(lambda: site.events(site.new), lambda found: kind in (e.get("kind") for e in found))
+    [value] = [event["value"] for event in await site.events(site.new) if event.get("kind") == kind]
+    assert value == (7 if kind == "Output" else {"cause": "it was purged or lost", "lost": True})
+
+
+@pytest.mark.long
 async def test_jobs_are_restored_without_their_history(site: Site) -> None:
     """The entry of a waiting job is in the last transaction, which has decided nothing."""
     async with at_work(Engine(site.log, site.old)):

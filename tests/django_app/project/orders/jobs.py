@@ -46,6 +46,15 @@ def onboard(ctx: JobContext) -> list[str]:
     return [Order.objects.get(id=each).item for each in (kept, order)]
 
 
+@app.job("delegate")
+def delegate(ctx: JobContext, is_within: bool) -> None:
+    with transaction.atomic():
+        ctx.step_blocking("create", create, "tea")
+        if is_within:
+            ctx.call_blocking("other", "other", queue="elsewhere")
+    ctx.call_blocking("other", "other", queue="elsewhere")
+
+
 @app.job("import", retry=Retry(delays=[1]))
 def import_rows(ctx: JobContext) -> None:
     while (first := ctx.cursor or 0) < 6:

@@ -25,7 +25,7 @@ from django.utils import timezone
 from orders import tasks
 from orders.api import InvalidTask, exceptions, signals, task
 from orders.api import tasks as api
-from orders.jobs import app, calls, credit, import_rows, onboard, ship
+from orders.jobs import app, calls, credit, delegate, import_rows, onboard, ship
 from orders.models import Order, Receipt
 from tidelog import App, Retry, Settings, SettingsError, TidelogError, outbox
 from tidelog.django import harness, project
@@ -83,6 +83,15 @@ class Transactions:
         h.enqueue(import_rows.job())
         h.run_until_idle()
         assert sorted(Order.objects.values_list("item", flat=True)) == [*"012345"]
+
+    def test_a_call_begins_only_after_the_commit(self):
+        h = self.enterContext(harness())
+        with self.assertLogs("tidelog"):
+            within, after = h.enqueue(delegate.job(True)), h.enqueue(delegate.job(False))
+            h.run_due()
+        assert "is within `atomic`" in h.job(within).terminal_cause
+        assert [job.caller.job_id for job in h.jobs(queue="elsewhere")] == [after]
+        assert [step.name for step in h.steps(after)] == ["create", "call#1:other"]
 
     def test_requests_are_atomic(self):
         h = self.enterContext(harness())

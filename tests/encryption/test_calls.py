@@ -1,0 +1,71 @@
+"""Calls between encrypted jobs, in the harness."""
+
+import asyncio
+
+from tests.encryption.test_jobs import MARK, NAME, log_of, shop
+
+from tidelog import JobContext
+from tidelog.encryption import KeyStoreUnavailable, MemoryKeyStore
+from tidelog.testing import Harness
+
+
+def calling_shop():
+    app = shop()
+
+    @app.job("label", queue="elsewhere")
+    async def label(name: str) -> tuple[str, int]:
+        return name, 1
+
+    @app.job("order")
+    async def order(ctx: JobContext, name: str, key_of_child: str | None = None) -> list[object]:
+        try:
+            # The slow step lets the first output arrive during the attempt, and the second comes with a grant.
+            first, _ = await asyncio.gather(
+                ctx.call("first", label.job(name), data_key=key_of_child), ctx.step("slow", asyncio.sleep, 1)
+            )
+        except Exception:  # noqa: BLE001
+            return ["fallback"]
+        second = await ctx.call("second", label.job(name))
+        await ctx.sleep("rest", 60)
+        return [first == second == (name, 1)]
+
+    return app, order
+
+
+async def test_a_child_inherits_the_data_key_and_its_output_stays_encrypted():
+    app, order = calling_shop()
+    async with Harness(app) as h:
+        job_id = await h.enqueue(order.job(NAME), data_key="user-1")
+        await h.run_until_idle()
+        h.assert_output(job_id, [True])
+        assert MARK not in log_of(h)
+        assert [step.value for step in await h.steps(job_id) if step.kind == "Output"] == [[NAME, 1]] * 2
+
+        await h.erase("user-1")
+        values = [step.value for step in await h.steps(job_id) if step.kind == "Output"]
+        values += [(await h.get(child.job_id)).payload_value for child in h.jobs(wire_name="label")]
+        assert [value["data_key"] for value in values] == ["user-1"] * 4
+
+
+async def test_erasing_the_key_of_a_child_reaches_the_copy_of_its_output():
+    app, order = calling_shop()
+    async with Harness(app) as h:
+        job_id = await h.enqueue(order.job(NAME, "user-2"), data_key="user-1")
+        await h.advance(30)
+        await h.erase("user-2")
+        await h.run_until_idle()
+        assert "'user-2' was erased" in h.assert_state(job_id, "Quarantined").terminal_cause
+
+
+async def test_a_key_store_that_is_away_does_not_look_like_a_failed_child(monkeypatch):
+    async def away(*_):
+        raise KeyStoreUnavailable("away")
+
+    app, order = calling_shop()
+    async with Harness(app) as h:
+        job_id = await h.enqueue(order.job(NAME, "user-2"))
+        with monkeypatch.context() as patch:
+            patch.setattr(MemoryKeyStore, "get", away)
+            await h.advance(30)
+        await h.run_until_idle()
+        h.assert_output(job_id, [True])
