@@ -173,6 +173,8 @@ class LogChecker:
     def due(self, queue: QueueName, now: Instant) -> list[Folded]:
         """The due jobs of a queue whose key has room, in claim order."""
         scheduled = self.in_state(JobState.SCHEDULED, queue)
+        if self.has_late_timers:
+            scheduled = [job for job in scheduled if not order_checker.is_overdue(job, now)]
         due = sorted((job for job in scheduled if job.due_time <= now and not job.paused), key=_claim_order)
         limit = self.key_limits.get(queue)
         leased = Counter(job.concurrency_key for job in self.in_state(JobState.LEASED, queue))

@@ -9,6 +9,7 @@ from tests.simulation.conditions import Fault
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.states import LEGAL_TRANSITIONS
+from tidelog_events.steps import StepKind
 from tidelog_events.transitions import TRANSITION_CLASSES
 
 _DAY = 86_400
@@ -16,6 +17,7 @@ _POSSIBLE = {
     "events": [cls.TYPE for cls in TRANSITION_CLASSES],
     "changes of state": sorted(f"{before} to {after}" for before, after in LEGAL_TRANSITIONS),
     "commands": list(COMMANDS_BY_TYPE),
+    "steps": list(StepKind),
     "faults": list(Fault),
 }
 

@@ -24,7 +24,7 @@ from tests.simulation.scheduler import Host, Process, Scheduler
 from tidelog.client.client import Client
 from tidelog.client.sending.exchange import Exchange
 from tidelog.core.state.retention import Retention
-from tidelog.log.port import LogUnavailable
+from tidelog.log.port import Isolation, LogUnavailable, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine, EngineSettings, ProcessorSettings
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
@@ -84,6 +84,9 @@ class Installation:
             self.retention,
             skew,
             has_late_timers=setup.max_timers < ProcessorSettings().max_timers,
+            links_end=lambda number: store.bounds(
+                TopicPartition(TOPICS.links, number), Isolation.UNCOMMITTED
+            )[1],
         )
         self.hosts = {name: Host(name) for name in setup.hosts}
         self.processes, self.engines, self._stops = {}, {}, {}

@@ -12,7 +12,7 @@ from tests.simulation.ledger import Invariant
 from tests.torture.jobs import OBSERVED_STATES, SIGNAL, Kind
 from tests.torture.journal import record_step, recorded
 
-from tidelog import App, JobContext, ObserverContext, Retry, SignalTimeout, Snooze
+from tidelog import App, CallFailed, JobContext, ObserverContext, Retry, SignalTimeout, Snooze
 
 RETRY = Retry(max_attempts=1_000, delays=[0.5, 2])
 """An expired lease counts as an attempt, and faults must not use up the attempts of a job."""
@@ -25,13 +25,20 @@ app = App(redact=None)
 
 
 @app.job("scripted", retry=RETRY, timeout=_TIMEOUT_SECONDS)
-async def scripted(ctx: JobContext, script: str, seconds: float, other_queue: str) -> int:
-    """Work for some seconds, and do what the script says. `ctx.state` is the installation."""
+async def scripted(
+    ctx: JobContext, script: str, seconds: float, other_queue: str, calls: dict | None = None
+) -> int:
+    """Work for some seconds, and do what the script says, after any `calls`.
+
+    `ctx.state` is the installation.
+    """
     ledger = ctx.state.ledger
     with recorded(ledger.handlers, ctx):
         if script in ("steps", "progress", "resume"):
             ledger.report(Invariant.PROMISES, *ledger.cursors.check_read(ctx))
         await _hang_if_due(ctx.state.conditions)
+        if calls is not None:
+            await _make_calls(ctx, **calls)
         if script == "steps":
             await _run_steps(ctx, seconds)
         elif script == "spread":
@@ -89,6 +96,38 @@ async def _run_steps(ctx, seconds):
     await ctx.step("c", _step, ctx, "c", 0)
     if is_steered and ctx.lease % 2:
         raise RuntimeError("so that it can be requeued with its steps")
+
+
+async def _make_calls(ctx, how, children, catches):
+    """Each child is the payload and the options of a call. `how` says how the handler waits for them."""
+    ledger = ctx.state.ledger
+
+    def call(name):
+        payload, options = children[name]
+        retry = Retry(max_attempts=options["retry"], delays=[0.5])
+        return ctx.call(name, scripted.job(**payload), **options | {"retry": retry})
+
+    async def checked(name):
+        with suppress(*[CallFailed] * catches):
+            ledger.report(Invariant.CALLS, *ledger.calls.check_output(ctx, name, await call(name)))
+
+    if how == "in turn":
+        for name in children:
+            await checked(name)
+    elif how == "all":  # without a function around them, so that the job waits with `all_calls`
+        with suppress(*[CallFailed] * catches):
+            for name, output in zip(children, await asyncio.gather(*map(call, children)), strict=True):
+                ledger.report(Invariant.CALLS, *ledger.calls.check_output(ctx, name, output))
+    elif how == "beside a step":
+        await asyncio.gather(*map(checked, children), ctx.step("a", _step, ctx, "a", 1))
+    else:
+        tasks = [*map(asyncio.create_task, [*map(checked, children), ctx.sleep("nap", 1.5)])]
+        try:
+            await next(asyncio.as_completed(tasks))
+        finally:
+            for task in tasks:
+                task.cancel()
+    await ctx.step("c", _step, ctx, "c", 0)
 
 
 def _follow_up(ctx, other_queue):

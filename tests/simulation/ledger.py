@@ -14,12 +14,14 @@ from math import inf
 import msgspec
 import orjson
 from tests.core.log_checker import LogChecker, fields_of
+from tests.simulation.calls import CallMessages
 from tests.simulation.promises import Backlog, CallOrder, Cursors
 from tests.torture.audit import Audit
 
 from tidelog.core.changelog import POSITION_KEY, dirty_range, positions_in
 from tidelog.observer.dead_letters import DeadLetter
 from tidelog_events.codec import decode_transition, values_in
+from tidelog_events.identity import is_generated
 from tidelog_events.instants import SECOND
 from tidelog_events.transitions import (
     Enqueued,
@@ -29,6 +31,7 @@ from tidelog_events.transitions import (
     Purged,
     Requeued,
     Revived,
+    StepRecorded,
     Succeeded,
 )
 
@@ -39,7 +42,7 @@ class Invariant(StrEnum):
     """What must hold in each run."""
 
     AUDIT = "audit"
-    """The torture's audit: leases, handlers, steps, parents, limits, ticks and the observer's deliveries."""
+    """The torture's audit: leases, handlers, steps, children, parents, limits, ticks and deliveries."""
     CONTRACT = "contract"
     """Each event follows the rules of the contract, as the checker of the core's tests knows them."""
     TAKEOVER = "takeover"
@@ -48,6 +51,8 @@ class Invariant(StrEnum):
     """A restored state goes on as the one that has written it would: with the same events and replies."""
     PROMISES = "promises"
     """The log has what senders were promised: the order of a call, cursors, and signals during a takeover."""
+    CALLS = "calls"
+    """A caller gets the end of each child. A child is cancelled if, and only if, its caller gives it up."""
     PROJECTION = "projection"
     """The projector's fold equals the engine's state."""
     REPLIES = "replies"
@@ -108,7 +113,8 @@ class PartitionFold:
         if isinstance(event, JobEvent | Purged):
             self.unwritten.setdefault(event.job_id, event.sequence)
         if isinstance(event, Purged):
-            self.purged[event.job_id] = None if job.purge_requested else event.at
+            is_free = job.purge_requested or is_generated(event.job_id.partition("/")[2])
+            self.purged[event.job_id] = None if is_free else event.at
 
 
 class Ledger:
@@ -117,7 +123,7 @@ class Ledger:
     Attributes:
         violations: each broken invariant, with a message.
         digest: of all records, in the order of their commits.
-        occurred: the types of events, the changes of state and the types of commands that it has.
+        occurred: the types of events, changes of state, commands and steps that it has.
         unanswered: for each command id, how many of its copies in the log have no reply yet.
         may_be_lost: the commands that retention may have deleted before an engine read them.
         revived: the jobs that were revived.
@@ -125,10 +131,10 @@ class Ledger:
         abandoned: the numbers of the actions that a client did not finish, because it was killed.
     """
 
-    def __init__(self, topics, partitions, retention, skew, *, has_late_timers):
+    def __init__(self, topics, partitions, retention, skew, *, has_late_timers, links_end):
         self.violations = []
         self.digest = sha256()
-        self.occurred = {"events": set(), "changes of state": set(), "commands": set()}
+        self.occurred = {"events": set(), "changes of state": set(), "commands": set(), "steps": set()}
         self.unanswered = Counter()
         self.may_be_lost, self.revived, self.restarted, self.abandoned = set(), set(), set(), set()
         self.call_order, self.cursors = CallOrder(), Cursors()
@@ -146,6 +152,7 @@ class Ledger:
             PartitionFold(LogChecker(retention, n, partitions, has_late_timers=has_late_timers))
             for n in range(partitions)
         ]
+        self.calls = CallMessages(self.folds, links_end)
         self._is_audited = False
         self._records_after = {}
         self._letters, self._observed = set(), set()
@@ -182,6 +189,7 @@ class Ledger:
         self.digest.update(msgspec.msgpack.encode(records))
         for record in records:
             self._takers[record.topic](record)
+        self.report(Invariant.CALLS, *self.calls.check_delivered())
 
     def note_backlog(self, partition):
         """An engine has taken the partition over, and has not decided anything yet."""
@@ -234,7 +242,9 @@ class Ledger:
         if isinstance(event, JobTransition):
             job = fold.checker.jobs.get(event.job_id)
             self.occurred["changes of state"].add(f"{job and job.record.state} to {event.state}")
-        if isinstance(event, Succeeded):
+        if isinstance(event, StepRecorded):
+            self.occurred["steps"].add(event.kind)
+        elif isinstance(event, Succeeded):
             self.audit.acknowledged(event.follow_ups)
         elif isinstance(event, Revived):
             self.revived.add(event.job_id)
@@ -261,6 +271,7 @@ class Ledger:
             *self.cursors.check(event, job),
             *fold.backlog.check(event),
         )
+        self.report(Invariant.CALLS, *self.calls.check(event, job))
 
     def _take_entry(self, record):
         fold, key = self.folds[record.partition], record.key.decode()

@@ -56,7 +56,7 @@ class Actor:
     def key(self, kind):
         return f"{kind}.{next(self._keys)}"
 
-    def job(self, kind, script=None, *, queue=None, seconds=None, **options):
+    def job(self, kind, script=None, *, queue=None, seconds=None, calls=None, **options):
         rng = self.rng
         payload = {
             "script": script or _SCRIPTS.get(kind) or rng.choice(["work", "work", "progress", "snooze"]),
@@ -65,6 +65,8 @@ class Actor:
         }
         if seconds is not None:
             payload["seconds"] = seconds
+        if calls is not None:
+            payload["calls"] = calls
         options.setdefault("retry", Retry(max_attempts=1) if kind is Kind.FAILING else None)
         # By its wire name, the job gets the handler's policy only from a claim.
         return NewJob(scripted.wire_name, payload, queue=queue or self.queue, key=self.key(kind), **options)
@@ -90,6 +92,34 @@ class Actor:
         retry = Retry(max_attempts=rng.choice([1, 3]), delays=[0.5], max_expiries=rng.choice([None, 1]))
         script = rng.choice(["work", "gamble", "progress", "steps", "resume", "pause"])
         return self.job(Kind.STEERED, script, retry=retry, **options)
+
+    def calls(self, tree, *, is_steered, depth=2):
+        """The calls of a job, and those of its children. They all have `tree` as their workflow.
+
+        A caller that is not steered catches their failures.
+        """
+        rng, children = self.rng, {}
+        for name in "xyz"[: rng.randint(1, depth + 1)]:
+            script = rng.choice(["work", "work", "fail once", "gamble", "fail", "snooze"])
+            payload = {"script": script, "seconds": rng.choice([0, 0, 0.3, 2]), "other_queue": ""}
+            if depth > 1 and rng.random() < 0.3:
+                payload["calls"] = self.calls(tree, is_steered=True, depth=depth - 1)
+            features = {
+                "key": self.key(Kind.STEERED),
+                "delay": rng.uniform(0, 6),
+                "expires_in": rng.uniform(0.001, 4),
+                "unique_key": rng.choice(["one", tree]),
+                "order_key": f"{tree}-{depth}",  # one for each level, or two children could wait in a circle
+            }
+            options = {name: value for name, value in features.items() if rng.random() < 0.2}
+            if is_steered and rng.random() < 0.03:
+                options["key"] = tree  # it is taken in the caller's queue
+            if "unique_key" in options and "order_key" not in options:
+                options["on_conflict"] = rng.choice(["reject", "replace"])
+            options |= {"queue": rng.choice(self.queues), "retry": rng.choice([1, 2]), "workflow_id": tree}
+            children[name] = payload, options
+        how = rng.choice(["in turn", "all", "all", "beside a step", "race"])
+        return {"how": how, "children": children, "catches": not is_steered or rng.random() < 0.3}
 
     def child(self, kind, *parents, **options):
         queue = self.rng.choice(self.queues)
@@ -222,6 +252,41 @@ async def steer(actor):
     await _command_some(actor)
 
 
+async def tree_of_calls(actor):
+    """The caller succeeds, however its children end."""
+    calls = actor.calls(actor.key(Kind.STEERED), is_steered=False)
+    await actor.enqueue(actor.job(Kind.ASYNC, "work", seconds=0, calls=calls))
+
+
+async def steered_calls(actor):
+    """An operator cancels, requeues and purges callers and children, mostly to repair what has failed."""
+    client, rng, tree = actor.client, actor.rng, actor.key(Kind.STEERED)
+    features = {
+        "expires_in": rng.uniform(0.5, 4),
+        "order_key": f"{tree}-{rng.choice('332')}",
+        "unique_key": tree,
+    }
+    options = {name: value for name, value in features.items() if rng.random() < 0.25}
+    payload = {"script": rng.choice(["work", "gamble", "fail"]), "seconds": rng.choice([0, 1])}
+    payload |= {"other_queue": "", "calls": actor.calls(tree, is_steered=True)}
+    options |= {"queue": actor.queue, "key": tree, "workflow_id": tree, "retry": Retry(max_attempts=1)}
+    await actor.enqueue(NewJob(scripted.wire_name, payload, **options))
+    for _ in range(rng.randint(1, 5)):
+        await asyncio.sleep(rng.choice([0.01, 0.2, 1, 3]))
+        jobs = [job for job in actor.ledger.jobs if job.record.workflow_id == tree]
+        if not jobs:
+            return
+        weights = [
+            (1 + 3 * bool(j.steps.tries)) * (1 + 4 * (j.record.state in REQUEUEABLE_STATES)) for j in jobs
+        ]
+        [job] = rng.choices(jobs, weights)
+        call = client.purge if job.record.state.is_terminal else client.cancel
+        if job.record.state in REQUEUEABLE_STATES and rng.random() < 0.9:
+            step = rng.choice([*(step.name for step in job.steps.steps), "x"])
+            call = partial(client.requeue, **rng.choice([{}, {}, {"fresh": True}, {"from_step": step}]))
+        await insist(call, job.record.job_id)
+
+
 async def _command_some(actor, job_ids=None):
     client, rng = actor.client, actor.rng
     for _ in range(3):
@@ -333,7 +398,7 @@ ACTIONS = {
         *(plain_jobs, job_without_reply, family, failing_family, batch, ordered_jobs, keyed_jobs, unique_job),
         *(job_with_steps, job_with_signal, cancelled_job, unroutable_job),
         *(repair, steer, change_queue, change_schedule),
-        *(long_line, changed_line, mixed_jobs, tenants),
+        *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls),
     )
 }
 

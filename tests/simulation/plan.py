@@ -16,7 +16,7 @@ _OF_ONE_HOST = {Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, Fault.CLOCK_JUMP, Faul
 _AT_AN_AWAIT = {Fault.CRASH, Fault.ZOMBIE, Fault.QUIET}
 _ROLES = {"engine": 5, "worker": 3, "observer": 1.5, "client": 0.5}
 _WEIGHTS = {Fault.CRASH: 4, Fault.ZOMBIE: 3, Fault.UNKNOWN_OUTCOME: 2, Fault.QUIET: 1.5, Fault.IDLE: 0.1}
-_ACTION_WEIGHTS = {"mixed_jobs": 4}
+_ACTION_WEIGHTS = {"mixed_jobs": 4, "steered_calls": 2}
 _BAD_CONNECTIONS = [
     *[("client-0", Fault.UNCONFIRMED_APPENDS)] * 2,
     ("worker-0", Fault.UNCONFIRMED_APPENDS),

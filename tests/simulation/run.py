@@ -46,7 +46,7 @@ class Result:
         violation: the first broken invariant, and how it was broken; None if all hold.
         digest: of all records on the log.
         seconds, suspended: the simulated time, and how much of it all processes were suspended.
-        occurred: the events, changes of state, commands and faults that occurred.
+        occurred: the events, changes of state, commands, steps and faults that occurred.
     """
 
     violation: tuple[Invariant, str] | None
@@ -190,6 +190,7 @@ class _Run(logging.Handler):
         installation, ledger = self._installation, self._ledger
         if not ledger.audit.is_settled:
             yield ledger.audit.unsettled
+        yield from ledger.calls.unsettled()
         if any(process.frozen_until > self._scheduler.now for process in installation.processes.values()):
             yield "a process is frozen"
         if installation.busy:

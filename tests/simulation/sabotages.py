@@ -12,6 +12,7 @@ from tests.simulation.machine import replaced
 from tidelog.client.client import Client
 from tidelog.client.sending.exchange import Request
 from tidelog.core import changelog
+from tidelog.core.decision import Decision
 from tidelog.core.rules import dependencies, steps
 from tidelog.core.state import checkpoint
 from tidelog.core.state.queue import OrderLines
@@ -202,3 +203,16 @@ async def first_signal_of_a_job_is_lost(real, client, job_id, *args, **options):
     if job_id in vars(client).setdefault("signalled", set()):
         await real(client, job_id, *args, **options)
     vars(client)["signalled"].add(job_id)
+
+
+@_sabotage(Decision, "cancel_children", {Invariant.CALLS})
+def children_of_a_running_caller_are_not_cancelled(real, decision, job, calls):
+    """They are cancelled when it has stopped, so all jobs end as they should."""
+    if job.lease_owner is None:
+        real(decision, job, calls)
+
+
+@_sabotage(Decision, "tell_caller", {Invariant.CALLS})
+def cancelled_child_does_not_tell_its_caller(real, decision, child, caller):
+    if child.state != "Cancelled":
+        real(decision, child, caller)

@@ -47,6 +47,7 @@ def _in_engine(job):
         "members": job.joined,
         "steps": [(name, step.kind, step.value) for name, step in journal.steps.items()],
         "waits": (journal.cursor, journal.waits, journal.timeouts, journal.sleeps),
+        "calls": (job.open_calls(), journal.steps_at_requeue),
     }
 
 
@@ -58,6 +59,10 @@ def _in_log(job):
         "members": len(job.members),
         "steps": [(step.name, step.kind, step.value) for step in job.steps.steps],
         "waits": (job.steps.cursor, job.steps.waits, job.steps.timeouts, job.steps.sleeps),
+        "calls": (
+            {name: child.job_id for name, child in job.steps.open_calls.items()},
+            job.steps.steps_at_requeue,
+        ),
     }
 
 

@@ -42,6 +42,8 @@ _ENDINGS: Final[Mapping[type[JobTransition], Ending]] = {
     DeadLettered: Ending.RAISED,
 }
 """How the handler must have ended, by the outcome that the worker reported."""
+_FORCED_ERRORS: Final = ("TimedOut", "tidelog.InvalidStep")
+"""These fail an attempt, however its handler ends."""
 
 
 @dataclass(slots=True)
@@ -210,7 +212,8 @@ def check_handlers(history: History, runs: Iterable[Run]) -> Iterator[str]:
             if f"-{run.pid}-" not in lease.granted.worker_id:
                 yield f"{history.job_id}: process {run.pid} ran a lease of {lease.granted.worker_id}"
         for end in lease.ended_by:
-            ending = None if getattr(end, "error", "").startswith("TimedOut") else _ENDINGS.get(type(end))
+            is_forced = getattr(end, "error", "").startswith(_FORCED_ERRORS)
+            ending = None if is_forced else _ENDINGS.get(type(end))
             if ending is not None and ending not in {run.ending for run in of_lease}:
                 yield f"{history.job_id}: attempt {attempt} {end.TYPE}, but no handler {ending}"
             if (

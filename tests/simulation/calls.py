@@ -1,0 +1,149 @@
+"""Checks that each side of a call learns what the other has done, as soon as the message is delivered."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import orjson
+
+from tidelog.core.changelog import positions_in
+from tidelog_events.identity import partition_of, queue_of
+from tidelog_events.states import JobState
+from tidelog_events.transitions import CancelRequested, JobTransition, Requeued, StepRecorded
+
+
+@dataclass(slots=True)
+class _Debt:
+    """What must have held at some moment, before a partition has decided its `links` up to an offset.
+
+    Attributes:
+        is_void: whether there is nothing to do. That counts only at the offset: a child may be on its way.
+    """
+
+    problem: str
+    partition: int
+    offset: int
+    is_paid: Callable[[], bool]
+    is_void: Callable[[], bool] = lambda: False
+
+
+class CallMessages:
+    """Follows the events of all partitions, in the order of their commits.
+
+    Args:
+        folds: the ledger's.
+        links_end: gives the end offset of a partition of `links`.
+    """
+
+    def __init__(self, folds, links_end):
+        self._folds, self._links_end = folds, links_end
+        self._debts = []
+        self._open = {}
+        self._abandoned = set()
+        self._outputs = defaultdict(list)
+
+    def check(self, event, job):
+        """`job` is as the event has left it."""
+        record, was_open = job.record, self._open.get(job.key, {})
+        is_open = self._open[job.key] = job.steps.open_calls
+        has_ended = isinstance(event, JobTransition) and event.state.is_terminal
+        is_late = record.deadline is not None and record.deadline <= event.at
+        stops = isinstance(event, CancelRequested) or (
+            has_ended and event.state is not JobState.SUCCEEDED and (is_late or event.state == "Cancelled")
+        )
+        for name, child in was_open.items():
+            if stops or (isinstance(event, Requeued) and is_open.get(name) != child):
+                self._owe_cancellation(job, name, child.job_id)
+        if isinstance(event, StepRecorded) and event.kind == "Output":
+            self._outputs[event.job_id, event.name].append(orjson.loads(bytes(event.value)))
+        if getattr(event, "error", "").startswith("tidelog.InvalidStep") and not _may_be_refused(job, event):
+            yield f"{event.job_id} was refused a valid step: {event.error}"
+        if (caller := record.caller) is not None:
+            if has_ended:
+                self._owe_end(caller, event)
+            is_stopped = getattr(event, "terminal_cause", None) == f"caller-ended:{caller.job_id}" or (
+                isinstance(event, CancelRequested) and event.automatic
+            )
+            if is_stopped and (caller.job_id, caller.name, event.job_id) not in self._abandoned:
+                yield f"{event.job_id} was cancelled, although its caller may still need it"
+        self._debts = [debt for debt in self._debts if not debt.is_paid()]
+
+    def check_output(self, ctx, name, output):
+        """A handler has got this from `ctx.call`."""
+        if output not in self._outputs[ctx.job_id, name]:
+            yield f"{ctx.job_id} got {output!r} from the call {name}, which the log does not have"
+
+    def check_delivered(self):
+        """A transaction has ended."""
+        for debt in list(self._debts):
+            positions = positions_in(self._folds[debt.partition].entries)
+            if positions is not None and positions.links >= debt.offset:
+                self._debts.remove(debt)
+                if not (debt.is_paid() or debt.is_void()):
+                    yield debt.problem
+
+    def unsettled(self):
+        """What is missing, once all jobs have ended. Even a dead letter gets the ends of its calls."""
+        for fold in self._folds:
+            for job in fold.checker.jobs.values():
+                if not _is_final(job) and job.steps.open_calls:
+                    yield f"the calls {sorted(job.steps.open_calls)} of {job.record.job_id} have not ended"
+
+    def _owe_end(self, caller, end):
+        def is_paid():
+            job = self._find(caller.job_id)
+            if job is None or job.key != (caller.job_id, caller.sequence) or _is_final(job):
+                return True
+            _, child = job.steps.tries.get(caller.name, (0, None))
+            if child is None or child.job_id != end.job_id:
+                return True
+            if end.state is JobState.SUCCEEDED:
+                return any(step.name == caller.name for step in job.steps.steps)
+            return caller.name not in job.steps.open_calls
+
+        partition = self._partition_of(caller.job_id)
+        offset = 0 if partition == end.partition else self._links_end(partition)
+        problem = f"{caller.job_id} has not recorded that its child {end.job_id} is {end.state}"
+        self._debts.append(_Debt(problem, partition, offset, is_paid))
+
+    def _owe_cancellation(self, job, name, child_id):
+        def child():
+            found = self._find(child_id)
+            caller = found and found.record.caller
+            is_own = caller and (caller.job_id, caller.sequence, caller.name) == (*job.key, name)
+            return found.record if is_own else None
+
+        def is_paid():
+            return (record := child()) is not None and (record.state.is_terminal or record.cancel_requested)
+
+        def is_void():
+            """A later try may have created the child that the message did not find."""
+            return child() is None or any(
+                step.kind == "Call" and step.child.job_id == child_id and step.sequence > sequence
+                for step in job.steps.steps
+            )
+
+        sequence, partition = job.record.sequence, self._partition_of(child_id)
+        self._abandoned.add((job.record.job_id, name, child_id))
+        problem = f"{child_id} was not asked to stop, although its caller no longer waits for it"
+        self._debts.append(_Debt(problem, partition, self._links_end(partition), is_paid, is_void))
+
+    def _partition_of(self, job_id):
+        return partition_of(queue_of(job_id), len(self._folds))
+
+    def _find(self, job_id):
+        return self._folds[self._partition_of(job_id)].checker.jobs.get(job_id)
+
+
+def _may_be_refused(job, event):
+    """A child may need its caller's order key. A requeue may have dropped the end of one that is gone."""
+    if "order key" in event.error:
+        return True
+    failures = (orjson.loads(bytes(step.value)) for step in job.steps.steps if step.kind == "CallFailed")
+    return job.ended_before and any(failure.get("lost") for failure in failures)
+
+
+def _is_final(job):
+    return job.record.state in (JobState.SUCCEEDED, JobState.CANCELLED)
