@@ -19,7 +19,7 @@ def calling_shop():
     @app.job("order")
     async def order(ctx: JobContext, name: str, key_of_child: str | None = None) -> list[object]:
         try:
-            # The slow step lets the first output arrive during the attempt, and the second comes with a grant.
+            # The slow step lets the first output arrive during the attempt. The second comes with a grant.
             first, _ = await asyncio.gather(
                 ctx.call("first", label.job(name), data_key=key_of_child), ctx.step("slow", asyncio.sleep, 1)
             )

@@ -165,6 +165,22 @@ async def test_a_topic_that_takes_only_small_batches_or_has_grown(shop: Shop, ca
     assert "Traceback" not in caplog.text
 
 
+async def test_batches_grow_again_after_large_outputs(shop: Shop, monkeypatch) -> None:
+    monkeypatch.setattr("tidelog.roles.observer.sink._GROW_SECONDS", 0.0)
+    job = echo(
+        shop, sink=Sink(shop.shipments, encode=lambda n: f"{n:<{3_000 if n < 4 else 1}}", key=lambda _: 0)
+    )
+    await shop.create(shop.shipments, **{"max.message.bytes": "4000", "compression.type": "uncompressed"})
+    async with shop.observing():
+        pass
+    await shop.stack.enter_async_context(shop.working())
+    await run(shop, job, *range(60))
+    async with shop.observing():
+        written = await shop.written(60)
+    transactions = written[-1].offset() - len(written) + 2  # each ends with a marker
+    assert transactions < 20
+
+
 @pytest.mark.parametrize("is_committed", [True, False])
 async def test_a_commit_without_a_response_is_written_once(
     shop: Shop, monkeypatch, is_committed: bool
