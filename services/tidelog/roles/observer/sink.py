@@ -158,9 +158,9 @@ class SinkConsumer(TopicConsumer):
             cause = f"it cannot write to {self._to}: {problem}"
             await self._commit([], self._committed, Halt.FAILING.note(cause))
             await wait(cause)
-        self._committed, self._outputs = dict(self._progress), []
-        if time.monotonic() >= self._grows_at:
+        if self._outputs and time.monotonic() >= self._grows_at:
             self._most, self._grows_at = min(2 * self._most, READ_RECORDS), time.monotonic() + _GROW_SECONDS
+        self._committed, self._outputs = dict(self._progress), []
 
     async def _commit(self, outputs: _Outputs, offsets: _Offsets, note: str, partitions: int = 0) -> None:
         assert self._writer is not None  # noqa: S101  `_take_over` comes first
