@@ -133,6 +133,63 @@ async def test_a_call_that_has_lost_a_race_is_not_retried(shop: Shop) -> None:
         assert (h.job(JOB).output_value, shop.ran) == (20, [2])
 
 
+@pytest.mark.parametrize("how", ["gather", "nested", "wait"])
+async def test_a_call_that_the_handler_has_left_behind_is_not_retried(shop: Shop, how: str) -> None:
+    shop.broken |= {1, 2, 3}
+
+    async def parent(ctx: JobContext) -> int:
+        flight, hotel = ctx.call("flight", shop.child.job(1)), ctx.call("hotel", shop.child.job(2, seconds=5))
+        with suppress(CallFailed):
+            if how == "wait":
+                await asyncio.wait(map(asyncio.create_task, (flight, hotel)), return_when="FIRST_COMPLETED")
+            else:
+                await asyncio.gather(flight, hotel if how == "gather" else asyncio.gather(hotel))
+        return await ctx.call("refund", shop.child.job(3))
+
+    async with await shop.start(parent) as h:
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == (30, [3])
+
+
+@pytest.mark.parametrize("how", ["later", "in turns", "by a queue", "by an event"])
+async def test_a_call_that_is_awaited_only_later_is_retried(shop: Shop, how: str) -> None:
+    shop.broken.add(2)
+
+    async def parent(ctx: JobContext) -> int:
+        one, two = (asyncio.create_task(ctx.call(str(n), shop.child.job(n))) for n in (1, 2))
+        await (
+            asyncio.wait([one, two], return_when="FIRST_COMPLETED")
+            if how[0] == "i" or "event" in how
+            else one
+        )
+        await ctx.step("between", asyncio.sleep, 5)
+        if how.startswith("by") and not two.done():
+            ended = asyncio.Event()
+            two.add_done_callback(lambda _: ended.set())
+            await ended.wait()
+        return await two
+
+    async with await shop.start(parent) as h:
+        await repaired(h, shop, JOB)
+        # An event hides whether a call that has lost a race is still wanted. The job must not hang.
+        assert h.job(JOB).state == ("DeadLettered" if how == "by an event" else "Succeeded")
+
+
+async def test_failures_that_a_gather_has_collected_over_several_attempts_are_retried(shop: Shop) -> None:
+    shop.broken |= {1, 20}
+
+    async def parent(ctx: JobContext) -> list[int]:
+        calls = (ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (1, 20, 60))
+        pages = await asyncio.gather(*calls, return_exceptions=True)
+        if failed := sum(isinstance(page, CallFailed) for page in pages):
+            raise GiveUp(f"{failed} pages have failed")
+        return pages
+
+    async with await shop.start(parent) as h:
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, shop.ran) == ([10, 200, 600], [1, 20])
+
+
 async def test_from_step_makes_new_children_and_cancels_the_dropped_ones(shop: Shop) -> None:
     numbers = [1, 2, 3]
     shop.broken.add(2)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 
@@ -130,6 +132,30 @@ async def test_an_output_that_would_arrive_changed_fails_the_child(value) -> Non
     async with await shop.start(parent) as h:
         assert "would not reach its caller" in h.job("default/b").terminal_cause
         assert h.job(JOB).state == "DeadLettered"
+
+
+class Approved(BaseModel):
+    order: int
+
+
+class Declined(BaseModel):
+    order: int
+
+
+async def test_so_does_one_that_keeps_the_format_of_a_sink() -> None:
+    shop = Shop()
+
+    @shop.app.job("decide", sink="decisions")
+    async def decide(is_approved: bool) -> Approved | Declined:
+        return Approved(order=1) if is_approved else Declined(order=2)
+
+    async def parent(ctx: JobContext) -> None:
+        shop.ran.append(await ctx.call("first", decide.job(True)))
+        shop.ran.append(await ctx.call("second", decide.job(False), key="b"))
+
+    async with await shop.start(parent) as h:
+        assert "would not reach its caller" in h.job("default/b").terminal_cause
+        assert set(map(type, shop.ran)) == {Approved}
 
 
 async def test_retries_of_the_caller_start_no_second_child(shop: Shop) -> None:
@@ -310,6 +336,28 @@ async def test_a_child_runs_beside_a_slow_step_and_may_end_before_the_wait(shop:
         assert (h.job(JOB).output_value, h.job(JOB).attempt) == ([10, None], 1)
 
 
+@pytest.mark.parametrize("how", ["timeout", "wait_for"])
+async def test_a_timeout_that_has_interrupted_a_call_does_so_in_every_attempt(shop: Shop, how: str) -> None:
+    async def parent(ctx: JobContext) -> list[object]:
+        async def price() -> object:
+            try:
+                if how == "wait_for":
+                    return await asyncio.wait_for(ctx.call("live", shop.child.job(1, seconds=20)), 3)
+                async with asyncio.timeout(3):
+                    return await ctx.call("live", shop.child.job(1, seconds=20))
+            except TimeoutError:
+                return "default"
+
+        found, _ = await asyncio.gather(price(), ctx.step("slow", asyncio.sleep, 10))
+        shipped = await ctx.step("ship", lambda: found)
+        await ctx.sleep("later", 60)
+        return [found, shipped]
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert h.job(JOB).output_value == ["default", "default"]
+
+
 async def test_children_outlive_a_caller_that_succeeds(shop: Shop) -> None:
     async def parent(ctx: JobContext) -> int:
         calls = [ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (9, 1)]
@@ -436,6 +484,7 @@ async def test_an_output_without_room_is_not_taken_for_a_failed_child(shop: Shop
         (lambda ctx, job: ctx.call("x" * 191, job), "more than 190 characters"),
         (lambda ctx, job: ctx.call("a", job, parents=[JOB]), "'parents' is not an option of ctx.call"),
         (lambda ctx, job: asyncio.gather(ctx.call("a", job), ctx.call("a", job)), "used twice"),
+        (lambda ctx, job: ctx.call("a", copy.deepcopy(job)), "has lost the type of its output"),
         (lambda ctx, job: ctx.step("a", lambda: ctx.call("b", job)), "ctx.call cannot be used in the step"),
     ],
 )
@@ -455,6 +504,24 @@ async def test_a_failed_call_cannot_be_repeated_under_its_name() -> None:
             await ctx.call("one", shop.child.job(1))
 
     assert "used twice" in await refusal(shop, again)
+
+
+@pytest.mark.parametrize("was_call", [False, True])
+async def test_a_deploy_cannot_turn_a_step_into_a_call_under_its_name_or_back(was_call: bool) -> None:
+    shop = Shop()
+
+    async def parent(ctx: JobContext) -> None:
+        if (ctx.attempt == 1) == was_call:
+            await asyncio.gather(ctx.call("card", shop.child.job(1, seconds=60)), ctx.sleep("nap", 1))
+        else:
+            with suppress(ZeroDivisionError):
+                await ctx.step("card", lambda: shop.ran.append("step") or 1 / 0)
+            await ctx.sleep("nap", 1)
+
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        assert "The name 'card' is that of a" in h.job(JOB).terminal_cause
+        assert shop.ran == [1 if was_call else "step"]
 
 
 async def test_a_signal_is_not_taken_for_the_output(shop: Shop) -> None:

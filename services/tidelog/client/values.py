@@ -55,10 +55,10 @@ class ValueType:
             raise _unfit(loss)
         return text
 
-    def encode_equal(self, value: object) -> JsonBytes:
+    def encode_equal(self, value: object, encode: Callable[[object], JsonBytes] | None = None) -> JsonBytes:
         """As `encode`, but `decode` must give an equal value. As for an argument, the type may convert it."""
         value = _listed(value)
-        text = self.encode(value)
+        text = (encode or self.encode)(value)
         received = _listed(self.decode(text))
         if (loss := difference(value, received)) is not None:
             with suppress(ValidationError):

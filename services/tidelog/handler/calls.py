@@ -42,9 +42,17 @@ class Call:
             gate.refuse(f"The name {shown(name)} of ctx.call has more than {MAX_CALL_NAME_CHARS} characters.")
         if unknown := self._options.keys() - CallOptions.__optional_keys__:
             gate.refuse(f"{min(unknown)!r} is not an option of ctx.call.")
+        if self._request.returns is ...:
+            gate.refuse(f"The job of the call {name!r} is a copy, which has lost the type of its output.")
         self._returns = records.type_of(name, value_type, self._request.returns)
         self.wait = NamedWait(kind=WaitKind.CALL, name=name, until=LAST_INSTANT)
         self.caught: StepFailure | None = None
+
+    def meets(self, failure: StepFailure | None) -> None:
+        """Take the recorded failure that the handler must meet under this name, if there is one."""
+        if failure is not None and failure.stored is not None:
+            self._gate.refuse(f"The name {self._name!r} is that of a step, not of a call.")
+        self.caught = failure
 
     @property
     def is_new(self) -> bool:

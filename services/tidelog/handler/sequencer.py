@@ -43,6 +43,7 @@ class _Turn:
     position: float
     wait: NamedWait | None
     is_failure: bool
+    if_wanted: bool = False
     was_awaited: bool = False
 
 
@@ -71,6 +72,7 @@ class Sequencer:
         self._suspend = suspend
         self._turns: dict[str, _Turn] = {}
         self._tasks: dict[AnyTask, None] = {}
+        self._once_reached: set[AnyFuture] = set()
         self._watched: set[AnyFuture] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._is_looking = False
@@ -92,14 +94,23 @@ class Sequencer:
                 return
         await self._block(name, position, None, is_failure=is_failure)
 
-    async def wait(self, wait: NamedWait, result: StepValue | None, position: int | None) -> bool:
+    async def wait(
+        self, wait: NamedWait, result: StepValue | None, position: int | None, *, if_wanted: bool = False
+    ) -> bool:
         """Return True when the handler may have the result of a wait. Pass it if it is recorded.
 
         Returns False if the wait's time is up while steps keep the attempt running.
+
+        With `if_wanted`, the turn does not come while the handler has stopped awaiting the task, as after an
+        exception in a `gather`. The result is False if nothing else happens for a minute then.
         """
         is_failure = result is not None and result.kind in (StepKind.TIMEOUT, StepKind.CALL_FAILED)
         return await self._block(
-            wait.name, _OPEN if position is None else position, wait, is_failure=is_failure
+            wait.name,
+            _OPEN if position is None else position,
+            wait,
+            is_failure=is_failure,
+            if_wanted=if_wanted,
         )
 
     def recorded(self, name: str, position: float) -> None:
@@ -133,11 +144,15 @@ class Sequencer:
                 future.add_done_callback(_retrieve)
         self._look_in(None)
 
-    async def _block(self, name: str, position: float, wait: NamedWait | None, *, is_failure: bool) -> bool:
+    async def _block(
+        self, name: str, position: float, wait: NamedWait | None, *, is_failure: bool, if_wanted: bool = False
+    ) -> bool:
         task = asyncio.current_task()
         assert task is not None  # noqa: S101  coroutines run in tasks
         self._tasks[task] = None
-        turn = self._turns[name] = _Turn(task, self._loop.create_future(), position, wait, is_failure)
+        turn = self._turns[name] = _Turn(
+            task, self._loop.create_future(), position, wait, is_failure, if_wanted
+        )
         self.progressed()
         try:
             return await turn.future
@@ -179,7 +194,12 @@ class Sequencer:
             if not isinstance(future, asyncio.Task):
                 future.add_done_callback(self._look_soon)
         self._watched = futures
-        is_wanted = False
+        left_behind = {each for each in self._once_reached - reached if not each.done()}
+        self._once_reached = reached | left_behind
+        if not (wanted := [turn for turn in turns if not (turn.if_wanted and turn.task in left_behind)]):
+            self._give_up_on(turns, is_working=bool(working))
+            return
+        turns, is_wanted = wanted, False
         for turn in turns:
             is_awaited_now = turn.task in reached or is_awaited(turn.task)
             is_wanted |= is_awaited_now or not turn.was_awaited  # otherwise it has lost a race
@@ -201,6 +221,13 @@ class Sequencer:
                 waits = [turn.wait for turn in turns if turn.wait is not None]
                 calls = [turn.task for turn in turns if turn.wait and turn.wait.kind is WaitKind.CALL]
                 self.interrupt(self._suspend(waits, is_busy, graph.awaits_only_all(calls, "JobContext.call")))
+
+    def _give_up_on(self, turns: list[_Turn], *, is_working: bool) -> None:
+        """Only tasks that were left behind are blocked. The handler may await them in a hidden way."""
+        if (left := self._last_progress + _BETWEEN_STEPS - self._loop.time()) > _INSTANT:
+            self._look_in(left)
+        elif not is_working:
+            turns[0].future.set_result(False)
 
     def _holds(self, is_needed: bool) -> bool:
         """Whether results are held up for now."""

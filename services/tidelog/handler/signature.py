@@ -305,10 +305,11 @@ class HandlerSignature:
 
     def encode_for_caller(self, value: object) -> JsonBytes:
         """As `encode_output`, for the child of a call. The caller must get an equal value."""
-        if self.result_hint is Any or self._output_options:  # a sink's format stays, and has the aliases
+        if self.result_hint is Any:
             return self.encode_output(value)
+        for_sink = self.encode_output if self._output_options else None  # its format must stay
         try:
-            return value_type(self.result_hint).encode_equal(value)
+            return value_type(self.result_hint).encode_equal(value, for_sink)
         except UnfitValue as error:
             raise OutputNotJson(
                 f"the output of {self._what} would not reach its caller: it {error}"

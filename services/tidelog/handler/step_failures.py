@@ -170,7 +170,7 @@ class StepFailures:
                 cause = f"{failure.step!r} has failed with {failure.unloaded}, which is not imported"
                 self._gate.end_with(StepChanged(cause))
         if isinstance(self._gate.ending, Waiting):
-            self._keep(list(self._new))
+            self._keep([each for each in self._new if not _is_unseen_call(each, self._gate.ending)])
         elif self._gate.ending is None and error is not None:
             causes = list(self._causes(error))
             self._withdraw([*causes, *self._lost_in_gather(causes)])
@@ -253,6 +253,13 @@ class StepFailures:
 def _is_beside(one: list[AnyFuture | None], other: list[AnyFuture | None]) -> bool:
     """Whether two lineages meet in a `gather` or the like. If they meet in a task, that task has gone on."""
     return next((not isinstance(each, asyncio.Task) for each in one if each in other), False)
+
+
+def _is_unseen_call(failure: StepFailure, suspension: BaseException) -> bool:
+    """Whether a `CallFailed` was still in a `gather` or a `wait` when the job was suspended."""
+    task, collector, *_ = *failure.lineage, None, None
+    is_held = not isinstance(collector, asyncio.Task) and _raised(collector) is suspension
+    return isinstance(failure.error, CallFailed) and _raised(task) is failure.error and is_held
 
 
 def _raised(future: AnyFuture | None) -> BaseException | None:

@@ -42,6 +42,7 @@ class StepGate:
 
     Attributes:
         ending: what the attempt ends with. None while it goes on.
+        calls: the names of the calls that the job has begun.
     """
 
     def __init__(self, host: StepHost) -> None:
@@ -56,6 +57,7 @@ class StepGate:
         """Done when no step runs. It exists only while something waits for that."""
         self._is_over = False
         self.ending: BaseException | None = None
+        self.calls: set[str] = set()
         self._sequencer = (
             None if host.task is None else Sequencer(host.task, self._running, host.now, self._suspend)
         )
@@ -118,6 +120,8 @@ class StepGate:
             self.refuse(
                 f"The name {name!r} of {what} has the form of a recorded failure. Choose another one."
             )
+        if name in self.calls and what != "ctx.call":
+            self.refuse(f"The name {name!r} is that of a call, so {what} cannot have it.")
         if name in self._used:
             self.refuse(f"The name {name!r} is used twice in one attempt. In a loop, add a number to it.")
 

@@ -39,6 +39,9 @@ class StepRecords:
         self._cipher = cipher
         self.steps = {step.name: step for step in grant.steps or ()}
         self.positions = {name: position for position, name in enumerate(self.steps)}
+        gate.calls = {
+            name.partition(":")[2] for name, step in self.steps.items() if step.kind is StepKind.CALL
+        }
 
     def check_room(self, name: str) -> None:
         """Refuse a new step before its function costs anything."""
@@ -86,6 +89,7 @@ class StepRecords:
 
     async def begin_call(self, call: str, name: str, entry: JsonBytes, child: Child) -> None:
         """Record a try of a call under `name`, which starts the child."""
+        self._gate.calls.add(call)
         reply = await self._host.record(name, StepKind.CALL, entry)
         if reply.result is Result.PAYLOAD_TOO_LARGE:
             self._gate.refuse(f"The call {call!r} is refused: {reply.message}. {_FEWER_CALLS}")
@@ -116,10 +120,8 @@ class StepRecords:
         if step.kind is StepKind.TIMEOUT and kind is StepKind.SIGNAL:
             raise SignalTimeout(name)
         if step.kind is not kind:
-            found, wanted = (
-                "call" if each is StepKind.OUTPUT else each.lower() for each in (step.kind, kind)
-            )
-            self._gate.refuse(f"The name {name!r} is that of a {found}, not of a {wanted}.")
+            wanted = "call" if kind is StepKind.OUTPUT else kind.lower()
+            self._gate.refuse(f"The name {name!r} is that of a {step.kind.lower()}, not of a {wanted}.")
         try:
             value = expected.decode(step.value)
         except UnfitValue as error:

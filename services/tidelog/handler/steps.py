@@ -283,15 +283,16 @@ class Steps:
         try:
             with self.gate.using(name, "ctx.call", task):
                 call = Call(name, (job, payload, options), self._grant, self._records, self.gate)
-                call.caught = self._failures.begin(name, task)
-                await self._failures.record()
-                if not call.is_new:
-                    await self._turn_of_call(call)
-                # A failure is retried only in its turn. The call may have lost a race before that.
-                if call.is_new or call.is_retried:
-                    with _DeferredCancellation() as cancellation:
-                        await cancellation.complete(call.start)
-                    await self._turn_of_call(call)
+                call.meets(self._failures.begin(name, task))
+                if call.caught is not None and call.caught.cancelled is not None:
+                    await self._fail_again(call.caught)
+                try:
+                    await self._run_call(call)
+                except asyncio.CancelledError as error:
+                    # Later attempts have the output at once, so the timeout would not expire again.
+                    if (timeout := await expired_timeout(self._host.task)) is not None:
+                        self._failed(name, error, task, {"seconds": 0, "timeout": timeout})
+                    raise
         except Waiting as waiting:
             await self.gate.leave(waiting)
         return self._result_of(call, task)
@@ -302,7 +303,7 @@ class Steps:
         self._settle_commits()
         with self.gate.using(name, "ctx.call", None):
             call = Call(name, (job, payload, options), self._grant, self._records, self.gate)
-            call.caught = self._failures.begin(name)
+            call.meets(self._failures.begin(name))
             if call.is_new or call.is_retried:
                 if connections_in_atomic():
                     self.gate.refuse(f"The call {name!r} is within `atomic`, which its wait would roll back.")
@@ -312,12 +313,23 @@ class Steps:
                 self.gate.suspend_for(call.wait)
         return self._result_of(call, None)
 
-    async def _turn_of_call(self, call: Call) -> None:
+    async def _run_call(self, call: Call) -> None:
+        await self._failures.record()
+        # A failure is retried only in its turn. The call may have lost a race before that.
+        if call.is_new or (await self._turn_of_call(call) and call.is_retried):
+            with _DeferredCancellation() as cancellation:
+                await cancellation.complete(call.start)
+            await self._turn_of_call(call)
+
+    async def _turn_of_call(self, call: Call) -> bool:
+        """Wait for the end of a call. Returns False if the handler seems to have left it behind."""
+        is_wanted, end = True, call.end
         if (sequencer := self.gate.sequencer) is not None:
-            end = call.end
-            await sequencer.wait(call.wait, end, None if end is None else self._records.positions[end.name])
+            position = None if end is None else self._records.positions[end.name]
+            is_wanted = await sequencer.wait(call.wait, end, position, if_wanted=call.is_retried)
         if call.end is None:
             self.gate.suspend_for(call.wait)
+        return is_wanted
 
     def _result_of(self, call: Call, task: AnyTask | None) -> Any:
         try:

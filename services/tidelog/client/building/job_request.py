@@ -21,7 +21,8 @@ class JobRequest(Generic[R_co]):
     Attributes:
         payload: the arguments as a JSON object.
         encryption: the encryption of the handler's application. The outbox uses it.
-        returns: the type of the handler's result, by which `ctx.call` reads the output.
+        returns: the type of the handler's result, by which `ctx.call` reads the output. A copy has `...`,
+            since not every type can be pickled.
     """
 
     wire_name: str
@@ -35,7 +36,7 @@ class JobRequest(Generic[R_co]):
     def __reduce__(self) -> tuple[object, ...]:
         """Keys are never pickled, so the copy counts as secret: only a client with encryption sends it."""
         cls = type(self) if self.encryption is None else SecretJobRequest
-        return cls, (self.wire_name, self.payload, self.queue, self.retry)
+        return cls, (self.wire_name, self.payload, self.queue, self.retry, None, ...)
 
 
 class SecretJobRequest(JobRequest[Any]):

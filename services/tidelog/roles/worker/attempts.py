@@ -254,7 +254,7 @@ class Attempts:
                 self._report_failure(
                     lease,
                     f"WaitRefused: a sleep or a signal needs a step, and the job has reached the limit of "
-                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes, or its concurrent waits "
+                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes, or its waits and calls "
                     f"have over {MAX_WAIT_NAMES_BYTES} bytes of names. {FEWER_STEPS} To wait in a loop, "
                     "raise `Snooze`.",
                     due=None,
