@@ -147,3 +147,8 @@ def exception_class(error: str) -> str | None:
 def is_signal_timeout(cause: str | None) -> bool:
     """Whether a terminal cause is the error of a `SignalTimeout` that the handler did not catch."""
     return exception_class(cause or "") == "tidelog.SignalTimeout"
+
+
+def is_call_failure(cause: str | None) -> bool:
+    """Whether an error or a terminal cause is a `CallFailed` that the handler did not catch."""
+    return exception_class(cause or "") == "tidelog.CallFailed"

@@ -16,6 +16,7 @@ from tidelog_projections.postgres.statements import names
 from tidelog_projections.read import archive, queries
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.batches import MembersLeft, members_left
+from tidelog_projections.read.calls import CallTree, call_tree
 from tidelog_projections.read.order import OrderLine, order_line
 from tidelog_projections.read.queries import ControlRequest, RelatedJob
 from tidelog_projections.read.upcoming import CLAIM_STEP
@@ -118,6 +119,7 @@ class JobDiagnostics:
     ahead: int = 0
     hanging: tuple[HangingHandler, ...] = ()
     timed_out: str | None = None
+    calls: CallTree = CallTree()  # noqa: RUF009  it is a tuple
 
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
@@ -219,6 +221,7 @@ async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagn
         if job.batch is None or job.state is not JobState.AWAITING_PARENT
         else await members_left(connection, job),
         line=await order_line(connection, job),
+        calls=await call_tree(connection, job),
         ahead=ahead,
         hanging=hanging,
         timed_out=await connection.fetchval(_TIMED_OUT, job.job_id)

@@ -87,7 +87,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, right:
 
 
 def print_record(record: JobRecord | ScheduleRecord, more: Mapping[str, str] | None = None) -> None:
-    """Print the fields of a record, and then `more`, as a table. Empty ones are left out."""
+    """Print the fields of a record, updated with `more`, as a table. Empty ones are left out."""
     from tidelog_events.wire import encode, to_wire
 
     rows: list[tuple[str, str]] = []
@@ -99,7 +99,7 @@ def print_record(record: JobRecord | ScheduleRecord, more: Mapping[str, str] | N
         else:
             text = "" if value is None else encode(value).decode()
         rows.append((name, text))
-    print_table(("field", "value"), [row for row in (*rows, *(more or {}).items()) if row[1]])
+    print_table(("field", "value"), [row for row in (dict(rows) | dict(more or {})).items() if row[1]])
 
 
 def format_time(instant: Instant | None) -> str:

@@ -23,12 +23,15 @@ from tidelog.cli.encryption import AppOption, decrypted, settings_and_encryption
 from tidelog.cli.exits import CommandFailed, ExitCode
 from tidelog.cli.options import ActorOption, JobIdArgument, JsonOption, TimeoutOption
 from tidelog.runtime.connections import open_client, open_log, open_projection
+from tidelog.util.formatting import AFTER_CALL, due_after_call, first_few
 from tidelog.util.shell import suggest
+from tidelog_events.instants import LAST_INSTANT
 
 if TYPE_CHECKING:
     from tidelog.settings import Settings
     from tidelog_events.identity import JobId
     from tidelog_events.jsontext import Json
+    from tidelog_events.record import JobRecord
     from tidelog_projections.read.diagnostics import JobDiagnostics
 
 _COLUMNS: Final = ("#", "at", "event", "state", "attempt", "by", "detail")
@@ -107,7 +110,7 @@ def _print_job(found: JobDiagnostics, *, has_keys: bool) -> None:
         )
         parents = " ".join(f"{parent.job_id} ({parent.state or 'unknown'})" for parent in found.parents)
         more = {"parents": parents, "children": str(found.children), "last_error": last_error}
-        print_record(found.job, more)
+        print_record(found.job, _call_fields(found.job) | more)
         if error is not None and (envelope := Envelope.parse(error.traceback or "")) is not None:
             if not has_keys:
                 print_message(
@@ -121,7 +124,15 @@ def _print_job(found: JobDiagnostics, *, has_keys: bool) -> None:
     elif found.archived is not None:
         archived = found.archived
         more = {"parents": " ".join(archived.parents), "purged_at": format_time(archived.purged_at)}
-        print_record(archived.record, more)
+        print_record(archived.record, _call_fields(archived.record) | more)
+
+
+def _call_fields(job: JobRecord) -> dict[str, str]:
+    """The fields that have the year 9999 while a job waits for calls, in words."""
+    fields = {"due_time": due_after_call(job.due_time, job.attempt) or format_time(job.due_time)}
+    if job.wait and any(wait.until == LAST_INSTANT for wait in job.wait.named):
+        fields["wait"] = first_few([f"{wait.kind.lower()} {wait.name}" for wait in job.wait.named])
+    return fields
 
 
 def job_not_found(job_id: JobId) -> CommandFailed:
@@ -264,7 +275,10 @@ def _detail(event: Mapping[str, Json]) -> str:
     parents = event.get("parents")
     if isinstance(parents, list) and parents:
         return f"after {', '.join(map(str, parents))}"
-    return f"due {due}" if (due := _text(event, "due_time")) else ""
+    due = _text(event, "due_time")
+    if event.get("type") == "returned" and due == format_time(LAST_INSTANT):
+        due = AFTER_CALL
+    return due and f"due {due}"
 
 
 def _text(event: Mapping[str, Json], name: str) -> str:

@@ -46,6 +46,7 @@ from tidelog.cli.options import (
 )
 from tidelog.cli.queues import check_queue
 from tidelog.runtime.connections import open_client, open_projection
+from tidelog.util.formatting import due_after_call
 from tidelog_events.identity import DEFAULT_QUEUE
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.states import DependencyMode
@@ -271,7 +272,7 @@ def _row(job: JobRecord | JobSummary, cause: str | None) -> list[str]:
         job.wire_name,
         job.state.value,
         str(job.attempt),
-        format_time(job.due_time),
+        due_after_call(job.due_time, job.attempt) or format_time(job.due_time),
         truncate(cause or ""),
         format_tags(job.tags),
     ]

@@ -42,10 +42,10 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     if as_json:
         print_json({"job_id": valid_id, "steps": found})
         return
-    rows = [
-        [step.name, step.kind.value, str(step.attempt), format_time(step.at), truncate(step.value.decode())]
-        for step in found
-    ]
+    rows = []
+    for step in found:
+        value = step.child.job_id if step.child and step.kind == "Call" else truncate(step.value.decode())
+        rows.append([step.name, step.kind.value, str(step.attempt), format_time(step.at), value])
     print_table(("name", "kind", "attempt", "at", "value"), rows, right=("attempt",))
 
 

@@ -7,8 +7,9 @@ from collections.abc import Collection, Sequence
 from decimal import Decimal
 from typing import Final
 
-from tidelog_events.instants import SECOND, Instant, format_instant
+from tidelog_events.instants import LAST_INSTANT, SECOND, Instant, format_instant
 
+AFTER_CALL: Final = "when a call ends"
 _MOST_NAMED: Final = 5
 _THOUSAND: Final = 1_000
 _UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
@@ -96,6 +97,11 @@ def optional(instant: Instant | None) -> str | None:
 def plural(count: int, noun: str, many: str | None = None) -> str:
     """`1 job`, `1,200 jobs`. `many` is an irregular plural."""
     return f"{count:,} {noun if count == 1 else many or f'{noun}s'}"
+
+
+def due_after_call(due_time: Instant | None, attempt: int | None) -> str:
+    """What to show instead of the due time of a job that waits only for calls. Otherwise it is empty."""
+    return AFTER_CALL if attempt and due_time == LAST_INSTANT else ""
 
 
 def first_few(names: Sequence[str]) -> str:

@@ -17,7 +17,7 @@ from tidelog_events.transitions import Transition
 
 QUEUE = QUEUES[0]
 START = parse_instant("2026-01-01T00:00:00Z")
-WAITS = {"Snooze": "snoozed", "Sleep": "sleeping", "Signal": "signal"}
+WAITS = {"Snooze": "snoozed", "Sleep": "sleeping", "Signal": "signal", "Call": "call"}
 
 
 class Story:
@@ -92,6 +92,13 @@ class Story:
             ]
         )
         self.reason[job.job_id] = reason
+        if reason == "call":
+            child = {"job_id": f"{QUEUE}/{len(self.state.jobs)}", "wire_name": "child"}
+            self.reason[child["job_id"]] = "delayed"
+            step = {"name": f"call#1:{wait['name']}", "kind": "Call", "value": child}
+            self.send(
+                {"type": "record_step", "worker_id": "w", **playing.lease(job.job_id, job.attempt), **step}
+            )
         self.send(playing.report("w", playing.lease(job.job_id, job.attempt, **outcome)))
 
     def set_queue(self):

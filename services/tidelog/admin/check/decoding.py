@@ -23,6 +23,8 @@ from tidelog.handler.source_record import StoredRecord
 from tidelog_events.jsontext import loads
 from tidelog_events.steps import StepKind, StepValue
 
+UNTYPED_KINDS: Final = (StepKind.CALL, StepKind.CALL_FAILED)
+"""Their values are Tidelog's own, so no deploy changes how they are read."""
 _ERROR_TYPES: Final = frozenset(get_args(ErrorType))
 _CONVERTERS: Final = ("function-before", "function-wrap")
 _PHRASES: Final = {"missing": "is missing", "extra_forbidden": "is not expected"}
@@ -83,7 +85,7 @@ class Decoder:
 
     def calls_of(self, step: StepValue) -> list[StepCall]:
         """The calls that may read a step. Empty unless all their types are known."""
-        calls = [call for call in self._calls if call.matches(step.name)]
+        calls = [call for call in self._calls if call.matches(step.name) and step.kind not in UNTYPED_KINDS]
         return calls if all(call.returns for call in calls) else []
 
     def check_step(self, step: StepValue, calls: list[StepCall]) -> Misfit | None:
@@ -98,7 +100,10 @@ class Decoder:
         if step.kind is StepKind.TIMEOUT and call.kind is StepKind.SIGNAL:
             return None
         if step.kind is not call.kind:
-            return Misfit(f"a {step.kind.lower()} is recorded, not a {call.kind.lower()}", "dead-lettered")
+            recorded, wanted = (
+                "call" if each.kind is StepKind.OUTPUT else each.kind.lower() for each in (step, call)
+            )
+            return Misfit(f"a {recorded} is recorded, not a {wanted}", "dead-lettered")
         try:
             if call.returns is not None:
                 call.returns.decode(step.value)

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from tidelog.admin.check.decoding import Decoder, Misfit
+from tidelog.admin.check.decoding import UNTYPED_KINDS, Decoder, Misfit
 from tidelog.admin.check.shapes import JobShape, StepShape, shape_of
 from tidelog.encryption import Encryption
 from tidelog.handler.schedules import ScheduleRegistry
@@ -214,7 +214,7 @@ class CheckTally:
             if calls := decoder.calls_of(step):
                 self._counts["steps"] += job.count
                 problems.append(decoder.check_step(step, calls))
-            elif not FAILURE_NAME.fullmatch(step.name):
+            elif not FAILURE_NAME.fullmatch(step.name) and step.kind not in UNTYPED_KINDS:
                 self.skip("Steps whose type only a running handler knows", job.wire_name, job)
         return max(filter(None, problems), key=lambda each: each.is_certain, default=None)
 

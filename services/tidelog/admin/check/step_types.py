@@ -16,12 +16,17 @@ from tidelog.client.values import UnfitValue, ValueType, return_hint, returning,
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog_events.steps import StepKind
 
-_KINDS: Final = {"step": StepKind.STEP, "sleep": StepKind.SLEEP, "wait_for": StepKind.SIGNAL}
+_KINDS: Final = {
+    "step": StepKind.STEP,
+    "sleep": StepKind.SLEEP,
+    "wait_for": StepKind.SIGNAL,
+    "call": StepKind.OUTPUT,
+}
 _VARIABLE: Final = "{…}"
 
 
 class StepCall(NamedTuple):
-    """A call of `ctx.step`, `ctx.sleep` or `ctx.wait_for`. `returns` is None if its type is not known.
+    """A call of `ctx.step`, `sleep`, `wait_for` or `call`. `returns` is None if its type is not known.
 
     `name` has `{…}` for the variable parts of an f-string. Stored names may have values of the payload there.
     `is_unfit` says that a worker cannot read the type, or cannot convert such values.
@@ -92,6 +97,10 @@ def _returns(kind: StepKind, arguments: list[ast.expr], variables: Mapping[str, 
         return value_type(Any)
     try:
         match arguments[0]:
+            case ast.Call(ast.Attribute(handler, "job")) if kind is StepKind.OUTPUT:
+                found = _resolve(handler, variables).signature.result_hint
+            case node if kind is StepKind.OUTPUT:  # a wire name gives plain JSON values
+                return value_type(Any) if _name(node) else None
             case ast.Call(function, [hint, _]) if _resolve(function, variables) is returning:
                 found = _resolve(hint, variables)
             case node:

@@ -275,6 +275,8 @@ class _Books:
                 self._take_tokens(event.at, has_key=True)
                 self._last = None
                 self._tally(TimeKind.RUNNING, None)  # an attempt counts even if it takes no time
+            case events.Returned() if event.wait and event.wait.kind is WaitKind.CALL and event.wait.others:
+                self._not_due = TimeKind.CALL, None  # the first one may end long before the others
             case events.Returned() if event.wait is not None:
                 self._not_due = _WAITS[event.wait.kind], event.wait.name
             case events.RetryScheduled() | events.LeaseExpired() | events.Returned():

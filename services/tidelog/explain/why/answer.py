@@ -38,6 +38,12 @@ class ReasonCode(StrEnum):
     """Its handler raised `Snooze`. `due_time`."""
     SLEEPING = "sleeping"
     """Its handler is in `ctx.sleep`. `name`, `due_time`."""
+    AWAITING_CALLS = "awaiting_calls"
+    """Its handler is in `ctx.call`. `left`, `calls`: [{`name`, `job_id`, `state`}], at most 16."""
+    CALL_CYCLE = "call_cycle"
+    """It waits for itself, through calls and order keys. Cancelling the `holder` of a key breaks that."""
+    CALLED = "called"
+    """A job has called it. `name`; `job_id` and `state` of the caller; `topmost`: the job to requeue."""
     AWAITING_MEMBERS = "awaiting_members"
     """The batch is open, or members have not ended. `open`, `left`, `members`: [{`job_id`, `state`}], at most
     16, and `in_cycle`: a member that itself waits for the batch."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from tidelog.explain.why.answer import Reason, ReasonCode
+from tidelog.explain.why.calls import named
 from tidelog.util.formatting import at, optional, when
 from tidelog.util.shell import plain, suggest
-from tidelog_events.causes import CancelCause, CancelKind, is_erasure, is_signal_timeout
+from tidelog_events.causes import CancelCause, CancelKind, is_call_failure, is_erasure, is_signal_timeout
 from tidelog_events.jsontext import Json
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
@@ -77,11 +78,23 @@ def _details(job: JobRecord) -> dict[str, Json]:
 def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
     if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
         return f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
-    advice = ""
+    advice, calls = "", diagnostics.calls
+    repair = suggest("requeue", calls.topmost or job.job_id)
+    above = f" Its callers up to {calls.topmost} have failed because of it." if calls.topmost else ""
     if diagnostics.timed_out is not None and is_signal_timeout(job.terminal_cause):
         # A plain requeue would keep the recorded timeout.
         command = suggest("requeue", job.job_id, from_step=diagnostics.timed_out)
-        advice = f" To wait for the signal again: {command}."
+        advice = f" To wait for the signal again: {command}.{above and f'{above} Then run {repair}.'}"
+    elif calls.children and is_call_failure(job.terminal_cause):
+        look = next((f" Next: {suggest('why', each.job_id)}." for each in calls.children if each.state), "")
+        advice = (
+            f" Failed calls: {named(calls.children)}.{look}"
+            f"{above} After a fix, one requeue runs callers and failed children again: {repair}."
+        )
+    elif above and job.state is JobState.QUARANTINED:
+        advice = f"{above} Deploy a worker that can run it, then run {repair}."
+    elif above:
+        advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
     elif job.state is JobState.DEAD_LETTERED:
         advice = f"{traceback_hint(diagnostics, job)} To run it again: {suggest('requeue', job.job_id)}."
     elif job.state is JobState.QUARANTINED:

@@ -8,6 +8,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, assert_never
 
 from tidelog.explain.why.answer import Reason, ReasonCode
+from tidelog.explain.why.calls import around, awaiting_calls
 from tidelog.explain.why.ending import ended, purged, traceback_hint
 from tidelog.explain.why.gates import closed_gates, order_reason
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
@@ -66,7 +67,8 @@ def explain(snapshot: Evidence) -> list[Reason]:
     """All reasons that apply, the most important first."""
     job = snapshot.diagnostics.job
     if job is not None:
-        return [*_reasons(snapshot, job), *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
+        reasons = *_reasons(snapshot, job), *around(snapshot.diagnostics.calls)
+        return [*reasons, *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
     if snapshot.diagnostics.archived is not None:
         return [purged(snapshot.diagnostics.archived), *_projection_behind(snapshot)]
     return [*_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot.job_id)]
@@ -102,7 +104,12 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     diagnostics, queue = snapshot.diagnostics, snapshot.diagnostics.queue
     is_due = job.due_time <= snapshot.now
     if not is_due and job.wait is not None and job.wait.until > snapshot.now:
-        yield from (_waiting(snapshot, job, wait) for wait in job.wait.named[:_MAX_WAITS] or [job.wait])
+        waits = [wait for wait in job.wait.named if wait.kind is not WaitKind.CALL]
+        if calls := [wait for wait in job.wait.named if wait.kind is WaitKind.CALL]:
+            yield awaiting_calls(diagnostics.calls.children, _deadline_before(job, calls[0].until))
+        yield from (
+            _waiting(snapshot, job, wait) for wait in (waits if job.wait.named else [job.wait])[:_MAX_WAITS]
+        )
     elif not is_due:
         yield _not_due(snapshot, job)
     limit = None if queue is None else queue.concurrency_limit
@@ -362,6 +369,8 @@ def _cancel_requested(snapshot: Evidence, consequence: str) -> Reason:
     actor = requests[-1].actor if requests else None
     moment = requests[-1].at if requests else None
     by = "" if actor is None else f" by {actor}"
+    if not requests and snapshot.diagnostics.calls.caller is not None:  # the audit has only commands
+        by = " because its caller no longer waits for it"
     return Reason(
         ReasonCode.CANCEL_REQUESTED,
         f"Cancellation was requested{by}{when(moment)}. {consequence}",

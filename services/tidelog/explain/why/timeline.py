@@ -40,7 +40,7 @@ class TimeKind(StrEnum):
     SIGNAL = "signal"
     """`subject` is the key or name of the signal."""
     CALL = "call"
-    """`subject` is the name of the call, or of the first of several."""
+    """`subject` is the name of the call, unless there were several at once."""
     MEMBERS = "members"
     ORDER_KEY = "order_key"
     """`subject` is the key. `jobs` has the job that came directly before it."""
@@ -73,7 +73,7 @@ _PHRASES: Final = {
     TimeKind.SLEEPING: "sleeping in {subject!r}",
     TimeKind.PARENTS: "waiting for its parents",
     TimeKind.SIGNAL: "waiting for the signal {subject!r}",
-    TimeKind.CALL: "waiting for the call {subject!r}",
+    TimeKind.CALL: "waiting for {calls}",
     TimeKind.MEMBERS: "waiting for the members of its batch",
     TimeKind.ORDER_KEY: "behind earlier jobs with the order key {subject!r}",
     TimeKind.JOB_PAUSED: "the job was paused{by}",
@@ -131,6 +131,7 @@ class TimePart:
         phrase = _PHRASES[self.kind].format(
             subject=subject,
             by=subject and f" by {subject}",
+            calls=f"the call {subject!r}" if subject else "several calls",
             attempts=plural(self.times, "attempt"),
             backoffs=plural(self.times, "backoff"),
             snoozes=plural(self.times, "snooze"),

@@ -19,7 +19,7 @@ from tidelog.monitor.rendering.drawing import attempts, marks
 from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.rendering.payloads import json_markup
 from tidelog.monitor.security.access import Scope
-from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_view
+from tidelog.monitor.security.visible import ask_timeline_as, ask_why_as, may_read, may_view
 from tidelog.util.clock import wall_clock
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections.read import queries
@@ -67,8 +67,8 @@ async def job(page: Page) -> Variables:
         )
     trace = trace_of(record.trace_context)
     now = wall_clock()
-    may_read = page.allows(Scope.SENSITIVE, record.queue)
-    cipher = page.connections.cipher if may_read else None
+    is_readable = partial(may_read, page.visit.access, record.queue)
+    cipher = page.connections.cipher if is_readable() else None
 
     erased: set[str] = set()
 
@@ -108,7 +108,9 @@ async def job(page: Page) -> Variables:
         "children": _related(page, projection, queries.children, job_id),
         "trace": trace,
         "trace_url": page.connections.settings.trace_url.replace("{trace_id}", trace or ""),
-        "may_read": may_read,
+        "may_read": is_readable(),
+        "is_readable": is_readable,
+        "may_view": partial(may_view, page.visit.access),
         "is_requeueable": record.state in REQUEUEABLE_STATES,
     }
 

@@ -37,8 +37,8 @@ from tidelog.monitor.security.signing import NOTICE_SECONDS
 from tidelog.monitor.static import static_path
 from tidelog.monitor.streams import EventStream
 from tidelog.util.clock import gather
-from tidelog.util.formatting import plural, seconds, span
-from tidelog_events.causes import CancelCause, CancelKind, is_lease_expiry
+from tidelog.util.formatting import due_after_call, plural, seconds, span
+from tidelog_events.causes import CancelCause, CancelKind, is_call_failure, is_lease_expiry
 from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import TERMINAL_STATES
@@ -145,7 +145,8 @@ _environment.filters |= {
     "span": span,
     "seconds": seconds,
 }
-_environment.globals["part"] = _part
+_environment.globals |= {"part": _part, "due_after_call": due_after_call}
+_environment.tests["call_failure"] = is_call_failure
 _environment.tests["ended"] = TERMINAL_STATES.__contains__
 _environment.tests["lease_expiry"] = is_lease_expiry
 _environment.tests["parent_failure"] = lambda text: CancelCause.parse(text).kind is CancelKind.PARENT_FAILURE

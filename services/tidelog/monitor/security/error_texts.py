@@ -18,6 +18,7 @@ from tidelog.admin.doctor.findings import Finding
 from tidelog.explain.why.ending import cancelled_because
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.util.redaction import DEFAULT_REDACTOR
+from tidelog_events.causes import CancelCause, CancelKind, is_call_failure
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.specs import Progress
 from tidelog_events.states import JobState
@@ -40,13 +41,19 @@ _CLASS: Final = re.compile(
 
 def visible_error(access: Access, text: str, queue: str | None, *, state: object = None) -> str:
     """An error, a reason or a terminal cause as the user may see it. `queue` and `state` are the job's."""
+    cause, sees_messages = CancelCause.parse(text), access.sees_messages
+    caller_queue = cause.detail.partition("/")[0] if cause.kind is CancelKind.CALLER_ENDED else None
+    if caller_queue and not access.allows(Scope.VIEW, caller_queue):
+        return cause._replace(detail=_HIDDEN).text
+    if is_call_failure(text):  # it quotes the ids and errors of jobs below, which may be in any queue
+        queue, sees_messages = None, sees_messages and access.allows(Scope.VIEW)
     is_cancellation = state == JobState.CANCELLED  # it names an actor, or other jobs
     if access.allows(Scope.SENSITIVE, queue) or (is_cancellation and cancelled_because(text)):
         return text
     error = _TRY.sub("", text, count=1).strip()
     kind = _CLASS.match(error)
     head = text.rstrip().removesuffix(error).lstrip() + ("" if kind is None else kind[0])
-    if not (access.sees_messages or is_cancellation):
+    if not (sees_messages or is_cancellation):
         return head if kind else head + _HIDDEN
     # A class such as `InvalidToken` is no name of a secret, but `Password` and `API_KEY` are.
     is_class = kind is not None and re.search("[a-z][A-Z.]", kind[0]) is not None

@@ -8,13 +8,17 @@ from typing import TYPE_CHECKING, Any, Final
 from tidelog.explain.why import ask_why
 from tidelog.monitor.security.access import Access, Scope
 from tidelog.monitor.security.error_texts import visible_error, visible_errors, visible_progress
+from tidelog_events.causes import is_call_failure
 from tidelog_events.identity import JobId, queue_of
+from tidelog_events.steps import StepKind
 from tidelog_events.wire import WireObject, encode
+from tidelog_projections.read.calls import CallTree
 
 if TYPE_CHECKING:
     from tidelog.explain.why import Timeline, TimePart, Why
     from tidelog.monitor.connections import Connections
     from tidelog_events.jsontext import Json
+    from tidelog_projections.read.diagnostics import JobDiagnostics
 
 
 _SENSITIVE: Final = ("payload", "output", "failure_detail", "value", "cursor")
@@ -23,6 +27,13 @@ _SENSITIVE: Final = ("payload", "output", "failure_detail", "value", "cursor")
 def may_view(access: Access, job_id: str) -> bool:
     """Whether a user may know of a job."""
     return access.allows(Scope.VIEW, queue_of(JobId(job_id)))
+
+
+def may_read(access: Access, queue: str, child_id: str | None = None, *, quotes_jobs: bool = False) -> bool:
+    """Whether a user may see a value of a job. The failure of a call quotes jobs that may be in any queue."""
+    if child_id and not (may_view(access, child_id) and may_read(access, queue_of(JobId(child_id)))):
+        return False
+    return access.allows(Scope.SENSITIVE, None if quotes_jobs else queue)
 
 
 def visible(access: Access, document: WireObject, queue: str) -> WireObject:
@@ -36,9 +47,18 @@ def visible(access: Access, document: WireObject, queue: str) -> WireObject:
             shown[name] = [each for each in shown[name] if may_view(access, _id_of(each))]
     if shown.get("parent_id") is not None and not may_view(access, shown["parent_id"]):
         shown["parent_id"] = None
-    if access.allows(Scope.SENSITIVE, queue):
-        return shown
+    child_id = _id_of(shown["child"]) if "child" in shown else None
+    if child_id is not None and not may_view(access, child_id):
+        del shown["child"]
+    if (caller := shown.get("caller")) and not may_view(access, _id_of(caller)):
+        shown["caller"] = None
+    elif caller and "order_keys" in caller:
+        keys = [each for each in caller["order_keys"] if access.allows(Scope.VIEW, each[0])]
+        shown["caller"] = {**caller, "order_keys": keys}
     shown |= _errors(access, shown, queue)
+    quotes_jobs = shown.get("kind") == StepKind.CALL_FAILED or is_call_failure(shown.get("error"))
+    if may_read(access, queue, child_id, quotes_jobs=quotes_jobs):
+        return shown
     hidden = {}
     signal = shown.get("signal")
     if isinstance(signal, dict) and signal.get("payload") is not None:
@@ -69,12 +89,22 @@ def _errors(access: Access, document: WireObject, queue: str) -> WireObject:
 
 async def ask_why_as(access: Access, connections: Connections, job_id: JobId) -> dict[str, Json]:
     """Why a job is not running, as the user may see it. Raises what `ask_why` raises."""
+
+    def shown(found: JobDiagnostics) -> JobDiagnostics:
+        children, caller, *jobs = found.calls
+        calls = CallTree(
+            tuple(each for each in children if may_view(access, each.job_id)),
+            caller if caller and may_view(access, caller.job_id) else None,
+            *(each if each and may_view(access, each) else None for each in jobs),
+        )
+        return visible_errors(access, replace(found, calls=calls), queue_of(job_id))
+
     answer = await ask_why(
         await connections.log(),
         connections.settings.topics,
         await connections.projection(),
         job_id,
-        visible=lambda diagnostics: visible_errors(access, diagnostics, queue_of(job_id)),
+        visible=shown,
     )
     return visible_why(access, answer)
 

@@ -1,0 +1,105 @@
+"""Calls: the children that a job waits for or has failed by, the jobs above it, and cycles through them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tidelog_events.calls import Child
+from tidelog_events.causes import is_call_failure
+from tidelog_events.identity import JobId
+from tidelog_events.record import JobRecord
+from tidelog_events.states import JobState
+from tidelog_events.steps import FAILURE_NAME, StepKind
+from tidelog_events.wire import decode
+from tidelog_projections.read import queries
+from tidelog_projections.read.order import order_line
+
+if TYPE_CHECKING:
+    from tidelog_projections.postgres.connection import Connection
+
+_MAX_SEARCHED: Final = 100
+"""The most jobs to visit in the search for a cycle."""
+_STEPS: Final = "SELECT name, kind, child FROM tidelog.job_steps WHERE job_id = $1 ORDER BY position"
+_STATES: Final = "SELECT job_id, state FROM tidelog.jobs WHERE job_id = ANY($1::text[])"
+
+
+class CallLink(NamedTuple):
+    """The name of a call, and the job at its other end. `state` is None if that job does not exist."""
+
+    name: str
+    job_id: JobId
+    state: JobState | None
+
+
+class CallTree(NamedTuple):
+    """The place of a job among callers and children.
+
+    Attributes:
+        children: those that it waits for. If a `CallFailed` has dead-lettered it, those that have failed.
+        topmost: the highest caller that is dead-lettered because of this job. Its requeue repairs the tree.
+        holder: if the job waits for itself, a job in that cycle whose order key blocks the next one.
+    """
+
+    children: tuple[CallLink, ...] = ()
+    caller: CallLink | None = None
+    topmost: JobId | None = None
+    holder: JobId | None = None
+
+
+async def call_tree(connection: Connection, job: JobRecord) -> CallTree:
+    """The calls around a job, from the snapshot that has its record."""
+    children, above = await _children(connection, job), await _caller(connection, job)
+    caller = (
+        CallLink(job.caller.name, job.caller.job_id, above.state if above else None) if job.caller else None
+    )
+    topmost, below = None, job
+    while above is not None and above.state is JobState.DEAD_LETTERED and job.state is not JobState.SUCCEEDED:
+        if all(each.job_id != below.job_id for each in await _children(connection, above)):
+            break
+        topmost, below, above = above.job_id, above, await _caller(connection, above)
+    may_be_stuck = (children or caller) and not job.state.is_terminal
+    return CallTree(children, caller, topmost, await _holder(connection, job) if may_be_stuck else None)
+
+
+async def _caller(connection: Connection, job: JobRecord) -> JobRecord | None:
+    found = job.caller and await queries.job(connection, job.caller.job_id)
+    return found if found and job.caller and found.enqueue_sequence == job.caller.sequence else None
+
+
+async def _children(connection: Connection, job: JobRecord) -> tuple[CallLink, ...]:
+    """Reads only the names of steps, since their values may be encrypted."""
+    awaited = {wait.name for wait in job.wait.named} if job.wait else set()
+    if not awaited and not (job.state is JobState.DEAD_LETTERED and is_call_failure(job.terminal_cause)):
+        return ()
+    newest: dict[str, tuple[str, bytes]] = {}
+    is_caught: dict[str, bool] = {}
+    for name, kind, child in await connection.fetch(_STEPS, job.job_id):
+        if child is not None:
+            newest[name if kind == StepKind.OUTPUT else name.partition(":")[2]] = kind, child
+        elif failure := FAILURE_NAME.fullmatch(name):
+            is_caught[failure["step"]] = failure["verb"] == "failed"
+    ids = {
+        name: decode(Child, child).job_id
+        for name, (kind, child) in newest.items()
+        if (kind == StepKind.CALL and name in awaited)
+        or (kind == StepKind.CALL_FAILED and not awaited and not is_caught.get(name))
+    }
+    states = {job_id: JobState(state) for job_id, state in await connection.fetch(_STATES, [*ids.values()])}
+    return tuple(CallLink(name, job_id, states.get(job_id)) for name, job_id in ids.items())
+
+
+async def _holder(connection: Connection, start: JobRecord) -> JobId | None:
+    """Search depth first, or 500 children that wait for the same job would use up the bound."""
+    ahead: list[tuple[JobId, JobId | None]] = [(start.job_id, None)]
+    seen: set[JobId] = set()
+    while ahead and len(seen) < _MAX_SEARCHED:
+        job_id, holder = ahead.pop()
+        if job_id == start.job_id and holder is not None:
+            return holder
+        if job_id in seen or (job := await queries.job(connection, job_id)) is None or job.state.is_terminal:
+            continue
+        seen.add(job_id)
+        ahead += [(each.job_id, holder) for each in await _children(connection, job)]
+        if (line := await order_line(connection, job)) is not None and line.ahead:
+            ahead.append((line.first_id, line.first_id))
+    return None
