@@ -43,7 +43,7 @@ _POLL_SECONDS = 0.02
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _EXPECTED_EVENTS = frozenset(
     {"enqueued", "leased", "lease_renewed", "succeeded", "queue_paused", "queue_resumed"}
-    | {"batch_closed", "member_ended", "released", "fairness_set", "step_recorded"}
+    | {"batch_closed", "member_ended", "released", "fairness_set", "step_recorded", "job_signalled"}
     | {"returned"}  # on a busy machine, a claim may be granted after the worker has given it up
 )
 
