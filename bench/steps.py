@@ -64,7 +64,7 @@ async def _call(installation: Installation, load: Load) -> Values:
                     await installation.client.enqueue(job.job(queue))
                     *_, last = await watch.succeeded(2 if queue == QUEUE else 1, installation.engine, worker)
                     times[figure].append(last.output)
-    values = {}
+    values: dict[Figure, float] = {}
     for call, wait, ratio in CALLS.values():
         values |= {call: median(times[call]), wait: median(times[wait])}
         values[ratio] = values[call] / values[wait]

@@ -81,7 +81,7 @@ def public(cls: type) -> set[str]:
         (public(ObserverContext), ["observers.md"]),
         (
             public(JobContext),
-            ["dependencies.md", "cancel-and-requeue.md", "tags.md", "steps.md", "../contract.md"],
+            ["dependencies.md", "cancel-and-requeue.md", "tags.md", "steps.md", "calls.md", "../contract.md"],
         ),
         (public(Client), ["*.md", "../contract.md", "../concepts.md", "../coming-from.md"]),
     ],

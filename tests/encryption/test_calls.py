@@ -69,3 +69,27 @@ async def test_a_key_store_that_is_away_does_not_look_like_a_failed_child(monkey
             await h.advance(30)
         await h.run_until_idle()
         h.assert_output(job_id, [True])
+
+
+async def test_children_with_an_order_key_have_the_order_of_their_calls(monkeypatch):
+    app, ran, get = shop(), [], MemoryKeyStore.get
+
+    async def slower_for_the_first(store, names):
+        await asyncio.sleep(1 if "user-0" in names else 0)
+        return await get(store, names)
+
+    @app.job("note")
+    async def note(n: int) -> None:
+        ran.append(n)
+
+    @app.job("all")
+    async def call_all(ctx: JobContext) -> None:
+        await asyncio.gather(
+            *(ctx.call(str(n), note.job(n), order_key="k", data_key=f"user-{n}") for n in range(3))
+        )
+
+    monkeypatch.setattr(MemoryKeyStore, "get", slower_for_the_first)
+    async with Harness(app) as h:
+        await h.enqueue(call_all.job())
+        await h.run_until_idle()
+        assert ran == [0, 1, 2]

@@ -151,7 +151,7 @@ async def test_a_call_that_the_handler_has_left_behind_is_not_retried(shop: Shop
         assert (h.job(JOB).output_value, shop.ran) == (30, [3])
 
 
-@pytest.mark.parametrize("how", ["later", "in turns", "by a queue", "by an event"])
+@pytest.mark.parametrize("how", ["later", "in turns", "by a callback", "by an event"])
 async def test_a_call_that_is_awaited_only_later_is_retried(shop: Shop, how: str) -> None:
     shop.broken.add(2)
 
@@ -169,7 +169,7 @@ async def test_a_call_that_is_awaited_only_later_is_retried(shop: Shop, how: str
             await ended.wait()
         return await two
 
-    async with await shop.start(parent) as h:
+    async with await shop.start(parent, patience=0.2) as h:  # the harness takes an event for real work
         await repaired(h, shop, JOB)
         # An event hides whether a call that has lost a race is still wanted. The job must not hang.
         assert h.job(JOB).state == ("DeadLettered" if how == "by an event" else "Succeeded")

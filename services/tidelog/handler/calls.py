@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tidelog.client.building.newjob import CallOptions, NewJob, follow_up_entry, request_of
+from tidelog.client.building.newjob import CallOptions, NewJob, request_of
 from tidelog.client.invalid import shown
 from tidelog.client.values import value_type
 from tidelog.handler.step_failures import StepFailure
@@ -12,7 +12,7 @@ from tidelog.handler.step_gate import StepGate
 from tidelog.handler.step_records import StepRecords
 from tidelog.handler.waits import CallFailed
 from tidelog_events.bounds import MAX_CALL_NAME_CHARS
-from tidelog_events.calls import CallFailure, Child, failure_name, last_try, start_name
+from tidelog_events.calls import CallFailure, failure_name, last_try, start_name
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
 from tidelog_events.states import JobState
@@ -89,9 +89,7 @@ class Call:
         job = NewJob(self._request, **options)
         if job.command().trace_context is None and self._grant.trace_context is not None:  # no span is open
             job = NewJob(self._request, **options | {"trace_context": self._grant.trace_context})
-        entry = follow_up_entry(await self._records.encrypted_child(job))
-        child = Child(job_id=job.command().job_id, wire_name=job.wire_name)  # type: ignore[arg-type]
-        await self._records.begin_call(self._name, start_name(self._name, self._number + 1), entry, child)
+        await self._records.begin_call(self._name, start_name(self._name, self._number + 1), job)
 
     def result(self) -> Any:
         """The output of the child, once it has ended. Raises `CallFailed`."""

@@ -257,7 +257,7 @@ def _is_beside(one: list[AnyFuture | None], other: list[AnyFuture | None]) -> bo
 
 def _is_unseen_call(failure: StepFailure, suspension: BaseException) -> bool:
     """Whether a `CallFailed` was still in a `gather` or a `wait` when the job was suspended."""
-    task, collector, *_ = *failure.lineage, None, None
+    task, collector = (*failure.lineage, None, None)[:2]
     is_held = not isinstance(collector, asyncio.Task) and _raised(collector) is suspension
     return isinstance(failure.error, CallFailed) and _raised(task) is failure.error and is_held
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, Final, NoReturn
 
-from tidelog.client.building.newjob import NewJob
+from tidelog.client.building.newjob import NewJob, follow_up_entry
 from tidelog.client.values import NO_HINT, UnfitValue, ValueType
 from tidelog.encryption import KeyStoreUnavailable, Undecryptable
 from tidelog.encryption.rows import attempt_refusal, raise_error
@@ -13,7 +15,6 @@ from tidelog.handler.step_gate import StepChanged, StepGate
 from tidelog.handler.step_port import StepCipher, StepHost
 from tidelog.handler.waits import SignalTimeout
 from tidelog_events.bounds import MAX_STEP_BYTES, MAX_STEPS
-from tidelog_events.calls import Child
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Grant, Result, StepReply
@@ -37,6 +38,8 @@ class StepRecords:
         self._host = host
         self._gate = gate
         self._cipher = cipher
+        self._in_order = asyncio.Lock()
+        """Calls with order keys begin one at a time, since concurrent commands may overtake each other."""
         self.steps = {step.name: step for step in grant.steps or ()}
         self.positions = {name: position for position, name in enumerate(self.steps)}
         gate.calls = {
@@ -80,22 +83,20 @@ class StepRecords:
             self._refuse_size(name, reply.message)
         await self._add_after_missed(StepValue(name=name, kind=kind, value=text), reply)
 
-    async def encrypted_child(self, job: NewJob) -> NewJob:
-        """The child of a call as it is sent. A key that is not available returns the job."""
-        try:
-            return job if self._cipher is None else await self._cipher.encrypt_child(job)
-        except (Undecryptable, KeyStoreUnavailable) as error:
-            (attempt_refusal.get() or raise_error)(error)
-
-    async def begin_call(self, call: str, name: str, entry: JsonBytes, child: Child) -> None:
-        """Record a try of a call under `name`, which starts the child."""
+    async def begin_call(self, call: str, name: str, child: NewJob) -> None:
+        """Record a try of a call under `name`, which starts the child. A missing key returns the job."""
         self._gate.calls.add(call)
-        reply = await self._host.record(name, StepKind.CALL, entry)
+        async with nullcontext() if child.order_key is None else self._in_order:
+            try:
+                child = child if self._cipher is None else await self._cipher.encrypt_child(child)
+            except (Undecryptable, KeyStoreUnavailable) as error:
+                (attempt_refusal.get() or raise_error)(error)
+            reply = await self._host.record(name, StepKind.CALL, follow_up_entry(child))
         if reply.result is Result.PAYLOAD_TOO_LARGE:
             self._gate.refuse(f"The call {call!r} is refused: {reply.message}. {_FEWER_CALLS}")
         if reply.result is Result.CALL_REFUSED:
             self._gate.refuse(f"The call {call!r} is refused: {reply.message}.")
-        await self._add_after_missed(StepValue(name=name, kind=StepKind.CALL, value=NULL, child=child), reply)
+        await self._add_after_missed(StepValue(name=name, kind=StepKind.CALL, value=NULL), reply)
 
     async def _add_after_missed(self, sent: StepValue, reply: StepReply) -> None:
         for step in reply.missed if reply.step is None else (*reply.missed, reply.step):
