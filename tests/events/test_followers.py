@@ -136,7 +136,9 @@ def test_the_timeline_knows_each_setting_of_a_queue(name):
     assert timeline_of(told, record_after(told[:1]), START + SECOND).end == START + SECOND
 
 
-@pytest.mark.parametrize("name", sorted({*MOVES} - {"job_signalled"}))  # a signal makes a job due at once
+@pytest.mark.parametrize(  # a signal, or the end of a call, makes a job due at once
+    "name", [name for name in MOVES if not isinstance(EVENTS[name], events.JobSignalled)]
+)
 def test_the_timeline_ends_a_backoff_at_each_new_due_time(name):
     told = story(SCHEDULED, EVENTS["leased"], EVENTS["retry_scheduled"], EVENTS[name])
     job = record_after(told)
