@@ -1,8 +1,8 @@
 """Generated handlers do the same with crashes and waits as their code does when it runs straight through.
 
-A program is a tree of steps, branches and waits. `Straight` runs it once, without records, and so decides
-when each signal is sent. Then a job runs it. Every wait lasts another power of two of hours, and steps and
-crashes take minutes at most, so no race is close.
+A program is a tree of steps, branches, waits and calls. `Straight` runs it once, without records, and so
+decides when each signal is sent. Then a job runs it. Every wait lasts another power of two of hours, and
+steps and crashes take minutes at most, so no race is close.
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel
 
-from tidelog import App, JobContext, Retry, SignalTimeout
+from tidelog import App, CallFailed, JobContext, Retry, SignalTimeout
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
 from tidelog.roles.worker.runner import Runner
 from tidelog.testing import Harness
+from tidelog_events.states import JobState
 
 HOUR = 3_600
 END = 2**14 * HOUR
 JOB = "default/a"
+QUEUES = ["default", "elsewhere"]
+"""They are in different partitions."""
 
 
 class Approved(BaseModel):
@@ -81,7 +84,7 @@ ERRORS = [
 ]
 
 
-def generate(rng: random.Random) -> list:
+def generate(rng: random.Random, *, has_calls: bool) -> list:  # noqa: C901  a function for each kind of node
     names = (f"n{number}" for number in range(10_000))
     hours = [2**power * HOUR for power in rng.sample(range(14), 14)]
 
@@ -89,7 +92,15 @@ def generate(rng: random.Random) -> list:
         values = LOSSY_VALUES if rng.random() < 0.01 else VALUES
         return "step", next(names), rng.choice([0, 3]), rng.choice(values)
 
+    def call(*, may_be_early):
+        """A child ends at once or after hours. If it has no value, its first run fails."""
+        is_early = not hours or (may_be_early and rng.random() < 0.3)
+        value = None if not is_early and rng.random() < 0.3 else rng.randrange(len(VALUES))
+        return "call", next(names), 0 if is_early else hours.pop(), rng.choice(QUEUES), value
+
     def wait(*, may_be_early):
+        if has_calls and rng.random() < 0.5:
+            return call(may_be_early=may_be_early)
         kind = rng.choice(["sleep", "signal", "signal", "no signal", *["early signal"] * may_be_early])
         return kind, next(names), hours.pop()
 
@@ -102,6 +113,8 @@ def generate(rng: random.Random) -> list:
         ]
 
     def node(depth):
+        if has_calls and rng.random() < 0.4:
+            return node_with_calls(depth)
         kind = rng.choice(
             ["step", "wait", "query", *["if", "try", "try", "all", "race", "race"] * (depth > 0)]
         )
@@ -120,6 +133,17 @@ def generate(rng: random.Random) -> list:
             return rng.choice(["wait", "as_completed"]), [racer(depth - 1, each) for each in waits]
         return ("query",) if kind == "query" else step()
 
+    def node_with_calls(depth):
+        kind = rng.choice(["call", "calls", *["catch", "catch", "catch one"] * (depth > 0)])
+        if kind == "calls":
+            how = rng.choice(["gather", "return_exceptions", "group", "wait"])
+            return kind, how, [call(may_be_early=True)[1:] for _ in range(rng.randint(2, 3))]
+        if kind == "catch":
+            return kind, [node_with_calls(0), *block(depth)], block(depth - 1)
+        if kind == "catch one":
+            return "catch", [("call", next(names), 0, rng.choice(QUEUES), None)], block(depth - 1)
+        return call(may_be_early=True)
+
     def block(depth, least=0):
         return [node(depth) for _ in range(rng.randint(least, least + 2))]
 
@@ -127,11 +151,33 @@ def generate(rng: random.Random) -> list:
 
 
 class World:
-    """What the functions of steps do. Each gives another result if it is called again after it has ended."""
+    """What the functions of steps do. Each gives another result if it is called again after it has ended.
+
+    Attributes:
+        children: how often the child of each call has run.
+    """
 
     def __init__(self) -> None:
-        self.effects = Counter()
+        self.effects, self.children = Counter(), Counter()
         self.lossy = set()
+        self.app = App()
+        self._child_types = {None: self._child_type("failing", int, 0)}
+        self._child_types |= {n: self._child_type(f"child-{n}", *typed) for n, typed in enumerate(VALUES)}
+
+    def _child_type(self, wire_name, hint, value):
+        async def child(name: str):
+            self.children[name] += 1
+            if wire_name == "failing" and self.children[name] == 1:
+                raise KeyError(name)
+            return value
+
+        child.__annotations__["return"] = hint
+        return self.app.job(wire_name, queue=QUEUES[1], retry=Retry(max_attempts=1))(child)
+
+    def call(self, ctx, name, seconds, queue, value):
+        if isinstance(ctx, Straight):
+            return ctx.call(self, name, seconds, value)
+        return ctx.call(name, self._child_types[value].job(name), queue=queue, delay=seconds)
 
     def function(self, name, hint, value, *, seconds=1, error=None):
         async def function():
@@ -167,14 +213,13 @@ class World:
             case "sleep", name, seconds:
                 return await ctx.sleep(name, seconds)
             case "signal" | "early signal" | "no signal", name, seconds:
-                if isinstance(ctx, Straight) and kind != "no signal":
-                    ctx.signals[name] = 0 if kind == "early signal" else ctx.loop.time() + seconds
-                try:
-                    return repr(
-                        await ctx.wait_for(name, Approved, timeout=seconds if kind == "no signal" else END)
-                    )
-                except SignalTimeout:
-                    return "timed out"
+                return await self.run_signal(ctx, kind, name, seconds)
+            case "call", *call:
+                return repr(await self.call(ctx, *call))
+            case "calls", how, calls:
+                return await self.run_calls(how, [self.call(ctx, *call) for call in calls])
+            case "catch", body, fallback:
+                return await self.run_catch(ctx, body, fallback)
             case "gather", blocks:
                 return await asyncio.gather(*(self.run(ctx, block) for block in blocks))
             case "group", blocks:
@@ -183,6 +228,31 @@ class World:
                 return [task.result() for task in tasks]
             case _, blocks:
                 return await self.run_race(ctx, kind, blocks)
+
+    async def run_signal(self, ctx, kind, name, seconds):
+        if isinstance(ctx, Straight) and kind != "no signal":
+            ctx.signals[name] = 0 if kind == "early signal" else ctx.loop.time() + seconds
+        try:
+            return repr(await ctx.wait_for(name, Approved, timeout=seconds if kind == "no signal" else END))
+        except SignalTimeout:
+            return "timed out"
+
+    async def run_calls(self, how, calls):
+        """There is no function around the calls, so the job may wait for all of them at once."""
+        if how == "group":
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(call) for call in calls]
+        elif how == "wait":
+            await asyncio.wait(tasks := [asyncio.create_task(call) for call in calls])
+        else:
+            return [*map(shown, await asyncio.gather(*calls, return_exceptions=how != "gather"))]
+        return [shown(task.exception() or task.result()) for task in tasks]
+
+    async def run_catch(self, ctx, body, fallback):
+        try:
+            return await self.run(ctx, body)
+        except (CallFailed, ExceptionGroup) as error:
+            return [shown(error), await self.run(ctx, fallback)]
 
     async def run_try(self, ctx, name, failure, then, fallback):
         is_slow = isinstance(failure, str)
@@ -217,8 +287,15 @@ class World:
                 task.cancel()
 
 
+def shown(value):
+    """A value, or what a handler can tell of a failed call."""
+    if isinstance(value, ExceptionGroup):
+        return [part for member in value.exceptions for part in shown(member)]
+    return [value.name, value.state, value.cause] if isinstance(value, CallFailed) else repr(value)
+
+
 class Straight:
-    """Steps are calls, and waits are `asyncio.sleep`."""
+    """Steps call their functions. Waits are `asyncio.sleep`, and so are children."""
 
     def __init__(self, loop) -> None:
         self.loop = loop
@@ -226,6 +303,13 @@ class Straight:
 
     async def step(self, _name, function):
         return await function()
+
+    async def call(self, world, name, seconds, value):
+        world.children[name] += 1  # it runs even if the caller no longer waits for it
+        await asyncio.sleep(seconds)
+        if value is None:
+            raise CallFailed(name, "default/child", JobState.DEAD_LETTERED, f"KeyError: {name!r}")
+        return VALUES[value][1]
 
     async def sleep(self, _name, seconds):
         await asyncio.sleep(seconds)
@@ -260,20 +344,43 @@ def run_straight(program):
     world = World()
     with asyncio.Runner(loop_factory=JumpingLoop) as runner:
         ctx = Straight(runner.get_loop())
-        return runner.run(world.run(ctx, program)), world, ctx.signals
+        try:
+            result = runner.run(world.run(ctx, program))
+        except (CallFailed, ExceptionGroup) as error:
+            result = error
+        return result, world, ctx.signals, ctx.loop.time()
 
 
 def as_json(value):
     return [as_json(item) for item in value] if isinstance(value, list | tuple) else value
 
 
-@pytest.mark.parametrize("first_seed", range(0, 150, 50))
-async def test_a_job_does_what_its_code_does_straight_through(first_seed, monkeypatch) -> None:
+def end_of_job(h):
+    ends = (event for event in h.transitions() if event.TYPE in ("succeeded", "dead_lettered"))
+    return [event for event in ends if event.job_id == JOB][-1]
+
+
+async def repair(h, world, seed):
+    """Requeue the job after each failure. It succeeds, and nothing that has succeeded runs again."""
+    for _ in range(1_000):
+        if (job := h.job(JOB)) is None or job.state is JobState.SUCCEEDED or world.lossy:
+            break
+        if job.state.is_terminal:
+            await h.requeue(JOB)
+        await h.advance(timedelta(days=13))  # a dead letter is kept for 14
+    assert world.lossy or end_of_job(h).TYPE == "succeeded", seed
+    assert max(world.effects.values(), default=1) == 1, seed
+    children = [event for event in h.transitions() if event.TYPE == "enqueued" and event.caller]
+    assert all(world.children[c.caller.name] <= 1 + (c.wire_name == "failing") for c in children), seed
+
+
+@pytest.mark.parametrize(("first_seed", "has_calls"), [(0, False), (50, False), (100, False), (150, True)])
+async def test_a_job_does_what_its_code_does_straight_through(first_seed, has_calls, monkeypatch) -> None:
     start, crashes = Runner.start, []
 
     def start_and_crash(runner, grant):
         start(runner, grant)
-        if crashes and (seconds := crashes.pop()):
+        if grant.job_id == JOB and crashes and (seconds := crashes.pop()):
             crashes_due.append(
                 (seconds, lambda: runner.stop(LeaseKey(grant.job_id, grant.lease), StopReason.LEASE_LOST))
             )
@@ -282,33 +389,45 @@ async def test_a_job_does_what_its_code_does_straight_through(first_seed, monkey
     seen = Counter()
     for seed in range(first_seed, first_seed + 50):
         rng, crashes_due = random.Random(seed), []  # noqa: S311
-        program = generate(rng)
+        program = generate(rng, has_calls=has_calls)
         crashes[:] = [rng.choice([0, 0.5, 1.5, 2.5, 4.5]) for _ in range(8)]
-        expected, straight, signals = await asyncio.to_thread(run_straight, program)
-        world, app = World(), App()
+        expected, straight, signals, lasted = await asyncio.to_thread(run_straight, program)
+        world = World()
 
-        @app.job("work", retry=Retry(max_attempts=1, max_expiries=8))
+        @world.app.job("work", retry=Retry(max_attempts=1, max_expiries=8))
         async def work(ctx: JobContext) -> object:
             for seconds, crash in crashes_due:  # noqa: B023
                 asyncio.get_running_loop().call_later(seconds, crash)
             crashes_due.clear()  # noqa: B023
             return await world.run(ctx, program)  # noqa: B023
 
-        async with Harness(app) as h:
-            began = h.now
+        async with Harness(world.app) as h:
+            began, has_failed = h.now, isinstance(expected, Exception)
             await h.enqueue(work.job(), key="a")
             for name, second in sorted(signals.items(), key=lambda signal: signal[1]):
+                if has_failed and second > lasted:
+                    break
                 if second:
                     await h.advance_to(began + timedelta(seconds=second))
                 await h.signal_job(JOB, name, Approved(reference=name))
-            await h.advance(END)
-            job = [event for event in h.transitions() if event.TYPE in ("succeeded", "dead_lettered")][-1]
+            await (
+                h.advance_to(began + timedelta(seconds=lasted + HOUR / 2)) if has_failed else h.advance(END)
+            )
+            job = end_of_job(h)
             seen.update(event.TYPE for event in h.transitions())
+            seen["all calls"] += any(getattr(e, "wait", None) and e.wait.all_calls for e in h.transitions())
             if straight.lossy:
                 assert "tidelog.InvalidStep" in getattr(job, "error", ""), f"seed {seed}"
-                continue
-            assert (job.TYPE, getattr(job, "error", None)) == ("succeeded", None), f"seed {seed}"
-            assert (json.loads(job.output), world.effects) == (as_json(expected), straight.effects), (
-                f"seed {seed}"
-            )
+            elif has_failed:
+                seen["uncaught"] += 1
+                assert f"call {shown(expected)[0]!r} is DeadLettered" in getattr(job, "error", ""), (
+                    f"seed {seed}"
+                )
+                assert world.effects == straight.effects, f"seed {seed}"
+                await repair(h, world, f"seed {seed}")
+            else:
+                assert (job.TYPE, getattr(job, "error", None)) == ("succeeded", None), f"seed {seed}"
+                found = json.loads(job.output), world.effects, world.children
+                assert found == (as_json(expected), straight.effects, straight.children), f"seed {seed}"
     assert min(seen[kind] for kind in ("lease_expired", "job_signalled", "returned", "succeeded")) >= 10
+    assert min(seen["uncaught"], seen["all calls"]) >= 5 * has_calls
