@@ -7,8 +7,8 @@ A call is recorded among the steps of the caller. Steps never change, so each tr
 from __future__ import annotations
 
 import re
-from collections.abc import Container
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, Protocol
 
 from tidelog_events.identity import JobId, QueueName, Sequence
 from tidelog_events.states import JobState
@@ -65,9 +65,14 @@ def failure_name(name: str, number: int) -> str:
     return f"ended#{number}:{name}"
 
 
-def last_try(name: str, steps: Container[str]) -> int:
-    """The number of the newest try of a call. 0 if it has not begun."""
+class _AnyStep(Protocol):
+    @property
+    def child(self) -> object: ...
+
+
+def last_try(name: str, steps: Mapping[str, _AnyStep]) -> int:
+    """The number of the newest try of a call. 0 if it has not begun. A signal may have the name of a try."""
     number = 0
-    while start_name(name, number + 1) in steps:
+    while (step := steps.get(start_name(name, number + 1))) is not None and step.child:
         number += 1
     return number

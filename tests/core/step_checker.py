@@ -135,6 +135,7 @@ class LoggedSteps:
             return
         if event.kind == "Call":
             self._see_beginning(event)
+        was_open = self.open_calls.keys()
         self.steps.append(event)
         if event.state.is_terminal:
             assert event.kind == "Signal"
@@ -145,7 +146,8 @@ class LoggedSteps:
             assert (before.state, before.lease_owner) == (JobState.LEASED, event.worker_id)
         elif isinstance(event, JobSignalled):
             waits = () if before.wait is None else before.wait.named
-            is_awaited = any(each.name == event.name and each.kind in ("Signal", "Call") for each in waits)
+            names = {event.name, *(was_open - self.open_calls.keys())}
+            is_awaited = any(each.name in names and each.kind in ("Signal", "Call") for each in waits)
             assert event.due_time == (min(before.due_time, event.at) if is_awaited else None)
             assert not is_overdue
         else:

@@ -49,6 +49,8 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> None:
     caller, enqueue = job.as_caller(name), parse_entry(command.value)
     if command.name != start_name(name, last_try(name, steps) + 1) or len(name) > MAX_CALL_NAME_CHARS:
         refusal = f"its step must be named call#<next number>:<at most {MAX_CALL_NAME_CHARS} characters>"
+    elif CALL_NAME.fullmatch(name):
+        refusal = "its name has the form of a step of another call"
     elif job.journal is not None and name in job.journal.calls:
         refusal = "its last try has not ended"
     elif enqueue is None or enqueue.job_id is None:

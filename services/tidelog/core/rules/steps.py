@@ -152,7 +152,8 @@ def ends_wait(job: Job, name: str, *, is_output: bool = False) -> bool:
     kinds = {each.name: each.kind for each in job.wait.named}
     if is_output and job.wait.all_calls and (kinds.keys() & job.journal.calls.keys()) - {name}:
         return False
-    return kinds.get(name) in (WaitKind.SIGNAL, WaitKind.CALL)
+    names = name, job.journal.ended_call(name) or name  # a signal may have the name of a call's failure
+    return any(kinds.get(each) in (WaitKind.SIGNAL, WaitKind.CALL) for each in names)
 
 
 def step_fields(

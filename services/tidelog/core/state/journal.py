@@ -130,7 +130,7 @@ class Journal(Message, omit_defaults=True):
         if (size := max(map(len, values.values()))) > MAX_STEP_BYTES:
             return f"the value has {size} bytes of compact JSON; at most {MAX_STEP_BYTES} are allowed"
         places = {**dict.fromkeys(self.timeouts, NULL), **dict.fromkeys(self.sleeps, _LONGEST_TIME), **values}
-        ended = [call for name in values if (call := self._ended_call(name)) is not None]
+        ended = [call for name in values if (call := self.ended_call(name)) is not None]
         if len(self.steps) + len(places) + len(self.calls) - len(ended) > MAX_STEPS:
             return f"the job has {MAX_STEPS} steps already, which is the limit"
         size = self.size + sum(starmap(_size_of, places.items())) + self.reserved
@@ -184,7 +184,7 @@ class Journal(Message, omit_defaults=True):
     def _add(self, name: str, step: StoredStep) -> None:
         self.steps[name] = step
         self.size += _size_of(name, step.value, step.child)
-        if (call := self._ended_call(name)) is not None:
+        if (call := self.ended_call(name)) is not None:
             self.reserved -= self._room_of(call)
             del self.calls[call]
         if step.kind is StepKind.CALL and (parts := CALL_NAME.fullmatch(name)):
@@ -193,7 +193,7 @@ class Journal(Message, omit_defaults=True):
                 self.calls[call] = number
                 self.reserved += self._room_of(call)
 
-    def _ended_call(self, name: str) -> str | None:
+    def ended_call(self, name: str) -> str | None:
         """The open call that a step with this name ends. The step may be of any kind, such as a signal."""
         if not self.calls or name in self.calls:
             return name if self.calls else None
