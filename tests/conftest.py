@@ -5,10 +5,13 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import warnings
 from collections.abc import AsyncIterator, Generator, Iterator
 from functools import cache
 from unittest.mock import patch
+from weakref import WeakSet
 
+import asyncpg
 import pytest
 from hypothesis import settings
 from tests.providers.kafka import GivenBroker, prepare, running_kafka, running_own_kafka
@@ -81,6 +84,31 @@ def build_commands_once() -> Iterator[None]:
     """`CliRunner` builds all commands for each call, which takes as long as running one."""
     with patch("typer.testing._get_command", cache(get_command)):
         yield
+
+
+@pytest.fixture(scope="session")
+def asyncpg_connections() -> Iterator[WeakSet[asyncpg.Connection]]:
+    """The connections to Postgres that this process has opened since the start of the test."""
+    opened, init = WeakSet(), asyncpg.Connection.__init__
+
+    def remember(connection, *arguments, **options) -> None:
+        init(connection, *arguments, **options)
+        opened.add(connection)
+
+    with patch.object(asyncpg.Connection, "__init__", remember):
+        yield opened
+
+
+@pytest.fixture(autouse=True)
+def report_leaked_connections(asyncpg_connections) -> Iterator[None]:
+    """Fail the test that has leaked a connection, instead of the one in which it happens to be collected."""
+    asyncpg_connections.clear()
+    yield
+    leaked = sum(not each.is_closed() and each._loop.is_closed() for each in asyncpg_connections)  # noqa: SLF001
+    if leaked:
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+            gc.collect()
+        pytest.fail(f"{leaked} connections to Postgres were still open when their event loop ended.")
 
 
 @pytest.fixture(scope="session")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Concatenate, Final, Literal, ParamSpec, Self, TypeVar
 
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence
@@ -147,11 +148,11 @@ class Projection:
 
     async def close(self) -> None:
         """Close the connections, and stop an embedded server unless another process uses it."""
-        await self._reached.close()
-        await self._ended.close()
-        await self._postgres.close()
-        if self._server is not None:
-            await self._server.stop()
+        async with AsyncExitStack() as stack:  # it goes on after a cancellation, in reverse order
+            if self._server is not None:
+                stack.push_async_callback(self._server.stop)
+            for part in (self._postgres, self._ended, self._reached):
+                stack.push_async_callback(part.close)
 
     async def __aenter__(self) -> Self:
         return self

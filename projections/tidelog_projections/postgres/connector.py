@@ -197,9 +197,11 @@ class Connector:
                     await self._try_hosts(attempts)
             await _cancel(attempts)
         except BaseException:
-            await _cancel(attempts)
-            for attempt in _successful(attempts):
-                attempt.result()[0].terminate()
+            try:
+                await _cancel(attempts)
+            finally:  # a second cancellation may come
+                for attempt in _successful(attempts):
+                    attempt.result()[0].terminate()
             raise
         found = sorted(_successful(attempts), key=lambda attempt: not self._is_wanted(attempt))
         if not found:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache, partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
@@ -97,11 +97,11 @@ def monitor_app(
     @asynccontextmanager
     async def lifespan(_app: object) -> AsyncIterator[None]:
         streams.closed = asyncio.Event()  # an application's tests may start it on several event loops
-        yield
-        streams.closed.set()
-        await feeds.close()
-        await mcp.close()
-        await connections.close()
+        async with AsyncExitStack() as stack:  # it closes them in reverse order, even after an error
+            for close in (connections.close, mcp.close, feeds.close):
+                stack.push_async_callback(close)
+            stack.callback(streams.closed.set)
+            yield
 
     app = FastAPI(
         title="Tidelog",

@@ -157,7 +157,9 @@ class Connections:
         self._usual = _Cached(self._read_usual, _USUAL_SECONDS)
         self._active = _Cached(self._read_active, _ACTIVE_SECONDS)
         self._lag = _Cached(self._read_lag, _LAG_SECONDS)
-        self._checked = application and _Cached(lambda: self._check(application), _CHECKED_SECONDS)
+        self._checked = (
+            None if application is None else _Cached(lambda: self._check(application), _CHECKED_SECONDS)
+        )
 
     async def log(self) -> Log:
         """The log."""
@@ -298,17 +300,12 @@ class Connections:
         return await check_deploy(application, installation)
 
     async def close(self) -> None:
-        """Close everything."""
-        if self._checked:
-            await self._checked.close()
-        await self.timelines.close()
-        await self._findings.close()
-        await self._usual.close()
-        await self._active.close()
-        await self._lag.close()
-        await self._client.close()
-        await self._projection.close()
-        await self._log.close()
+        """Close everything, even if this call is cancelled."""
+        readers = (self._lag, self._active, self._usual, self._findings, self.timelines, self._checked)
+        async with AsyncExitStack() as stack:  # it closes them in reverse order
+            for part in (self._log, self._projection, self._client, *readers):
+                if part is not None:
+                    stack.push_async_callback(part.close)
 
     @asynccontextmanager
     async def _open_log(self) -> AsyncIterator[Log]:

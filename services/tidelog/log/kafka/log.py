@@ -160,10 +160,13 @@ class KafkaLog(Log):
         if self._closed:
             return
         self._closed = True
-        # Concurrently, so that without a broker all of them take no longer than one.
-        await asyncio.gather(*(child.close() for child in self._children))
-        self._children.clear()
-        await asyncio.gather(self._offsets.close(), stop(self._client))
+        try:
+            # Concurrently, so that without a broker all of them take no longer than one.
+            # Shielded, because a task that is cancelled before it has begun would close nothing.
+            await asyncio.shield(asyncio.gather(*(child.close() for child in self._children)))
+        finally:
+            self._children.clear()
+            await asyncio.shield(asyncio.gather(self._offsets.close(), stop(self._client)))
 
     def _check_open(self) -> None:
         if self._closed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from typing import Final, Self, TypeVar
 from weakref import WeakSet
 
@@ -271,13 +272,18 @@ class PostgresLog(Log):
         return [child.id for child in self._children if isinstance(child, PostgresMember)]
 
     async def close(self) -> None:
-        if self._cleaning is not None:
-            self._cleaning.cancel()
-            await asyncio.wait([self._cleaning])
-        await asyncio.gather(*(child.close() for child in tuple(self._children)))
-        await self._session.close()
-        if self._server is not None:
-            await self._server.stop()
+        async with AsyncExitStack() as stack:  # it goes on after a cancellation
+            if self._server is not None:
+                stack.push_async_callback(self._server.stop)
+            stack.push_async_callback(self._session.close)
+            stack.push_async_callback(self._close_children)
+            if self._cleaning is not None:
+                self._cleaning.cancel()
+                await asyncio.wait([self._cleaning])
+
+    async def _close_children(self) -> None:
+        # A task that is cancelled before it has begun would close nothing.
+        await asyncio.shield(asyncio.gather(*(child.close() for child in tuple(self._children))))
 
     async def _bounds(self, tp: TopicPartition) -> tuple[int, int]:
         partition_id = await self._topics.partition_id(tp)

@@ -323,6 +323,8 @@ class Session:
 
     def _put_back(self, connection: Connection) -> None:
         """Keep a connection for the next statement."""
+        if self._is_closed:  # it may have been opened after `close` stopped waiting
+            connection.terminate()
         if connection.is_closed():
             self._connections.discard(connection)
             return
@@ -473,26 +475,26 @@ class Session:
             callback(news)
 
     async def close(self) -> None:
-        """Close all connections within a few seconds."""
-        if not self._is_closed:
-            await self._send(_CLOSE_SECONDS)
-        self._is_closed = True
-        for timer in self._repeats.values():
-            timer.cancel()
+        """Close all connections within a few seconds, or at once if this call is cancelled."""
         try:
+            if not self._is_closed:
+                await self._send(_CLOSE_SECONDS)
+            self._is_closed = True
             with suppress(TimeoutError):
                 # Waits for the statements that are running.
                 async with asyncio.timeout(_CLOSE_SECONDS), self._listener_lock:
                     for _ in range(_MAX_CONNECTIONS):
                         await self._places.acquire()
         finally:
-            self._signalling.cancel()
+            self._is_closed = True
+            for pending in (self._signalling, self._closing, *self._repeats.values()):
+                if pending is not None:
+                    pending.cancel()
+            for connection in (self._listener, *self._connections):
+                if connection is not None:
+                    connection.terminate()
+            await self._connector.close()
         await asyncio.wait([self._signalling], timeout=_CLOSE_SECONDS)
-        if self._closing is not None:
-            self._closing.cancel()
-        for connection in self._connections:
-            connection.terminate()
-        await self._connector.close()
 
 
 def _is_rolled_back(error: Exception) -> bool:
