@@ -262,7 +262,7 @@ def test_a_double_click_does_not_press_the_button_of_the_next_page(page: Page) -
     page.on("request", lambda request: sent.append(request.url) if request.method == "POST" else None)
     page.goto("/queues/images")
     page.get_by_role("button", name="Pause").click()
-    resume = page.get_by_role("button", name="Resume")
+    resume = page.get_by_role("button", name="Resume", exact=True)  # a problem may offer "Resume images"
     resume.hover()
     page.mouse.down(click_count=2)
     page.mouse.up(click_count=2)
