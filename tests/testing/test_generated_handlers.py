@@ -155,11 +155,12 @@ class World:
 
     Attributes:
         children: how often the child of each call has run.
+        caught: the calls whose failures the code has caught.
     """
 
     def __init__(self) -> None:
         self.effects, self.children = Counter(), Counter()
-        self.lossy = set()
+        self.lossy, self.caught = set(), set()
         self.app = App()
         self._child_types = {None: self._child_type("failing", int, 0)}
         self._child_types |= {n: self._child_type(f"child-{n}", *typed) for n, typed in enumerate(VALUES)}
@@ -252,6 +253,7 @@ class World:
         try:
             return await self.run(ctx, body)
         except (CallFailed, ExceptionGroup) as error:
+            self.caught.add(shown(error)[0])
             return [shown(error), await self.run(ctx, fallback)]
 
     async def run_try(self, ctx, name, failure, then, fallback):
@@ -425,6 +427,7 @@ async def test_a_job_does_what_its_code_does_straight_through(first_seed, has_ca
                 )
                 assert world.effects == straight.effects, f"seed {seed}"
                 await repair(h, world, f"seed {seed}")
+                assert all(world.children[name] == 1 for name in straight.caught), f"seed {seed}"
             else:
                 assert (job.TYPE, getattr(job, "error", None)) == ("succeeded", None), f"seed {seed}"
                 found = json.loads(job.output), world.effects, world.children
