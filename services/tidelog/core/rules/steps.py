@@ -35,6 +35,9 @@ def new_step(decision: Decision, command: RecordStep) -> Job | None:
     if job is None:
         decision.reply(command, Result.STALE_LEASE, StepReply)
     elif job.journal is not None and (stored := job.journal.steps.get(command.name)) is not None:
+        if command.kind is StepKind.CALL and stored.child is None:  # the worker would wait for no child
+            decision.reply(command, Result.CALL_REFUSED, StepReply, message=f"{command.name} is taken")
+            return None
         missed = job.journal.missed_before(command.name, job.attempt)
         decision.reply(command, Result.DUPLICATE, StepReply, step=stored.named(command.name), missed=missed)
     else:
