@@ -15,6 +15,7 @@ from tests.core import playing
 
 from tidelog.core.decide import decide, fire_timers
 from tidelog.core.decision import Decision
+from tidelog.core.messages import target_of
 from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.turns import Turns
@@ -59,7 +60,8 @@ def _outputs(state: PartitionState, now: Instant) -> Iterator[object]:
     state.has_backlog, state.now = False, now
     for decision in _decisions(state):
         yield from decision.outputs
-        yield from decision.messages
+        # Only the messages to one partition have an order.
+        yield from sorted(decision.messages, key=lambda message: target_of(message, state.partitions))
 
 
 def _decisions(state: PartitionState) -> Iterator[Decision]:

@@ -58,6 +58,8 @@ class CallMessages:
                 self._owe_cancellation(job, name, child.job_id)
         if isinstance(event, StepRecorded) and event.kind == "Output":
             self._outputs[event.job_id, event.name].append(orjson.loads(bytes(event.value)))
+        if isinstance(event, StepRecorded) and event.name.startswith("call#1:"):
+            yield from _check_order(job, event.name.removeprefix("call#1:"))
         if getattr(event, "error", "").startswith("tidelog.InvalidStep") and not _may_be_refused(job, event):
             yield f"{event.job_id} was refused a valid step: {event.error}"
         if (caller := record.caller) is not None:
@@ -135,6 +137,15 @@ class CallMessages:
 
     def _find(self, job_id):
         return self._folds[self._partition_of(job_id)].checker.jobs.get(job_id)
+
+
+def _check_order(job, name):
+    """Children with the same order key begin in the order of the calls, which is that of their names."""
+    children = orjson.loads(bytes(job.record.payload))["calls"]["children"]
+    lines = {each: (options["queue"], options.get("order_key")) for each, (_, options) in children.items()}
+    for other in job.steps.tries:
+        if other > name and lines[name][1] is not None and lines[other] == lines[name]:
+            yield f"the call {other} of {job.record.job_id} has overtaken {name}"
 
 
 def _may_be_refused(job, event):

@@ -21,7 +21,7 @@ from tests.torture.audit import Audit
 from tidelog.core.changelog import POSITION_KEY, dirty_range, positions_in
 from tidelog.observer.dead_letters import DeadLetter
 from tidelog_events.codec import decode_transition, values_in
-from tidelog_events.identity import is_generated
+from tidelog_events.identity import is_generated, partition_of, queue_of
 from tidelog_events.instants import SECOND
 from tidelog_events.transitions import (
     Enqueued,
@@ -162,7 +162,7 @@ class Ledger:
             topics.transitions: self._take_event,
             topics.state: self._take_entry,
             topics.observer_dead_letters: self._take_letter,
-            topics.links: self._take_link,
+            topics.links: lambda _: None,
             topics.rejects: lambda record: self.report(Invariant.REPLIES, f"rejected: {record.headers}"),
         }
 
@@ -221,11 +221,11 @@ class Ledger:
         for command in map(orjson.loads, values_in(record.value)):
             self.occurred["commands"].add(command["type"])
             self.folds[record.partition].backlog.sent(command)
+            is_enqueue = command["type"] == "enqueue"
+            if is_enqueue and partition_of(queue_of(command["job_id"]), len(self.folds)) != record.partition:
+                self.call_order.forwarded.add(command["command_id"])
             if "reply_to" in command and command["type"] != "claim":  # a takeover forgets parked claims
                 self.unanswered[command["command_id"]] += 1
-
-    def _take_link(self, record):
-        self.call_order.forwarded.add(orjson.loads(record.value).get("command_id"))
 
     def _take_replies(self, record):
         for reply in map(orjson.loads, values_in(record.value)):
