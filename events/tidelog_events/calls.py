@@ -67,12 +67,12 @@ def failure_name(name: str, number: int) -> str:
 
 class _AnyStep(Protocol):
     @property
-    def child(self) -> object: ...
+    def kind(self) -> str: ...
 
 
 def last_try(name: str, steps: Mapping[str, _AnyStep]) -> int:
     """The number of the newest try of a call. 0 if it has not begun. A signal may have the name of a try."""
     number = 0
-    while (step := steps.get(start_name(name, number + 1))) is not None and step.child:
+    while (step := steps.get(start_name(name, number + 1))) is not None and step.kind == "Call":
         number += 1
     return number

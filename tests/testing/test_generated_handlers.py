@@ -363,7 +363,7 @@ def end_of_job(h):
 
 
 async def repair(h, world, seed):
-    """Requeue the job after each failure. It succeeds, and nothing that has succeeded runs again."""
+    """Requeue until it succeeds. Each requeue repairs a child, and nothing that has succeeded runs again."""
     for _ in range(1_000):
         if (job := h.job(JOB)) is None or job.state is JobState.SUCCEEDED or world.lossy:
             break
@@ -372,6 +372,10 @@ async def repair(h, world, seed):
         await h.advance(timedelta(days=13))  # a dead letter is kept for 14
     assert world.lossy or end_of_job(h).TYPE == "succeeded", seed
     assert max(world.effects.values(), default=1) == 1, seed
+    requeues = sum(
+        event.TYPE == "requeued" for event in h.transitions() if getattr(event, "job_id", 0) == JOB
+    )
+    assert requeues <= sum(runs > 1 for runs in world.children.values()) + bool(world.lossy), seed
     children = [event for event in h.transitions() if event.TYPE == "enqueued" and event.caller]
     assert all(world.children[c.caller.name] <= 1 + (c.wire_name == "failing") for c in children), seed
 
