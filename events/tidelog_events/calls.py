@@ -23,6 +23,7 @@ class Caller(Message, omit_defaults=True):
     Attributes:
         sequence: the `enqueue_sequence` of the caller, since its id may be reused.
         name: the name of the call.
+        began: as in `Child`.
         depth: 1 if no job has called the caller.
         order_keys: the queues and order keys that the caller and the jobs above it hold.
     """
@@ -30,15 +31,21 @@ class Caller(Message, omit_defaults=True):
     job_id: JobId
     sequence: Sequence
     name: str
+    began: Sequence
     depth: int
     order_keys: tuple[tuple[QueueName, str], ...] = ()
 
 
 class Child(Message):
-    """The job that a call has started. Its output is encrypted for its queue and wire name."""
+    """The job that a call has started. Its output is encrypted for its queue and wire name.
+
+    `began` is the sequence of the caller's step that first named it. A call that a requeue has dropped and
+    its successor may name the same id, but have different children.
+    """
 
     job_id: JobId
     wire_name: str
+    began: Sequence
 
 
 class CallFailure(Message, omit_defaults=True):
@@ -47,7 +54,7 @@ class CallFailure(Message, omit_defaults=True):
     Attributes:
         state: how the child has ended. Absent if it could not be created, or is gone.
         cause: its terminal cause, or the reason. Truncated, or absent if the steps have no room for it.
-        lost: the child may have succeeded, but its output is gone or does not fit. No handler may go on.
+        lost: its work may have been done, but there is no output for the caller. No handler may go on.
     """
 
     state: JobState | None = None

@@ -149,6 +149,11 @@ def is_signal_timeout(cause: str | None) -> bool:
     return exception_class(cause or "") == "tidelog.SignalTimeout"
 
 
+def is_unstored_success(cause: str | None) -> bool:
+    """Whether a terminal cause says that the handler has finished, but its success could not be stored."""
+    return exception_class(cause or "") in ("OutputNotStored", "OutputTooLarge", "FollowUpRefused")
+
+
 def is_call_failure(cause: str | None) -> bool:
     """Whether an error or a terminal cause is a `CallFailed` that the handler did not catch."""
     return exception_class(cause or "") == "tidelog.CallFailed"

@@ -120,7 +120,8 @@ class LoggedSteps:
             assert event.name == f"ended#{number}:{name}"
             assert name in self.open_calls
         self.steps.append(event)
-        assert event.state in REQUEUEABLE_STATES or not event.state.is_terminal
+        assert event.state != "Succeeded"
+        assert event.state != "Cancelled" or before.caller is not None
         waits = () if before.wait is None else before.wait.named
         is_awaited = any(each.name == name and each.kind in ("Call", "Signal") for each in waits)
         is_due = is_awaited and self._is_over(name, before.wait)

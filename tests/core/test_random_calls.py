@@ -99,7 +99,7 @@ class CallMachine(TwinMachine):
     def each_caller_waits_for_a_live_child(self) -> None:
         for job_id, job in self.log.jobs.items():
             calls, journal = job.steps.open_calls, self.stored.state.jobs[job_id].journal
-            assert self.stored.state.jobs[job_id].open_calls() == {n: c.job_id for n, c in calls.items()}
+            assert self.stored.state.jobs[job_id].open_calls() == calls
             assert journal is None or bool(journal.reserved) is bool(calls)
             if job.record.state not in (JobState.SUCCEEDED, JobState.CANCELLED):
                 assert not any(self.log.jobs[c.job_id].record.state.is_terminal for c in calls.values())

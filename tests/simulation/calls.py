@@ -99,7 +99,7 @@ class CallMessages:
             if job is None or job.key != (caller.job_id, caller.sequence) or _is_final(job):
                 return True
             _, child = job.steps.tries.get(caller.name, (0, None))
-            if child is None or child.job_id != end.job_id:
+            if child is None or child.began != caller.began:
                 return True
             if end.state is JobState.SUCCEEDED:
                 return any(step.name == caller.name for step in job.steps.steps)
@@ -149,12 +149,13 @@ def _check_order(job, name):
 
 
 def _may_be_refused(job, event):
-    """A child may need its caller's order key. A requeue may have dropped the end of one that is gone."""
-    if "order key" in event.error:
+    """A child may need its caller's order key or id. A requeue may have dropped the end of a purged one."""
+    if "order key" in event.error or f"from {event.job_id}: another job has its id" in event.error:
         return True
     failures = (orjson.loads(bytes(step.value)) for step in job.steps.steps if step.kind == "CallFailed")
     return job.ended_before and any(failure.get("lost") for failure in failures)
 
 
 def _is_final(job):
-    return job.record.state in (JobState.SUCCEEDED, JobState.CANCELLED)
+    record = job.record
+    return record.state is JobState.SUCCEEDED or (record.state is JobState.CANCELLED and not record.caller)

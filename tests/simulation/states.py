@@ -59,10 +59,7 @@ def _in_log(job):
         "members": len(job.members),
         "steps": [(step.name, step.kind, step.value) for step in job.steps.steps],
         "waits": (job.steps.cursor, job.steps.waits, job.steps.timeouts, job.steps.sleeps),
-        "calls": (
-            {name: child.job_id for name, child in job.steps.open_calls.items()},
-            job.steps.steps_at_requeue,
-        ),
+        "calls": (job.steps.open_calls, job.steps.steps_at_requeue),
     }
 
 

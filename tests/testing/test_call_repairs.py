@@ -74,15 +74,42 @@ async def test_a_failed_child_that_was_purged_is_created_again(shop: Shop) -> No
         assert (h.job(JOB).output_value, shop.ran) == (10, [1])
 
 
-async def test_children_that_the_deadline_has_cancelled_are_replaced(shop: Shop) -> None:
+async def test_children_that_the_deadline_has_cancelled_go_on_with_their_steps(shop: Shop) -> None:
+    @shop.app.job("middle")
+    async def middle(ctx: JobContext) -> list[int]:
+        await ctx.step("once", shop.ran.append, "step")
+        return await asyncio.gather(*(ctx.call(str(n), shop.child.job(n, seconds=n)) for n in (1, 30)))
+
     async def parent(ctx: JobContext) -> list[int]:
-        calls = (ctx.call(str(n), shop.child.job(n, seconds=n), key=f"k{n}") for n in (1, 30))
-        return await asyncio.gather(*calls)
+        return await ctx.call("middle", middle.job(), order_key="k")
 
     async with await shop.start(parent, enqueue={"expires_in": 20}) as h:
         await repaired(h, shop, JOB)
         assert (h.job(JOB).output_value, shop.ran) == ([10, 300], [30])
-        assert [job.state for job in children(h)] == ["Succeeded", "Cancelled", "Succeeded"]
+        assert [job.state for job in h.jobs()] == ["Succeeded"] * 4
+
+
+@pytest.mark.parametrize("seconds", [0, 60])
+async def test_a_fresh_start_does_not_take_the_old_child_with_the_same_key(shop: Shop, seconds: int) -> None:
+    numbers = [1]
+
+    async def parent(ctx: JobContext) -> int:
+        call = asyncio.create_task(ctx.call("one", shop.child.job(numbers[0], seconds), key="k"))
+        await ctx.sleep("nap", 1)
+        if numbers[0] == 1:
+            raise GiveUp("wrong arguments")
+        return await call
+
+    async with await shop.start(parent) as h:
+        await h.advance(5)
+        numbers[0] = 2
+        for options in ({"fresh": True}, {}):
+            await h.requeue(JOB, **options)
+            await h.run_until_idle()
+            assert "another job has its id" in h.job(JOB).terminal_cause
+        await h.purge(f"{shop.child.queue}/k")
+        await repaired(h, shop, JOB)
+        assert h.job(JOB).output_value == 20
 
 
 @pytest.mark.parametrize("is_child_requeued", [False, True])
@@ -219,6 +246,6 @@ async def test_a_dropped_output_whose_child_is_gone_is_not_taken_for_a_failure(s
     async with await shop.start(parent) as h:
         await h.advance(2 * 86_400)
         await repaired(h, shop, JOB, from_step="step")
-        assert "because it was purged or lost" in h.job(JOB).terminal_cause
+        assert ": it was purged or lost" in h.job(JOB).terminal_cause
         await repaired(h, shop, JOB)
         assert h.job(JOB).output_value == 10

@@ -202,7 +202,6 @@ async def test_a_child_that_waits_or_retries_does_not_wake_its_caller(shop: Shop
         ("without its signal", "DeadLettered", "Signal 'go' did not come in time."),
         ("unknown", "Quarantined", "no handler registered"),
         ("key taken", None, "has the unique key 'u'"),
-        ("id taken", None, "another job has its id"),
     ],
 )
 async def test_every_end_of_a_child_reaches_its_caller(shop: Shop, how: str, state, cause: str) -> None:
@@ -226,8 +225,8 @@ async def test_every_end_of_a_child_reaches_its_caller(shop: Shop, how: str, sta
             errors.append(error)
 
     async with await shop.start(parent) as h:
-        if how.endswith("taken"):
-            await h.enqueue(shop.child.job(2), key="b" if how == "id taken" else "c", unique_key="u", delay=9)
+        if how == "key taken":
+            await h.enqueue(shop.child.job(2), unique_key="u", delay=9)
         await h.advance(2)
         if how.startswith("cancelled"):
             await h.cancel(f"{queue}/b", actor="ann")
@@ -476,6 +475,23 @@ async def test_an_output_without_room_is_not_taken_for_a_failed_child(shop: Shop
     cause = await refusal(shop, lambda ctx: asyncio.gather(*(ctx.call(n, large.job()) for n in "abcde")))
     assert "The call 'e' gets no result from" in cause
     assert "at most 262144 are allowed" in cause
+
+
+@pytest.mark.parametrize("output", [Decimal(1), "x" * 70_000], ids=["changed", "large"])
+async def test_nor_is_a_child_that_has_done_its_work_but_cannot_store_its_output(shop: Shop, output) -> None:
+    @shop.app.job("card", queue=shop.child.queue)
+    async def card() -> dict:
+        return {"amount": output}
+
+    assert "The call 'card' gets no result" in await refusal(shop, lambda ctx: ctx.call("card", card.job()))
+
+
+async def test_nor_is_a_job_that_has_the_id_of_the_child(shop: Shop) -> None:
+    async def twice(ctx: JobContext) -> None:
+        for name in "ab":
+            await ctx.call(name, shop.child.job(1), key="card")
+
+    assert "another job has its id" in await refusal(shop, twice)
 
 
 @pytest.mark.parametrize(

@@ -324,8 +324,8 @@ def awaited_children(entries: Mapping[str, bytes]) -> Iterator[StartChild]:
     for key, raw in entries.items():
         if is_job_key(key) and b'"calls"' in raw:
             job = decode_job(raw)
-            for name, child_id in job.open_calls().items():
-                yield StartChild(caller=job.as_caller(name), child_id=child_id)
+            for name, child in job.open_calls().items() if job.may_run else ():
+                yield StartChild(caller=job.as_caller(name, child.began), child_id=child.job_id)
 
 
 def is_job_key(key: str) -> bool:

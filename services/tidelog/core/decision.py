@@ -22,8 +22,8 @@ from tidelog.core.state.entities import HeldCommand, Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.queue import Queue
 from tidelog_events.bounds import MAX_REPLY_BYTES
-from tidelog_events.calls import Caller, CallFailure
-from tidelog_events.causes import CancelCause
+from tidelog_events.calls import Caller, CallFailure, Child
+from tidelog_events.causes import CancelCause, is_unstored_success
 from tidelog_events.commands import Command
 from tidelog_events.identity import ClientId, CommandId, JobId, Partition, QueueName, Sequence
 from tidelog_events.instants import Instant
@@ -160,16 +160,19 @@ class Decision:
 
     def tell_caller(self, child: Job, caller: Caller) -> None:
         """Send the end of a child to its caller."""
-        failure = CallFailure(state=child.state, cause=child.terminal_cause)
+        cause = child.terminal_cause
+        is_done = child.state is JobState.DEAD_LETTERED and is_unstored_success(cause)
+        failure = CallFailure(state=child.state, cause=cause, lost=is_done)
         fields = self.call_fields(caller, child.job_id)
         self.tell(
             ChildEnded(**fields, output=child.output, failure=None if child.state is SUCCEEDED else failure)
         )
 
-    def cancel_children(self, job: Job, calls: Mapping[str, JobId]) -> None:
+    def cancel_children(self, job: Job, calls: Mapping[str, Child]) -> None:
         """Cancel children through the log, even in this partition. A tree may be too large for a decision."""
-        for name, child_id in calls.items():
-            self.messages.append(CancelChild(**self.call_fields(job.as_caller(name), child_id)))
+        for name, child in calls.items():
+            fields = self.call_fields(job.as_caller(name, child.began), child.job_id)
+            self.messages.append(CancelChild(**fields))
 
     def tell(self, message: CallMessage) -> None:
         """Send a message about a call. One for this partition is decided at the end of this decision."""

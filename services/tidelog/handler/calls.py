@@ -15,7 +15,6 @@ from tidelog_events.bounds import MAX_CALL_NAME_CHARS
 from tidelog_events.calls import CallFailure, failure_name, last_try, start_name
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
-from tidelog_events.states import JobState
 from tidelog_events.steps import NamedWait, StepKind, StepValue, WaitKind
 from tidelog_events.wire import decode
 
@@ -82,10 +81,9 @@ class Call:
         if not (self.is_new or self.is_retried):
             return
         options, end = self._options.copy(), self.end
-        if end is not None and end.child and end.child.wire_name == self._request.wire_name:
-            state = decode(CallFailure, end.value).state
-            if state is not None:  # the child is requeued and keeps its steps, but a cancellation is final
-                options["key"] = None if state is JobState.CANCELLED else end.child.job_id.partition("/")[2]
+        last = end.child if end is not None and decode(CallFailure, end.value).state is not None else None
+        if last and last.wire_name == self._request.wire_name:
+            options["key"] = last.job_id.partition("/")[2]  # it is requeued, and keeps its steps
         job = NewJob(self._request, **options)
         if job.command().trace_context is None and self._grant.trace_context is not None:  # no span is open
             job = NewJob(self._request, **options | {"trace_context": self._grant.trace_context})
@@ -102,5 +100,7 @@ class Call:
         error = CallFailed(self._name, end.child.job_id, failure.state, failure.cause)
         if failure.lost:  # an `except` would take it for a child that has done nothing
             cause = failure.cause or "the steps of this job have no room for its output"
-            self._gate.refuse(f"The call {self._name!r} gets no result from {error.job_id}, because {cause}.")
+            self._gate.refuse(
+                f"The call {self._name!r} gets no result from {error.job_id}: {cause.rstrip('.')}."
+            )
         raise error

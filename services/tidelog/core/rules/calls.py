@@ -25,7 +25,7 @@ from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import Enqueue, RecordStep
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Result, StepReply
-from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.states import JobState
 from tidelog_events.steps import StepKind
 from tidelog_events.transitions import JobSignalled, StepRecorded
 from tidelog_events.wire import encode
@@ -44,26 +44,31 @@ def record_step(decision: Decision, command: RecordStep) -> None:
 
 
 def _begin_call(decision: Decision, command: RecordStep, job: Job) -> None:
-    parts, steps = CALL_NAME.fullmatch(command.name), (job.journal or Journal()).steps
-    name = command.name if parts is None else parts["step"]
-    caller, enqueue = job.as_caller(name), parse_entry(command.value)
-    if command.name != start_name(name, last_try(name, steps) + 1) or len(name) > MAX_CALL_NAME_CHARS:
+    parts, journal = CALL_NAME.fullmatch(command.name), job.journal or Journal()
+    name, enqueue = command.name if parts is None else parts["step"], parse_entry(command.value)
+    number = last_try(name, journal.steps)
+    refusal: str | None
+    if command.name != start_name(name, number + 1) or len(name) > MAX_CALL_NAME_CHARS:
         refusal = f"its step must be named call#<next number>:<at most {MAX_CALL_NAME_CHARS} characters>"
     elif CALL_NAME.fullmatch(name):
         refusal = "its name has the form of a step of another call"
-    elif job.journal is not None and name in job.journal.calls:
+    elif name in journal.calls:
         refusal = "its last try has not ended"
     elif enqueue is None or enqueue.job_id is None:
         refusal = "its value must have the fields of a valid enqueue, with a job_id"
-    elif (refusal := _refusal(caller, enqueue)) is None:  # type: ignore[assignment]
-        child = Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name)
-        # The child of the last try may have succeeded just now. The call then has its output already.
-        if record_value(decision, command, job, NULL, child) and name not in steps:
-            decision.state.jobs.changed[job.job_id] = None  # a restore finds open calls in the entries
-            enqueue = replace(enqueue.written_at(decision.now), actor=command.actor)
-            fields = decision.call_fields(caller, child.job_id)
-            decision.tell(StartChild(**fields, command=enqueue, worker_id=command.worker_id))
-        return
+    else:
+        child = journal.child_of(name)
+        if child is None or child.job_id != enqueue.job_id:
+            child = Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name, began=decision.state.sequence)
+        caller = job.as_caller(name, child.began)
+        if (refusal := _refusal(caller, enqueue)) is None:
+            # The child of the last try may have succeeded just now. The call then has its output already.
+            if record_value(decision, command, job, NULL, child) and name not in journal.steps:
+                decision.state.jobs.changed[job.job_id] = None  # a restore finds open calls in the entries
+                enqueue = replace(enqueue.written_at(decision.now), actor=command.actor)
+                fields = decision.call_fields(caller, child.job_id)
+                decision.tell(StartChild(**fields, command=enqueue, worker_id=command.worker_id))
+            return
     decision.reply(command, Result.CALL_REFUSED, StepReply, message=refusal)
 
 
@@ -86,11 +91,9 @@ def _refusal(caller: Caller, enqueue: Enqueue) -> str | None:
 def child_ended(decision: Decision, message: ChildEnded) -> None:
     """Record the end of a child, if its caller may still run. If that ends its wait, the caller is due."""
     job, name = decision.state.jobs.find(message.caller.job_id, message.caller.sequence), message.caller.name
-    if job is None or (journal := job.journal) is None or name in journal.steps:
+    if job is None or not job.may_run or (journal := job.journal) is None or name in journal.steps:
         return
-    if job.state.is_terminal and job.state not in REQUEUEABLE_STATES:
-        return
-    if (child := journal.child_of(name)) is None or child.job_id != message.child_id:
+    if (child := journal.child_of(name)) is None or child.began != message.caller.began:
         return  # a requeue has dropped the call
     failure = message.failure
     if failure is None and (bound := journal.exceeded_bound({name: message.output}, child)) is not None:
@@ -124,14 +127,14 @@ def start_child(decision: Decision, message: StartChild) -> None:
     state, command, job_id = decision.state, message.command, message.child_id
     failure = None
     if (child := _child(decision, message)) is not None:
-        if command is not None and child.state in REQUEUEABLE_STATES:
+        if command is not None and child.state.is_terminal and child.may_run:
             requeue_job(decision, child, None, None)
         if child.state.is_terminal:
             decision.tell_caller(child, message.caller)
     elif command is None:
         failure = CallFailure(cause="it was purged or lost", lost=True)
     elif state.is_taken(job_id):
-        failure = CallFailure(cause="another job has its id, or had it")
+        failure = CallFailure(cause="another job has its id, or had it", lost=True)
     elif refusal := create_job(
         decision, command, job_id, {}, worker_id=message.worker_id, caller=message.caller
     ):

@@ -133,7 +133,7 @@ def requeue_job(decision: Decision, job: Job, command: Requeue | None, kept_step
     decision.cancel_children(job, {name: child for name, child in calls.items() if kept.get(name) != child})
     for name, child in kept.items():
         if calls.get(name) != child:  # the end of the call was dropped, but not its beginning
-            decision.tell(StartChild(**decision.call_fields(job.as_caller(name), child)))
+            decision.tell(StartChild(**decision.call_fields(job.as_caller(name, child.began), child.job_id)))
     return True
 
 

@@ -15,7 +15,7 @@ import msgspec
 from tidelog.core.messages import LinkParent
 from tidelog.core.state.journal import OWN_KINDS, Journal
 from tidelog.core.state.limits import TokenBucket
-from tidelog_events.calls import Caller
+from tidelog_events.calls import Caller, Child
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
 from tidelog_events.identity import NO_SEQUENCE, ClientId, CommandId, JobId, QueueName, Sequence
@@ -128,19 +128,30 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         steps = () if self.journal is None else self.journal.steps.values()
         return any(step.kind in OWN_KINDS for step in steps)
 
-    def open_calls(self) -> dict[str, JobId]:
+    @property
+    def may_run(self) -> bool:
+        """Whether it has not ended, or can be requeued. Its caller can requeue even a cancelled job."""
+        is_final = self.state is JobState.SUCCEEDED or (self.state is JobState.CANCELLED and not self.caller)
+        return not is_final
+
+    def open_calls(self) -> dict[str, Child]:
         """The child of each call that has not ended, by the name of the call."""
         if (journal := self.journal) is None:
             return {}
-        return {name: child.job_id for name in journal.calls if (child := journal.child_of(name))}
+        return {name: child for name in journal.calls if (child := journal.child_of(name))}
 
-    def as_caller(self, name: str) -> Caller:
+    def as_caller(self, name: str, began: Sequence) -> Caller:
         """What the child of a call knows of this job."""
         depth, keys = (0, ()) if self.caller is None else (self.caller.depth, self.caller.order_keys)
         if self.order_key is not None:
             keys = (*keys, (self.queue, self.order_key))
         return Caller(
-            job_id=self.job_id, sequence=self.enqueue_sequence, name=name, depth=depth + 1, order_keys=keys
+            job_id=self.job_id,
+            sequence=self.enqueue_sequence,
+            name=name,
+            began=began,
+            depth=depth + 1,
+            order_keys=keys,
         )
 
     @property
