@@ -42,6 +42,7 @@ class CallOrder:
             earlier
             and earlier.job_id not in self._enqueued
             and earlier.command_id not in self.forwarded | may_be_lost
+            and event.cause_command_id not in self.forwarded
         ):
             yield f"{event.job_id} has overtaken {earlier.job_id} of the same call"
 
