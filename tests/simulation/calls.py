@@ -42,6 +42,7 @@ class CallMessages:
         self._debts = []
         self._open = {}
         self._abandoned = set()
+        self._created = set()
         self._outputs = defaultdict(list)
 
     def check(self, event, job):
@@ -49,9 +50,11 @@ class CallMessages:
         record, was_open = job.record, self._open.get(job.key, {})
         is_open = self._open[job.key] = job.steps.open_calls
         has_ended = isinstance(event, JobTransition) and event.state.is_terminal
-        is_late = record.deadline is not None and record.deadline <= event.at
+        has_deadline = record.deadline is not None
         stops = isinstance(event, CancelRequested) or (
-            has_ended and event.state is not JobState.SUCCEEDED and (is_late or event.state == "Cancelled")
+            has_ended
+            and event.state is not JobState.SUCCEEDED
+            and (has_deadline or event.state == "Cancelled")
         )
         for name, child in was_open.items():
             if stops or (isinstance(event, Requeued) and is_open.get(name) != child):
@@ -60,9 +63,12 @@ class CallMessages:
             self._outputs[event.job_id, event.name].append(orjson.loads(bytes(event.value)))
         if isinstance(event, StepRecorded) and event.name.startswith("call#1:"):
             yield from _check_order(job, event.name.removeprefix("call#1:"))
-        if getattr(event, "error", "").startswith("tidelog.InvalidStep") and not _may_be_refused(job, event):
+        if getattr(event, "error", "").startswith("tidelog.InvalidStep") and not _may_be_refused(
+            job, event, self._created
+        ):
             yield f"{event.job_id} was refused a valid step: {event.error}"
         if (caller := record.caller) is not None:
+            self._created.add((caller.job_id, caller.began))
             if has_ended:
                 self._owe_end(caller, event)
             is_stopped = getattr(event, "terminal_cause", None) == f"caller-ended:{caller.job_id}" or (
@@ -148,10 +154,13 @@ def _check_order(job, name):
             yield f"the call {other} of {job.record.job_id} has overtaken {name}"
 
 
-def _may_be_refused(job, event):
-    """A child may need its caller's order key or id. A requeue may have dropped the end of a purged one."""
-    if "order key" in event.error or f"from {event.job_id}: another job has its id" in event.error:
+def _may_be_refused(job, event, created):
+    """A child may need an order key or an id that is taken. A requeue may drop the end of a purged one."""
+    if "order key" in event.error:
         return True
+    if "another job has its id" in event.error:
+        children = (child for _, child in job.steps.tries.values() if f"from {child.job_id}:" in event.error)
+        return any((event.job_id, child.began) not in created for child in children)
     failures = (orjson.loads(bytes(step.value)) for step in job.steps.steps if step.kind == "CallFailed")
     return job.ended_before and any(failure.get("lost") for failure in failures)
 

@@ -393,6 +393,15 @@ async def test_the_end_of_a_caller_cancels_the_whole_tree(shop: Shop, how: str) 
         assert [job.terminal_cause for job in children(h)] == [None] + ["caller-ended:default/b"] * 2
 
 
+async def test_no_child_outlives_the_deadline_of_a_caller_that_has_failed_before_it(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> None:
+        await asyncio.gather(ctx.call("one", shop.child.job(1), delay=60), ctx.step("fails", lambda: 1 / 0))
+
+    async with await shop.start(parent, enqueue={"expires_in": 20, "retry": Retry(delays=[30])}) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, children(h)[0].state, shop.ran) == ("DeadLettered", "Cancelled", [])
+
+
 async def test_a_child_that_starts_after_the_request_to_cancel_is_cancelled(shop: Shop) -> None:
     async def parent(ctx: JobContext) -> None:
         task = asyncio.create_task(ctx.call("one", shop.child.job(1), delay=5))

@@ -154,8 +154,8 @@ class Decision:
         """Tell the caller of a job that has ended. A cancellation or the deadline also stops its children."""
         if job.caller is not None:
             self.tell_caller(job, job.caller)
-        is_late = job.state is not SUCCEEDED and job.deadline is not None and job.deadline <= self.now
-        if job.state is JobState.CANCELLED or is_late:
+        # A dead letter has no timer, so its deadline could not do this later.
+        if job.state is JobState.CANCELLED or (job.state is not SUCCEEDED and job.deadline is not None):
             self.cancel_children(job, job.open_calls())
 
     def tell_caller(self, child: Job, caller: Caller) -> None:
