@@ -61,15 +61,15 @@ async def test_the_child_may_be_requeued_too(shop: Shop, order: str) -> None:
         assert (h.job(JOB).output_value, shop.ran) == (10, [1])
 
 
-async def test_a_failed_child_that_was_purged_is_created_again(shop: Shop) -> None:
-    shop.broken.add(1)
-
+@pytest.mark.parametrize("key", [None, "remembered"])
+async def test_a_failed_child_that_was_purged_is_created_again(shop: Shop, key) -> None:
     async def parent(ctx: JobContext) -> int:
-        return await ctx.call("one", shop.child.job(1))
+        return await ctx.call("one", shop.child.job(1), key=key, delay=5)
 
     async with await shop.start(parent) as h:
-        await h.run_until_idle()
-        await h.purge(children(h)[0].job_id)
+        await h.cancel(children(h)[0].job_id)
+        await h.advance(2 * 86_400)
+        assert children(h) == []
         await repaired(h, shop, JOB)
         assert (h.job(JOB).output_value, shop.ran) == (10, [1])
 
@@ -95,8 +95,8 @@ async def test_a_fresh_start_does_not_take_the_old_child_with_the_same_key(shop:
 
     async def parent(ctx: JobContext) -> int:
         call = asyncio.create_task(ctx.call("one", shop.child.job(numbers[0], seconds), key="k"))
-        await ctx.sleep("nap", 1)
         if numbers[0] == 1:
+            await ctx.sleep("nap", 1)
             raise GiveUp("wrong arguments")
         return await call
 
@@ -168,7 +168,9 @@ async def test_a_call_that_the_handler_has_left_behind_is_not_retried(shop: Shop
         flight, hotel = ctx.call("flight", shop.child.job(1)), ctx.call("hotel", shop.child.job(2, seconds=5))
         with suppress(CallFailed):
             if how == "wait":
-                await asyncio.wait(map(asyncio.create_task, (flight, hotel)), return_when="FIRST_COMPLETED")
+                tasks = map(asyncio.create_task, (flight, hotel))
+                (first,), _ = await asyncio.wait(tasks, return_when="FIRST_COMPLETED")
+                first.result()
             else:
                 await asyncio.gather(flight, hotel if how == "gather" else asyncio.gather(hotel))
         return await ctx.call("refund", shop.child.job(3))

@@ -159,12 +159,16 @@ class CallMessage(PartitionMessage):
 
 
 class StartChild(CallMessage):
-    """Create or requeue the child of a call. Without a `command`, only ask whether it has ended."""
+    """Create or requeue the child of a call. Without a `command`, only ask whether it has ended.
+
+    If the last try had this child, `was_created` lets it have its id again, although a purge has kept that.
+    """
 
     TYPE = "start_child"
 
     command: Enqueue | None = None
     worker_id: WorkerId | None = None
+    was_created: bool = False
 
 
 class CancelChild(CallMessage):

@@ -28,7 +28,7 @@ from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepKind
 from tidelog_events.transitions import JobSignalled, StepRecorded
-from tidelog_events.wire import encode
+from tidelog_events.wire import decode, encode
 
 # The caller's side
 
@@ -57,9 +57,11 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> None:
     elif enqueue is None or enqueue.job_id is None:
         refusal = "its value must have the fields of a valid enqueue, with a job_id"
     else:
-        child = journal.child_of(name)
-        if child is None or child.job_id != enqueue.job_id:
-            child = Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name, began=decision.state.sequence)
+        last, child = journal.steps.get(failure_name(name, number)), None
+        if last is not None and last.child is not None and last.child.job_id == enqueue.job_id:
+            child = last.child if decode(CallFailure, last.value).state is not None else None
+        was_created, began = child is not None, decision.state.sequence
+        child = child or Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name, began=began)
         caller = job.as_caller(name, child.began)
         if (refusal := _refusal(caller, enqueue)) is None:
             # The child of the last try may have succeeded just now. The call then has its output already.
@@ -67,7 +69,11 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> None:
                 decision.state.jobs.changed[job.job_id] = None  # a restore finds open calls in the entries
                 enqueue = replace(enqueue.written_at(decision.now), actor=command.actor)
                 fields = decision.call_fields(caller, child.job_id)
-                decision.tell(StartChild(**fields, command=enqueue, worker_id=command.worker_id))
+                decision.tell(
+                    StartChild(
+                        **fields, command=enqueue, worker_id=command.worker_id, was_created=was_created
+                    )
+                )
             return
     decision.reply(command, Result.CALL_REFUSED, StepReply, message=refusal)
 
@@ -133,7 +139,11 @@ def start_child(decision: Decision, message: StartChild) -> None:
             decision.tell_caller(child, message.caller)
     elif command is None:
         failure = CallFailure(cause="it was purged or lost", lost=True)
-    elif state.is_taken(job_id):
+    elif (
+        job_id in state.jobs
+        or job_id in state.pending
+        or (state.was_purged(job_id) and not message.was_created)
+    ):
         failure = CallFailure(cause="another job has its id, or had it", lost=True)
     elif refusal := create_job(
         decision, command, job_id, {}, worker_id=message.worker_id, caller=message.caller
