@@ -26,18 +26,24 @@ from tidelog.metrics import probes
 probes.HUNG_SECONDS = {HUNG_SECONDS}
 request = pathlib.Path(f"hang-{{os.getpid()}}")
 
-def block():
-    while request.exists():
+def wanted():
+    try:
+        return request.read_text()
+    except FileNotFoundError:
+        return None
+
+def block(name):  # the next request may come before this looks again
+    while wanted() == name:
         time.sleep(0.05)
 
 def watch():
     while True:
         time.sleep(0.05)
-        if request.exists():
-            (thread,) = [each.ident for each in threading.enumerate() if each.name == request.read_text()]
+        if name := wanted():
+            (thread,) = [each.ident for each in threading.enumerate() if each.name == name]
             loops = [each for each in gc.get_objects() if issubclass(type(each), asyncio.BaseEventLoop)]
-            next(loop for loop in loops if loop._thread_id == thread).call_soon_threadsafe(block)
-            block()
+            next(loop for loop in loops if loop._thread_id == thread).call_soon_threadsafe(block, name)
+            block(name)
 
 gc.freeze = lambda: None  # it would hide the loops
 threading.Thread(target=watch, daemon=True).start()
