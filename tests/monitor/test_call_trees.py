@@ -95,6 +95,10 @@ def reason(site: Site, job_id: str, code: str, text: str = "") -> dict:
     return found[0]
 
 
+def states_of_calls(site: Site, job_id: str) -> list[str]:
+    return [each["state"] for each in reason(site, job_id, "awaiting_calls")["details"]["calls"]]
+
+
 def follow(site: Site, advice: dict) -> list[str]:
     """Run all commands in a reason, and return those that change something."""
     commands = re.findall(r"`tidelog ([^`]*)`", advice["sentence"])
@@ -111,8 +115,11 @@ def test_why_and_the_page_lead_from_a_caller_to_its_children_and_back(site: Site
     tidelog = site.installation
     children = {"done": {"does": "nothing"}} | {f"page-{n}": WAITS for n in range(20)}
     tidelog.enqueue("calls", "front/book", {"children": children, "nap": True})
-    waiting = reason(site, "front/book", "awaiting_calls", "20 calls: 'page-0' (vault/page-0, Scheduled)")
-    assert waiting["sentence"].endswith("and 15 more. Next: `tidelog why vault/page-0`.")
+    wait_until(lambda: states_of_calls(site, "front/book") == ["Scheduled"] * 16)
+    waiting = reason(site, "front/book", "awaiting_calls", "20 calls: ")
+    first = waiting["details"]["calls"][0]["name"]  # calls without an order key may begin in any order
+    assert f"20 calls: '{first}' (vault/{first}, " in waiting["sentence"]
+    assert waiting["sentence"].endswith(f"and 15 more. Next: `tidelog why vault/{first}`.")
     assert (waiting["details"]["left"], len(waiting["details"]["calls"])) == (20, 16)
     reason(site, "front/book", "sleeping")
     assert (
