@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 from tests.testing.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 
 from tidelog import CallFailed, GiveUp, JobContext
+from tidelog.testing import Harness
 
 # ruff: noqa: F811
 
@@ -251,3 +253,37 @@ async def test_a_dropped_output_whose_child_is_gone_is_not_taken_for_a_failure(s
         assert ": it was purged or lost" in h.job(JOB).terminal_cause
         await repaired(h, shop, JOB)
         assert h.job(JOB).output_value == 10
+
+
+async def test_a_cancelled_child_keeps_its_delay(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("reminder", shop.child.job(1), due=due)
+
+    due = Harness(shop.app).now + timedelta(days=3)
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(60)
+        await h.requeue(JOB)
+        await h.run_until_idle(max_seconds=4 * 86_400)
+        assert (h.job(JOB).output_value, h.now) == (10, due)
+
+
+async def test_a_child_that_is_still_stopping_at_the_requeue_has_not_failed(shop: Shop) -> None:
+    @shop.app.job("card", queue=shop.child.queue)
+    async def card() -> str:
+        try:
+            await asyncio.sleep(30)
+        except asyncio.CancelledError:
+            await asyncio.sleep(3)
+            raise
+        return "card"
+
+    async def parent(ctx: JobContext) -> str:
+        with suppress(CallFailed):
+            return await ctx.call("card", card.job())
+        return "fallback"
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(6)
+        await h.requeue(JOB)
+        await h.run_until_idle()
+        assert h.job(JOB).output_value == "card"

@@ -13,8 +13,10 @@ from tidelog.handler.step_records import StepRecords
 from tidelog.handler.waits import CallFailed
 from tidelog_events.bounds import MAX_CALL_NAME_CHARS
 from tidelog_events.calls import CallFailure, failure_name, last_try, start_name
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
+from tidelog_events.states import JobState
 from tidelog_events.steps import NamedWait, StepKind, StepValue, WaitKind
 from tidelog_events.wire import decode
 
@@ -67,10 +69,16 @@ class Call:
 
     @property
     def is_retried(self) -> bool:
-        """Whether it has failed, the handler has not dealt with that, and the job was requeued since."""
+        """Whether it has failed, the handler has not dealt with that, and the job was requeued since.
+
+        A child that was cancelled because of this job may stop only after the requeue. That counts too.
+        """
         if (end := self.end) is None or end.kind is not StepKind.CALL_FAILED or self.caught:
             return False
-        return self._records.positions[end.name] < (self._grant.steps_at_requeue or 0)
+        failure = decode(CallFailure, end.value)
+        is_cancelled = failure.state is JobState.CANCELLED
+        is_abandoned = is_cancelled and CancelCause.parse(failure.cause).kind is CancelKind.CALLER_ENDED
+        return is_abandoned or self._records.positions[end.name] < (self._grant.steps_at_requeue or 0)
 
     @property
     def _number(self) -> int:

@@ -112,7 +112,7 @@ def requeue_job(decision: Decision, job: Job, command: Requeue | None, kept_step
     """Requeue a job, unless its unique key is taken. Without a command, its caller tries the call again."""
     if job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
         return False
-    calls = job.open_calls()
+    calls, is_unstarted = job.open_calls(), job.state is JobState.CANCELLED and not job.attempt
     position, is_waiting = job.order_position, SIGNAL.is_closed(job)
     if job.order_key is not None and position is None:  # it was skipped, and goes to the end
         position, is_waiting = decision.state.sequence, has_line(decision.state, job.queue, job.order_key)
@@ -124,7 +124,10 @@ def requeue_job(decision: Decision, job: Job, command: Requeue | None, kept_step
             state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
             order_position=position,
             attempt=0,
-            due_time=max(decision.now, end_of_sleep(job, kept_steps) or decision.now),
+            due_time=max(
+                decision.now,
+                (job.due_time if is_unstarted else end_of_sleep(job, kept_steps)) or decision.now,
+            ),
             kept_steps=kept_steps,
         )
     )
