@@ -70,13 +70,16 @@ def _needs(item: pytest.Item, service: str) -> bool:
 
 @pytest.fixture(autouse=True)
 def restore_logging() -> Iterator[None]:
-    """A command that runs in this process configures logging, which would change what later tests capture."""
-    root, client = logging.getLogger(), logging.getLogger("aiokafka")
-    handlers, levels = list(root.handlers), (root.level, client.level)
+    """Commands and pages that run in this process configure logging, and later tests would capture less."""
+    for name in ("tidelog", "aiokafka"):
+        logging.getLogger(name)  # it may not exist yet
+    known = [logging.root, *logging.root.manager.loggerDict.values()]
+    loggers = [each for each in known if isinstance(each, logging.Logger)]
+    before = [(each, each.disabled, each.level, each.propagate, list(each.handlers)) for each in loggers]
     yield
-    root.handlers[:] = handlers
-    for logger, level in zip((root, client), levels, strict=True):
-        logger.setLevel(level)
+    for logger, *state in before:
+        logger.disabled, logger.level, logger.propagate, logger.handlers[:] = state
+    logging.disable(logging.NOTSET)  # this also clears the loggers' caches of their levels
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -40,18 +40,6 @@ def configure(handler=None, level="INFO", **more):
     dictConfig({"version": 1, "handlers": handlers, "root": {"level": level, "handlers": ["console"]}} | more)
 
 
-@pytest.fixture(autouse=True)
-def restore_loggers():
-    logging.getLogger("tidelog")
-    loggers = [each for each in logging.root.manager.loggerDict.values() if isinstance(each, logging.Logger)]
-    before = [(each, each.disabled, each.level, each.propagate, list(each.handlers)) for each in loggers]
-    yield
-    logging.disable(logging.NOTSET)
-    for logger, disabled, level, propagate, handlers in before:
-        logger.disabled, logger.propagate, logger.handlers = disabled, propagate, handlers
-        logger.setLevel(level)
-
-
 def fail_a_job(change, log_format=LogFormat.TEXT):
     """Run a job whose handler changes the logging, and then fails."""
 
