@@ -1,0 +1,95 @@
+"""Counts the instructions of a plain job here and in a commit: `python -m bench.instructions COMMIT`.
+
+Times vary by far more than 1 % from run to run, and the counts of Valgrind hardly do. Both trees run with the
+same Python and libraries. A short run is subtracted from a long one, which leaves out the start.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated
+
+import typer
+from tests.providers.packages import find_program
+
+_ROOT = Path(__file__).parent.parent
+_FEW = 200
+_RULES = """
+from bench.rules import run_jobs
+
+run_jobs({jobs}, batch=100)
+"""
+_HARNESS = """
+import asyncio
+import gc
+
+from tidelog import App
+from tidelog.testing import Harness, WorkerSettings
+
+app = App()
+
+
+@app.job("noop")
+async def noop() -> None:
+    pass
+
+
+async def main():
+    async with Harness(app, worker=WorkerSettings(concurrency=100)) as h:
+        gc.disable()  # or one collection more would outweigh the difference
+        await h.enqueue_many([noop.job() for _ in range({jobs})])
+        await h.run_due()
+        assert len(h.jobs(state="Succeeded")) == {jobs}
+
+
+asyncio.run(main())
+"""
+_PROGRAMS = {"client, engine and worker in the harness": _HARNESS, "the engine's rules alone": _RULES}
+
+
+def compare(
+    commit: Annotated[str, typer.Argument(help="The commit to compare this tree with.")],
+    jobs: Annotated[int, typer.Option(min=1, help="How many jobs are counted.")] = 4_000,
+) -> None:
+    """Count the instructions from the enqueue of a job that does nothing to its success."""
+    if (valgrind := find_program("valgrind")) is None:
+        raise typer.BadParameter("this needs valgrind, which is not installed")
+    archive = subprocess.run(["git", "archive", commit], cwd=_ROOT, capture_output=True, check=False)  # noqa: S603, S607
+    if archive.returncode:
+        raise typer.BadParameter(archive.stderr.decode().strip())
+    with TemporaryDirectory() as folder:
+        subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)  # noqa: S607
+        for name, program in _PROGRAMS.items():
+            before, now = (_per_job(valgrind, tree, program, jobs) for tree in (Path(folder), _ROOT))
+            typer.echo(f"{name}: {before:,} in {commit}, {now:,} here, {now / before - 1:+.2%}")
+
+
+def _per_job(valgrind: str, tree: Path, program: str, jobs: int) -> int:
+    counter = [valgrind, "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={os.devnull}"]
+    _run([], tree, program.format(jobs=_FEW))  # it compiles the modules
+    few, many = (_run(counter, tree, program.format(jobs=each)) for each in (_FEW, _FEW + jobs))
+    return (_instructions(many) - _instructions(few)) // jobs
+
+
+def _run(wrapper: list[str], tree: Path, source: str) -> str:
+    """Run a program with the packages of a tree. Returns its standard error."""
+    path = os.pathsep.join(str(tree / each) for each in (".", "services", "events", "projections"))
+    variables = os.environ | {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": ""}
+    command = [*wrapper, sys.executable, "-c", source]
+    done = subprocess.run(command, cwd=tree, env=variables, capture_output=True, text=True, check=False)  # noqa: S603
+    if done.returncode:
+        sys.exit(f"The program failed in {tree}:\n{done.stderr}")
+    return done.stderr
+
+
+def _instructions(report: str) -> int:
+    return int(re.findall(r"I\s+refs:\s+([\d,]+)", report)[-1].replace(",", ""))
+
+
+if __name__ == "__main__":
+    typer.run(compare)
