@@ -600,3 +600,23 @@ async def test_a_caller_whose_child_waits_for_its_signal_is_idle(shop: Shop) -> 
         before = h.now
         await h.run_until_idle()
         assert (h.now, h.job(JOB).state) == (before, "Scheduled")
+
+
+@pytest.mark.parametrize(
+    "collect", [lambda tasks: tasks, asyncio.as_completed], ids=["in turn", "as_completed"]
+)
+async def test_a_semaphore_limits_the_children_that_run_at_once(shop: Shop, collect) -> None:
+    async def parent(ctx: JobContext) -> int:
+        places = asyncio.Semaphore(3)
+
+        async def one(n: int) -> int:
+            async with places:
+                return await ctx.call(f"child-{n}", shop.child.job(n, seconds=1 + n % 5))
+
+        return sum([await each for each in collect([asyncio.create_task(one(n)) for n in range(20)])])
+
+    async with await shop.start(parent) as h:
+        await h.advance(100)
+        assert h.job(JOB).output_value == 1900
+        spans = [(job.enqueued_at, job.terminal_at) for job in children(h)]
+        assert max(sum(start <= at < end for start, end in spans) for at, _ in spans) == 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 
 import pytest
 from tests.testing.test_steps import JOB, recorded, started
@@ -173,6 +174,32 @@ async def test_a_semaphore_that_a_sleeping_task_holds_keeps_no_slot() -> None:
     async with await started(handler, timeout=1) as h:
         await h.run_until_idle()
         assert (h.job(JOB).state, seconds_of_leases(h)) == ("Succeeded", [0, 60, 120, 180])
+
+
+@pytest.mark.parametrize("together", [lambda wait: wait, asyncio.gather, in_a_task_group])
+async def test_asyncio_logs_no_error_for_a_task_that_reaches_its_wait_too_late(together, caplog) -> None:
+    async def fail() -> None:
+        raise ValueError("nobody looks")
+
+    async def handler(ctx: JobContext) -> None:
+        slot = asyncio.Lock()
+
+        async def branch(number: int) -> None:
+            async with slot:
+                await together(ctx.sleep(f"nap-{number}", 60))
+
+        for task in [asyncio.create_task(branch(number)) for number in range(3)]:
+            await task
+        await asyncio.wait([asyncio.create_task(fail())])
+
+    gc.collect()
+    caplog.clear()
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert h.job(JOB).state == "Succeeded"
+    del h
+    gc.collect()
+    assert [type(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"] == [ValueError]
 
 
 @pytest.mark.parametrize("has_steps", [False, True])

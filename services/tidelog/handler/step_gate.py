@@ -7,6 +7,7 @@ then on no step starts, and the attempt ends when the running ones have.
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -19,7 +20,7 @@ from tidelog.handler.awaiting import AnyTask
 from tidelog.handler.failure import GiveUp
 from tidelog.handler.sequencer import Sequencer
 from tidelog.handler.step_port import StepHost
-from tidelog.handler.waits import Waiting
+from tidelog.handler.waits import Waiting, wait_in
 from tidelog_events.errors import TidelogError
 from tidelog_events.fields import InvalidValue
 from tidelog_events.steps import FAILURE_NAME, STEP_NAME, NamedWait
@@ -164,6 +165,7 @@ class StepGate:
                 f"the job waits for {waits[0].name!r} although another task of its handler is still busy. "
                 "That task starts again only when a wait ends. Put slow work into a step",
             )
+        logging.getLogger("asyncio").addFilter(_is_no_suspension)
         with self._lock:
             self.ending = self.ending or Waiting.for_all(waits, all_calls=all_calls)
             return self.ending
@@ -206,3 +208,12 @@ class StepGate:
                 self._idle = Future()
                 self._idle.set_running_or_notify_cancel()  # so that no waiter can cancel it
             return self._idle
+
+
+def _is_no_suspension(record: logging.LogRecord) -> bool:
+    """Drop asyncio's error about a task that a suspension has ended, and that nobody awaits any more.
+
+    The sequencer cannot know all such tasks: one behind a semaphore reaches its first wait only afterwards.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    return error is None or type(wait_in(error)) is not Waiting
