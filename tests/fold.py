@@ -177,7 +177,7 @@ class Folded:
             case JobSignalled() if fact.due_time is not None:
                 self.wait = None
             case Requeued() | Revived():
-                self.deadline = None
+                self.deadline = getattr(fact, "deadline", None)
                 self.returned = self.expired = 0
                 self.cancel_requested = False
                 self.parents_remaining = getattr(fact, "parents_remaining", 0)

@@ -281,6 +281,7 @@ def _restarted(record: JobRecord, event: Requeued | Revived) -> None:
 def _requeued(record: JobRecord, event: Requeued) -> None:
     _restarted(record, event)
     record.order_position = event.order_position
+    record.deadline = event.deadline
 
 
 def _revived(record: JobRecord, event: Revived) -> None:

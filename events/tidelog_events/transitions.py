@@ -273,7 +273,7 @@ class Requeued(JobTransition):
     """A dead-lettered or quarantined job runs again. `attempt` is 0. It may wait for its signal or turn.
 
     With `kept_steps`, it keeps only so many of its first steps, and loses its cursor. It is `automatic`
-    if its caller has tried the call again. That also applies to a cancelled job.
+    if its caller has tried the call again. Only then may it be a cancelled job, or get a `deadline`.
     """
 
     TYPE = "requeued"
@@ -284,6 +284,7 @@ class Requeued(JobTransition):
     order_position: Sequence | None = None
     kept_steps: int | None = None
     automatic: bool = False
+    deadline: Instant | None = None
 
 
 class Revived(JobTransition):

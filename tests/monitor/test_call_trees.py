@@ -165,7 +165,7 @@ def test_a_quarantined_child_needs_a_worker_before_its_caller_is_requeued(site: 
 def test_no_repair_is_promised_for_a_failure_that_the_caller_has_caught(site: Site) -> None:
     site.installation.enqueue("falls-back", "front/pays", {})
     assert "card" not in reason(site, "front/pays", "ended", "Failed calls: 'voucher'")["sentence"]
-    assert "front/pays" not in reason(site, "vault/card", "ended")["sentence"]
+    assert "front/pays" not in reason(site, "vault/card", "ended", "done the work in another way")["sentence"]
     assert reason(site, "vault/card", "called")["details"]["topmost"] is None
     assert reason(site, "vault/voucher", "called")["details"]["topmost"] == "front/pays"
     assert site.installation.run("purge", "vault/voucher").exit_code == 0

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 from tests.testing.test_calls import JOB, Shop, children, shop  # noqa: F401  a fixture
 
-from tidelog import CallFailed, GiveUp, JobContext
+from tidelog import CallFailed, GiveUp, JobContext, Signal
 from tidelog.testing import Harness
 
 # ruff: noqa: F811
@@ -287,3 +287,118 @@ async def test_a_child_that_is_still_stopping_at_the_requeue_has_not_failed(shop
         await h.requeue(JOB)
         await h.run_until_idle()
         assert h.job(JOB).output_value == "card"
+
+
+@pytest.mark.parametrize("requeue_at", [6, 60], ids=["one is still stopping", "all have stopped"])
+async def test_cancelled_children_with_an_order_key_go_on_in_their_order(shop: Shop, requeue_at: int) -> None:
+    @shop.app.job("write", queue=shop.child.queue)
+    async def write(version: int) -> None:
+        try:
+            await asyncio.sleep(10)
+        except asyncio.CancelledError:
+            await asyncio.sleep(3)
+            raise
+        shop.ran.append(version)
+
+    async def parent(ctx: JobContext) -> None:
+        await asyncio.gather(*(ctx.call(f"v{n}", write.job(n), order_key="row") for n in (1, 2, 3)))
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(requeue_at)
+        await h.requeue(JOB)
+        await h.run_until_idle()
+        assert (h.job(JOB).state, shop.ran) == ("Succeeded", [1, 2, 3])
+
+
+async def test_a_child_whose_unique_key_is_taken_is_tried_once_for_each_requeue(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("one", shop.child.job(1, seconds=30), unique_key="site")
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(10)
+        await h.enqueue(shop.child.job(2, seconds=30), unique_key="site")
+        await h.requeue(JOB)
+        await h.run_due()
+        assert h.job(JOB).terminal_cause.endswith("another job has its unique key")
+        assert len(await h.steps(JOB)) == 4
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).output_value, len(children(h))) == (10, 2)
+
+
+async def test_a_requeued_child_expires_as_its_call_says(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int | None:
+        with suppress(CallFailed):
+            return await ctx.call("ship", shop.child.job(1), signal=Signal("paid"), expires_in=3_600)
+
+    async with await shop.start(parent, enqueue={"expires_in": 60}) as h:
+        await h.advance(7_200)
+        await h.requeue(JOB)
+        await h.advance(3_599)
+        assert children(h)[0].state == "AwaitingParent"
+        await h.advance(1)
+        assert (h.job(JOB).state, children(h)[0].terminal_cause) == ("Succeeded", "deadline-passed")
+
+
+async def test_a_child_whose_time_is_over_is_left_to_the_operator(shop: Shop) -> None:
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("one", shop.child.job(1), deadline=end)
+
+    end = Harness(shop.app).now + timedelta(hours=1)
+    shop.broken.add(1)
+    async with await shop.start(parent) as h:
+        await h.advance(3_600)
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).terminal_cause.endswith("its deadline has passed"), shop.ran) == (True, [])
+        await repaired(h, shop, children(h)[0].job_id, JOB)
+        assert h.job(JOB).output_value == 10
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_a_child_keeps_its_steps_if_the_fix_names_another_queue(shop: Shop, key: str | None) -> None:
+    @shop.app.job("pay", queue=shop.child.queue)
+    async def pay(ctx: JobContext) -> None:
+        await ctx.step("charge", shop.ran.append, "charge")
+        if shop.broken:
+            raise GiveUp("out of memory")
+
+    async def parent(ctx: JobContext) -> None:
+        await ctx.call("pay", pay.job(), key=key, queue=None if shop.broken else "large")
+
+    shop.broken.add(0)
+    async with await shop.start(parent) as h:
+        await h.enqueue(shop.child.job(1), queue="large", delay=86_400)  # the queue is served
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).state, "charge" in shop.ran) == ("Succeeded", False)
+
+
+async def test_the_old_child_does_not_answer_for_another_job_type_with_its_key(shop: Shop) -> None:
+    @shop.app.job("better", queue=shop.child.queue)
+    async def better() -> int:
+        return 7
+
+    async def parent(ctx: JobContext) -> int:
+        return await ctx.call("one", shop.child.job(1) if shop.broken else better.job(), key="k")
+
+    shop.broken.add(1)
+    async with await shop.start(parent) as h:
+        await repaired(h, shop, JOB)
+        assert ("another job has its id" in (h.job(JOB).terminal_cause or ""), shop.ran) == (True, [])
+
+
+async def test_children_whose_steps_were_purged_start_again_only_after_a_second_requeue(shop: Shop) -> None:
+    @shop.app.job("trip", queue=shop.child.queue)
+    async def trip(ctx: JobContext, n: int) -> int:
+        paid = await ctx.call("pay", shop.child.job(n))
+        await ctx.sleep("travel", 60)
+        return paid
+
+    async def parent(ctx: JobContext) -> list[int] | None:
+        with suppress(CallFailed):
+            return await asyncio.gather(*(ctx.call(str(n), trip.job(n), key=f"trip-{n}") for n in (1, 2)))
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(2 * 86_400)
+        await repaired(h, shop, JOB)
+        assert ("it was purged with its steps" in (h.job(JOB).terminal_cause or ""), shop.ran) == (True, [])
+        await repaired(h, shop, JOB)
+        assert h.job(JOB).output_value == [10, 20]

@@ -57,7 +57,7 @@ class Limits:
                 if event.order_key is not None and not event.state.is_terminal:
                     self._lines.setdefault((event.queue, event.order_key), []).append(event.job_id)
             case Requeued() | Revived() if event.job_id in self._jobs:
-                self._restart(self._jobs[event.job_id])
+                self._restart(self._jobs[event.job_id], getattr(event, "deadline", None))
             case JobEvent() if event.job_id in self._jobs:
                 yield from self._check_job(self._jobs[event.job_id], event)
             case Purged():
@@ -79,8 +79,8 @@ class Limits:
                 if event.automatic and (until is None or event.at < until):
                     yield f"the pause of {event.queue} ended too early"
 
-    def _restart(self, job: Enqueued) -> None:
-        self._jobs[job.job_id] = replace(job, deadline=None)
+    def _restart(self, job: Enqueued, deadline: int | None) -> None:
+        self._jobs[job.job_id] = replace(job, deadline=deadline)
         if job.job_id in self.stopping:
             self.stopping.remove(job.job_id)
         elif job.order_key is not None:  # it was skipped

@@ -324,7 +324,7 @@ def awaited_children(entries: Mapping[str, bytes]) -> Iterator[StartChild]:
     for key, raw in entries.items():
         if is_job_key(key) and b'"calls"' in raw:
             job = decode_job(raw)
-            for name, child in job.open_calls().items() if job.may_run else ():
+            for name, child in job.open_calls().items():
                 yield StartChild(caller=job.as_caller(name, child.began), child_id=child.job_id)
 
 

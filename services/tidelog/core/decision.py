@@ -158,11 +158,16 @@ class Decision:
         if job.state is JobState.CANCELLED or (job.state is not SUCCEEDED and job.deadline is not None):
             self.cancel_children(job, job.open_calls())
 
-    def tell_caller(self, child: Job, caller: Caller) -> None:
-        """Send the end of a child to its caller."""
+    def tell_caller(self, child: Job, caller: Caller, refusal: str | None = None) -> None:
+        """Send the end of a child to its caller. `refusal` says why a new try has not requeued it."""
         cause = child.terminal_cause
         is_done = child.state is JobState.DEAD_LETTERED and is_unstored_success(cause)
-        failure = CallFailure(state=child.state, cause=cause, lost=is_done)
+        failure = CallFailure(
+            state=child.state,
+            cause=refusal or cause,
+            lost=is_done,
+            has_steps=child.is_half_done and not is_done,
+        )
         fields = self.call_fields(caller, child.job_id)
         self.tell(
             ChildEnded(**fields, output=child.output, failure=None if child.state is SUCCEEDED else failure)

@@ -161,14 +161,14 @@ class CallMessage(PartitionMessage):
 class StartChild(CallMessage):
     """Create or requeue the child of a call. Without a `command`, only ask whether it has ended.
 
-    If the last try had this child, `was_created` lets it have its id again, although a purge has kept that.
+    `last` is the failure of the last try, if that had this child. It may have its id again after a purge.
     """
 
     TYPE = "start_child"
 
     command: Enqueue | None = None
     worker_id: WorkerId | None = None
-    was_created: bool = False
+    last: CallFailure | None = None
 
 
 class CancelChild(CallMessage):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from tidelog.client.building.newjob import CallOptions, NewJob, request_of
 from tidelog.client.invalid import shown
 from tidelog.client.values import value_type
@@ -12,7 +14,7 @@ from tidelog.handler.step_gate import StepGate
 from tidelog.handler.step_records import StepRecords
 from tidelog.handler.waits import CallFailed
 from tidelog_events.bounds import MAX_CALL_NAME_CHARS
-from tidelog_events.calls import CallFailure, failure_name, last_try, start_name
+from tidelog_events.calls import CALL_NAME, CallFailure, failure_name, last_try, start_name
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
@@ -69,16 +71,22 @@ class Call:
 
     @property
     def is_retried(self) -> bool:
-        """Whether it has failed, the handler has not dealt with that, and the job was requeued since.
-
-        A child that was cancelled because of this job may stop only after the requeue. That counts too.
-        """
+        """Whether it has failed, the handler has not dealt with that, and the job was requeued since."""
         if (end := self.end) is None or end.kind is not StepKind.CALL_FAILED or self.caught:
             return False
-        failure = decode(CallFailure, end.value)
-        is_cancelled = failure.state is JobState.CANCELLED
-        is_abandoned = is_cancelled and CancelCause.parse(failure.cause).kind is CancelKind.CALLER_ENDED
-        return is_abandoned or self._records.positions[end.name] < (self._grant.steps_at_requeue or 0)
+        return self._is_abandoned or self._records.positions[end.name] < (self._grant.steps_at_requeue or 0)
+
+    @property
+    def rejoins_line(self) -> bool:
+        """Whether its child has lost its place under an order key because of this job, which goes on now."""
+        return self._options.get("order_key") is not None and self.is_retried and self._is_abandoned
+
+    @property
+    def _is_abandoned(self) -> bool:
+        """Whether the failed child was cancelled because of this job. It may stop only after the requeue."""
+        failure = CallFailure() if self.end is None else decode(CallFailure, self.end.value)
+        is_cancelled = failure.state is JobState.CANCELLED  # any other cause is a worker's text
+        return is_cancelled and CancelCause.parse(failure.cause).kind is CancelKind.CALLER_ENDED
 
     @property
     def _number(self) -> int:
@@ -88,10 +96,13 @@ class Call:
         """Begin the next try, unless that has happened. Raises as `NewJob`."""
         if not (self.is_new or self.is_retried):
             return
+        if self.rejoins_line and (first := _first_open_call(self._grant, self._name)) != self._name:
+            # That child was cancelled with this one and is still stopping. It may come first in the line.
+            self._gate.suspend_for(replace(self.wait, name=first))
         options, end = self._options.copy(), self.end
         last = end.child if end is not None and decode(CallFailure, end.value).state is not None else None
         if last and last.wire_name == self._request.wire_name:
-            options["key"] = last.job_id.partition("/")[2]  # it is requeued, and keeps its steps
+            options["queue"], _, options["key"] = last.job_id.partition("/")  # it is requeued with its steps
         job = NewJob(self._request, **options)
         if job.command().trace_context is None and self._grant.trace_context is not None:  # no span is open
             job = NewJob(self._request, **options | {"trace_context": self._grant.trace_context})
@@ -112,3 +123,15 @@ class Call:
                 f"The call {self._name!r} gets no result from {error.job_id}: {cause.rstrip('.')}."
             )
         raise error
+
+
+def _first_open_call(grant: Grant, own: str) -> str:
+    """Of the calls that were open at the grant and the `own` one, that whose newest try began first."""
+    calls: dict[str, None] = {}
+    for step in grant.steps or ():
+        name = parts["step"] if (parts := CALL_NAME.fullmatch(step.name)) else step.name
+        if name != own or step.kind is StepKind.CALL:
+            calls.pop(name, None)
+        if step.kind is StepKind.CALL:
+            calls[name] = None
+    return next(iter(calls), own)

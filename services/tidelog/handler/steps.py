@@ -315,8 +315,9 @@ class Steps:
 
     async def _run_call(self, call: Call) -> None:
         await self._failures.record()
-        # A failure is retried only in its turn. The call may have lost a race before that.
-        if call.is_new or (await self._turn_of_call(call) and call.is_retried):
+        # A failure is retried only in its turn. The call may have lost a race before that. But failures are
+        # in no useful order after a cancellation, so a line forms again in the order of the calls.
+        if call.is_new or call.rejoins_line or (await self._turn_of_call(call) and call.is_retried):
             with _DeferredCancellation() as cancellation:
                 await cancellation.complete(call.start)
             await self._turn_of_call(call)

@@ -18,7 +18,7 @@ from tidelog.core.rules.enqueue import create_job, exceeded_limit
 from tidelog.core.rules.followups import parse_entry
 from tidelog.core.rules.steps import ends_wait, new_step, record_value, step_fields
 from tidelog.core.state.entities import Job
-from tidelog.core.state.journal import SHORTEST_FAILURE, Journal
+from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, StoredStep
 from tidelog_events.bounds import MAX_CALL_CAUSE_BYTES, MAX_CALL_DEPTH, MAX_CALL_NAME_CHARS, cut_text
 from tidelog_events.calls import CALL_NAME, Caller, CallFailure, Child, failure_name, last_try, start_name
 from tidelog_events.causes import CancelCause, CancelKind
@@ -57,11 +57,8 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> None:
     elif enqueue is None or enqueue.job_id is None:
         refusal = "its value must have the fields of a valid enqueue, with a job_id"
     else:
-        last, child = journal.steps.get(failure_name(name, number)), None
-        if last is not None and last.child is not None and last.child.job_id == enqueue.job_id:
-            child = last.child if decode(CallFailure, last.value).state is not None else None
-        was_created, began = child is not None, decision.state.sequence
-        child = child or Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name, began=began)
+        child = Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name, began=decision.state.sequence)
+        child, last = _earlier(journal.steps.get(failure_name(name, number)), child)
         caller = job.as_caller(name, child.began)
         if (refusal := _refusal(caller, enqueue)) is None:
             # The child of the last try may have succeeded just now. The call then has its output already.
@@ -69,13 +66,17 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> None:
                 decision.state.jobs.changed[job.job_id] = None  # a restore finds open calls in the entries
                 enqueue = replace(enqueue.written_at(decision.now), actor=command.actor)
                 fields = decision.call_fields(caller, child.job_id)
-                decision.tell(
-                    StartChild(
-                        **fields, command=enqueue, worker_id=command.worker_id, was_created=was_created
-                    )
-                )
+                decision.tell(StartChild(**fields, command=enqueue, worker_id=command.worker_id, last=last))
             return
     decision.reply(command, Result.CALL_REFUSED, StepReply, message=refusal)
+
+
+def _earlier(end: StoredStep | None, new: Child) -> tuple[Child, CallFailure | None]:
+    """The child of the last try and its failure, if it was created as the same job. Otherwise the new one."""
+    if end is None or end.child is None or replace(end.child, began=new.began) != new:
+        return new, None
+    failure = decode(CallFailure, end.value)
+    return (new, None) if failure.state is None else (end.child, failure)
 
 
 def _refusal(caller: Caller, enqueue: Enqueue) -> str | None:
@@ -131,20 +132,20 @@ def child_ended(decision: Decision, message: ChildEnded) -> None:
 def start_child(decision: Decision, message: StartChild) -> None:
     """Create a child. If it exists from an earlier try, requeue it, or tell the caller how it has ended."""
     state, command, job_id = decision.state, message.command, message.child_id
-    failure = None
+    failure, last = None, message.last
     if (child := _child(decision, message)) is not None:
+        hindrance = None
         if command is not None and child.state.is_terminal and child.may_run:
-            requeue_job(decision, child, None, None)
+            hindrance = requeue_job(decision, child, command, None)
         if child.state.is_terminal:
-            decision.tell_caller(child, message.caller)
+            decision.tell_caller(child, message.caller, hindrance and f"it was not requeued: {hindrance}")
     elif command is None:
         failure = CallFailure(cause="it was purged or lost", lost=True)
-    elif (
-        job_id in state.jobs
-        or job_id in state.pending
-        or (state.was_purged(job_id) and not message.was_created)
-    ):
+    elif job_id in state.jobs or job_id in state.pending or (state.was_purged(job_id) and last is None):
         failure = CallFailure(cause="another job has its id, or had it", lost=True)
+    elif last is not None and last.has_steps:
+        cause = "it was purged with its steps. Another requeue runs it again from its start"
+        failure = CallFailure(state=last.state, cause=cause, lost=True)
     elif refusal := create_job(
         decision, command, job_id, {}, worker_id=message.worker_id, caller=message.caller
     ):

@@ -16,6 +16,7 @@ from tidelog.core.state.gates import SIGNAL
 from tidelog_events.causes import CancelCause
 from tidelog_events.commands import (
     Cancel,
+    Enqueue,
     GuardedCommand,
     PauseJob,
     Purge,
@@ -26,6 +27,7 @@ from tidelog_events.commands import (
     Skip,
 )
 from tidelog_events.identity import NO_SEQUENCE
+from tidelog_events.instants import later
 from tidelog_events.replies import CancelRequestedPush, Result
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_events.transitions import (
@@ -104,30 +106,38 @@ def requeue(decision: Decision, command: Requeue) -> None:
     if command.from_step is not None and job.journal is not None:
         kept_steps = job.journal.position_of(command.from_step)
     is_unknown_step = command.from_step is not None and kept_steps is None
-    is_requeued = not is_unknown_step and requeue_job(decision, job, command, kept_steps)
-    decision.reply(command, Result.REQUEUED if is_requeued else Result.NOT_REQUEUEABLE)
+    is_refused = is_unknown_step or requeue_job(decision, job, command, kept_steps) is not None
+    decision.reply(command, Result.NOT_REQUEUEABLE if is_refused else Result.REQUEUED)
 
 
-def requeue_job(decision: Decision, job: Job, command: Requeue | None, kept_steps: int | None) -> bool:
-    """Requeue a job, unless its unique key is taken. Without a command, its caller tries the call again."""
+def requeue_job(
+    decision: Decision, job: Job, command: Requeue | Enqueue, kept_steps: int | None
+) -> str | None:
+    """Requeue a job, or return why not. The `Enqueue` is that of a caller, which tries the call again."""
     if job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
-        return False
+        return "another job has its unique key"
     calls, is_unstarted = job.open_calls(), job.state is JobState.CANCELLED and not job.attempt
+    due_time = max(
+        decision.now, (job.due_time if is_unstarted else end_of_sleep(job, kept_steps)) or decision.now
+    )
+    is_automatic, deadline = isinstance(command, Enqueue), None
+    if isinstance(command, Enqueue):
+        deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
+    if deadline is not None and deadline <= decision.now:
+        return "its deadline has passed"
     position, is_waiting = job.order_position, SIGNAL.is_closed(job)
     if job.order_key is not None and position is None:  # it was skipped, and goes to the end
         position, is_waiting = decision.state.sequence, has_line(decision.state, job.queue, job.order_key)
     decision.emit(
         Requeued(
             **decision.transition_fields(job),
-            actor=None if command is None else command.actor,
-            automatic=command is None,
+            actor=None if is_automatic else command.actor,
+            automatic=is_automatic,
             state=JobState.AWAITING_PARENT if is_waiting else JobState.SCHEDULED,
             order_position=position,
             attempt=0,
-            due_time=max(
-                decision.now,
-                (job.due_time if is_unstarted else end_of_sleep(job, kept_steps)) or decision.now,
-            ),
+            due_time=due_time,
+            deadline=deadline,
             kept_steps=kept_steps,
         )
     )
@@ -137,7 +147,7 @@ def requeue_job(decision: Decision, job: Job, command: Requeue | None, kept_step
     for name, child in kept.items():
         if calls.get(name) != child:  # the end of the call was dropped, but not its beginning
             decision.tell(StartChild(**decision.call_fields(job.as_caller(name, child.began), child.job_id)))
-    return True
+    return None
 
 
 def revive(decision: Decision, command: Revive) -> None:

@@ -24,7 +24,7 @@ from tidelog_events.transitions import CursorSaved, JobEvent, Requeued, Reschedu
 from tidelog_events.wire import Message, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
-SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"DeadLettered","lost":true}')
+SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"DeadLettered","has_steps":true}')
 """No `CallFailure` without a cause is longer."""
 OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
 """The kinds of steps that only the handler itself records."""

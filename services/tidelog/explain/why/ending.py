@@ -95,6 +95,11 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
         advice = f"{above} Deploy a worker that can run it, then run {repair}."
     elif above:
         advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
+    elif job.state is JobState.DEAD_LETTERED and job.caller is not None:
+        advice = (
+            f"{traceback_hint(diagnostics, job)} Its caller may have gone on without it, and done the "
+            f"work in another way. To run it again all the same: {repair}."
+        )
     elif job.state is JobState.DEAD_LETTERED:
         advice = f"{traceback_hint(diagnostics, job)} To run it again: {suggest('requeue', job.job_id)}."
     elif job.state is JobState.QUARANTINED:
