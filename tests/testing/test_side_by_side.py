@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import random
+from contextlib import suppress
+from functools import partial
 
 import pytest
 from tests.testing.test_steps import JOB, recorded, started
@@ -218,3 +221,41 @@ async def test_a_loop_that_makes_progress_is_not_left_for_a_wait(has_steps: bool
     async with await started(handler) as h:
         await h.advance(300)
         assert (h.job(JOB).output_value, h.job(JOB).attempt) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    "kinds", [["step"], ["step", "failure"], ["step", "sleep", "gather", "task", "group"]], ids=" ".join
+)
+async def test_different_branches_end_in_the_same_order_in_every_attempt(kinds: list[str]) -> None:
+    async def handler(ctx: JobContext) -> dict[str, str]:
+        rng, done = random.Random(seed), []  # noqa: S311
+
+        async def part(name: str, kind: str, seconds: float) -> None:
+            step = partial(ctx.step, name, asyncio.sleep, seconds)
+            with suppress(ZeroDivisionError):
+                await {
+                    "step": step,
+                    "failure": lambda: ctx.step(name, lambda: 1 / 0),
+                    "sleep": lambda: ctx.sleep(name, seconds),
+                    "gather": lambda: asyncio.gather(step()),
+                    "task": lambda: asyncio.create_task(step()),
+                    "group": lambda: in_a_task_group(step()),
+                }[kind]()
+
+        async def branch(name: str, parts: list[tuple[str, float]]) -> None:
+            for number, each in enumerate(parts):
+                await part(f"{name}-{number}", *each)
+            done.append(name)
+
+        def parts() -> list[tuple[str, float]]:
+            return [(rng.choice(kinds), rng.choice([0, 1, 1, 2, 2.5])) for _ in range(rng.randint(1, 3))]
+
+        await asyncio.gather(*(branch(name, parts()) for name in "abcde"))
+        labels = {name: await ctx.step(f"label-{n}", str.upper, name) for n, name in enumerate(done)}
+        await ctx.sleep("later", 60)
+        return labels
+
+    for seed in range(20):
+        async with await started(handler) as h:
+            await h.run_until_idle()
+            assert h.job(JOB).output_value == {name: name.upper() for name in "abcde"}, seed

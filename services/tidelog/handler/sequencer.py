@@ -14,8 +14,9 @@ seconds, since it may be a loop that never ends.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from math import inf
 from operator import attrgetter
 from typing import Final
@@ -53,6 +54,7 @@ class Sequencer:
     Args:
         root: the handler's task.
         running: the task of each step and wait that has begun and not ended, by name. None for a thread.
+        after_failures: the positions directly before which a step has failed in an earlier attempt.
         now: the current time.
         suspend: ends the attempt with these waits, and returns its ending. It is told if work is left, and
             if only the last output of the calls among them matters.
@@ -62,12 +64,14 @@ class Sequencer:
         self,
         root: AnyTask,
         running: Mapping[str, AnyTask | None],
+        after_failures: Container[float],
         now: Callable[[], Instant],
         suspend: Callable[[list[NamedWait], bool, bool], BaseException],
     ) -> None:
         self.root = root
         self._loop = root.get_loop()
         self._running = running
+        self._after_failures = after_failures
         self._now = now
         self._suspend = suspend
         self._turns: dict[str, _Turn] = {}
@@ -95,7 +99,7 @@ class Sequencer:
         await self._block(name, position, None, is_failure=is_failure)
 
     async def wait(
-        self, wait: NamedWait, result: StepValue | None, position: int | None, *, if_wanted: bool = False
+        self, wait: NamedWait, result: StepValue | None, position: float | None, *, if_wanted: bool = False
     ) -> bool:
         """Return True when the handler may have the result of a wait. Pass it if it is recorded.
 
@@ -209,7 +213,7 @@ class Sequencer:
             # A busy task may be on its way to an earlier result, or from one to the end of the race.
             if not self._holds(is_busy and (graph.is_race or ready[0].wait is not None)):
                 is_race = graph.is_race or is_busy or any(turn.task not in reached for turn in turns)
-                _release(ready[:1] if is_race else ready)
+                self._release(ready[:1] if is_race else ready, graph)
         elif working or (is_busy and not is_wanted):
             self._end_overdue(turns, inf)
         else:
@@ -221,6 +225,19 @@ class Sequencer:
                 waits = [turn.wait for turn in turns if turn.wait is not None]
                 calls = [turn.task for turn in turns if turn.wait and turn.wait.kind is WaitKind.CALL]
                 self.interrupt(self._suspend(waits, is_busy, graph.awaits_only_all(calls, "JobContext.call")))
+
+    def _release(self, ready: list[_Turn], graph: AwaitGraph) -> None:
+        """Give the first task its result. To save looks, add those that cannot overtake anything.
+
+        A gap or a failure between two results may be the next result of the earlier task. And a result takes
+        longer through a deeper `gather`.
+        """
+        ready[0].future.set_result(True)
+        for before, turn in pairwise(ready):
+            is_next = turn.position == before.position + 1 and turn.position not in self._after_failures
+            if before.is_failure or not is_next or graph.awaiter[turn.task] is not graph.awaiter[before.task]:
+                break
+            turn.future.set_result(True)
 
     def _give_up_on(self, turns: list[_Turn], *, is_working: bool) -> None:
         """Only tasks that were left behind are blocked. The handler may await them in a hidden way."""
@@ -249,14 +266,6 @@ class Sequencer:
             self._look_in(min(left, at_most))
         else:
             turns[first].future.set_result(False)
-
-
-def _release(ready: list[_Turn]) -> None:
-    """Give tasks their results, up to one that may raise."""
-    for turn in ready:
-        turn.future.set_result(True)
-        if turn.is_failure:
-            break
 
 
 def _retrieve(future: AnyFuture) -> None:

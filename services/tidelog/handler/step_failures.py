@@ -83,6 +83,7 @@ class StepFailures:
                 else:
                     self._withdrawn.update(recorded.pop(each).step for each in value)
         self._recorded = list(recorded.values())
+        gate.after_failures.update(failure.after for failure in self._recorded)
         self._ahead: dict[str, list[StepFailure]] = {}
         """The recorded failures that the handler has not met yet, by step."""
         for failure in self._recorded:

@@ -44,6 +44,7 @@ class StepGate:
     Attributes:
         ending: what the attempt ends with. None while it goes on.
         calls: the names of the calls that the job has begun.
+        after_failures: as in `Sequencer`.
     """
 
     def __init__(self, host: StepHost) -> None:
@@ -59,8 +60,11 @@ class StepGate:
         self._is_over = False
         self.ending: BaseException | None = None
         self.calls: set[str] = set()
+        self.after_failures: set[float] = set()
         self._sequencer = (
-            None if host.task is None else Sequencer(host.task, self._running, host.now, self._suspend)
+            None
+            if host.task is None
+            else Sequencer(host.task, self._running, self.after_failures, host.now, self._suspend)
         )
 
     @property
