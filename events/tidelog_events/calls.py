@@ -55,13 +55,13 @@ class CallFailure(Message, omit_defaults=True):
         state: how the child has ended. Absent if it could not be created, or is gone.
         cause: its terminal cause, or the reason. Truncated, or absent if the steps have no room for it.
         lost: its work may have been done, but there is no output for the caller. No handler may go on.
-        has_steps: the child is half done, so a purge would make its next try repeat work. Never with `lost`.
+        has_worked: the child is half done or has finished, so after its purge a try would repeat work.
     """
 
     state: JobState | None = None
     cause: str | None = None
     lost: bool = False
-    has_steps: bool = False
+    has_worked: bool = False
 
 
 def start_name(name: str, number: int) -> str:

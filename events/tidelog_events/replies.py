@@ -134,7 +134,8 @@ class Grant(JobHeader, JobSpec):
     attempts that ended in a wait, the `steps` that the job has recorded, and its `cursor`.
 
     The child of a call has its `caller`. A job with failed calls has `steps_at_requeue` after a requeue: the
-    calls that failed among so many first steps may be tried again.
+    calls that failed among so many first steps may be tried again. With a `stopping_call`, it must first wait
+    for that call, whose child was cancelled because of this job and has not ended yet.
     """
 
     attempt: int
@@ -154,6 +155,7 @@ class Grant(JobHeader, JobSpec):
     cursor: JsonBytes | UnsetType = UNSET
     caller: Caller | UnsetType = UNSET
     steps_at_requeue: int | UnsetType = UNSET
+    stopping_call: str | UnsetType = UNSET
 
     @property
     def charged(self) -> int:

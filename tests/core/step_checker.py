@@ -32,6 +32,7 @@ class LoggedSteps:
     cursor: bytes = b"null"
     waits: int = 0
     steps_at_requeue: int = 0
+    stopping: list[str] = field(default_factory=list)
 
     @property
     def has_work(self) -> bool:
@@ -94,9 +95,18 @@ class LoggedSteps:
                     self.steps, self.cursor = self.steps[: event.kept_steps], b"null"
                 has_failure = any(step.kind == "CallFailed" for step in self.steps)
                 self.steps_at_requeue = len(self.steps) if has_failure else 0
+        self._see_stopping(event, before)
         if event.state.is_terminal:
             self.timeouts.clear()
             self.sleeps.clear()
+
+    def _see_stopping(self, event: JobEvent, before: Folded) -> None:
+        stopping, self.stopping = self.stopping, [name for name in self.stopping if name in self.open_calls]
+        if isinstance(event, StepRecorded) and event.kind == "CallFailed" and stopping != self.stopping:
+            self.steps_at_requeue = len(self.steps)
+        is_end = event.state.is_terminal and not before.state.is_terminal and event.state != "Succeeded"
+        if event.TYPE == "cancel_requested" or (is_end and (event.state == "Cancelled" or before.deadline)):
+            self.stopping = list(self.open_calls)
 
     def _is_over(self, name: str, wait: JobWait) -> bool:
         """Whether a call makes the job due that has this wait."""
@@ -160,4 +170,5 @@ class LoggedSteps:
         granted = [(step.name, step.kind, step.value, step.child) for step in grant.steps or ()]
         assert granted == [(step.name, step.kind, step.value, step.child) for step in self.steps]
         assert (grant.steps_at_requeue or 0) == self.steps_at_requeue
+        assert grant.stopping_call in self.stopping or not (grant.stopping_call or self.stopping)
         assert (grant.cursor or b"null", grant.waits or 0) == (self.cursor, self.waits)

@@ -51,6 +51,7 @@ def test_each_order_that_was_charged_and_has_failed_is_refunded_once() -> None:
             def refunds() -> list[str]:
                 return sorted(job["job_id"] for job in tidelog.json("jobs", "--wire-name", "refund")["jobs"])
 
-            expected = ["billing/refund-0-1", *(f"billing/refund-{order}-2" for order in range(2, 6))]
+            expected = [f"billing/refund-{order}-2" for order in range(2, 6)]
             wait_until(lambda: len(refunds()) >= len(expected))
             assert refunds() == expected
+            assert "A person must check" in tidelog.run("observers").output

@@ -47,7 +47,7 @@ def _in_engine(job):
         "members": job.joined,
         "steps": [(name, step.kind, step.value) for name, step in journal.steps.items()],
         "waits": (journal.cursor, journal.waits, journal.timeouts, journal.sleeps),
-        "calls": (job.open_calls(), journal.steps_at_requeue),
+        "calls": (job.open_calls(), journal.steps_at_requeue, set(journal.stopping)),
     }
 
 
@@ -59,7 +59,7 @@ def _in_log(job):
         "members": len(job.members),
         "steps": [(step.name, step.kind, step.value) for step in job.steps.steps],
         "waits": (job.steps.cursor, job.steps.waits, job.steps.timeouts, job.steps.sleeps),
-        "calls": (job.steps.open_calls, job.steps.steps_at_requeue),
+        "calls": (job.steps.open_calls, job.steps.steps_at_requeue, set(job.steps.stopping)),
     }
 
 

@@ -267,14 +267,15 @@ async def test_a_cancelled_child_keeps_its_delay(shop: Shop) -> None:
         assert (h.job(JOB).output_value, h.now) == (10, due)
 
 
-async def test_a_child_that_is_still_stopping_at_the_requeue_has_not_failed(shop: Shop) -> None:
+@pytest.mark.parametrize("ending", [asyncio.CancelledError, GiveUp])
+async def test_a_child_that_is_still_stopping_at_the_requeue_has_not_failed(shop: Shop, ending) -> None:
     @shop.app.job("card", queue=shop.child.queue)
     async def card() -> str:
         try:
             await asyncio.sleep(30)
         except asyncio.CancelledError:
             await asyncio.sleep(3)
-            raise
+            raise ending("interrupted") from None
         return "card"
 
     async def parent(ctx: JobContext) -> str:
@@ -291,14 +292,7 @@ async def test_a_child_that_is_still_stopping_at_the_requeue_has_not_failed(shop
 
 @pytest.mark.parametrize("requeue_at", [6, 60], ids=["one is still stopping", "all have stopped"])
 async def test_cancelled_children_with_an_order_key_go_on_in_their_order(shop: Shop, requeue_at: int) -> None:
-    @shop.app.job("write", queue=shop.child.queue)
-    async def write(version: int) -> None:
-        try:
-            await asyncio.sleep(10)
-        except asyncio.CancelledError:
-            await asyncio.sleep(3)
-            raise
-        shop.ran.append(version)
+    write = writer(shop)
 
     async def parent(ctx: JobContext) -> None:
         await asyncio.gather(*(ctx.call(f"v{n}", write.job(n), order_key="row") for n in (1, 2, 3)))
@@ -399,6 +393,117 @@ async def test_children_whose_steps_were_purged_start_again_only_after_a_second_
     async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
         await h.advance(2 * 86_400)
         await repaired(h, shop, JOB)
-        assert ("it was purged with its steps" in (h.job(JOB).terminal_cause or ""), shop.ran) == (True, [])
+        assert ("has done work, and was purged" in (h.job(JOB).terminal_cause or ""), shop.ran) == (True, [])
         await repaired(h, shop, JOB)
         assert h.job(JOB).output_value == [10, 20]
+
+
+async def test_so_does_a_child_whose_output_had_no_room(shop: Shop) -> None:
+    @shop.app.job("large", queue=shop.child.queue)
+    async def large() -> str:
+        shop.ran.append("large")
+        return "x" * 60_000
+
+    async def parent(ctx: JobContext) -> None:
+        await asyncio.gather(*(ctx.call(name, large.job()) for name in "abcde"))
+
+    async with await shop.start(parent) as h:
+        await h.advance(2 * 86_400)
+        await repaired(h, shop, JOB)
+        assert ("has done work, and was purged" in h.job(JOB).terminal_cause, shop.ran) == (True, [])
+
+
+def writer(shop: Shop):
+    """A job that takes ten seconds, and three to stop."""
+
+    @shop.app.job("write", queue=shop.child.queue)
+    async def write(version: int) -> None:
+        try:
+            await asyncio.sleep(10)
+        except asyncio.CancelledError:
+            await asyncio.sleep(3)
+            raise
+        shop.ran.append(version)
+
+    return write
+
+
+async def test_a_repair_keeps_the_order_of_children_that_have_failed_for_different_reasons(
+    shop: Shop,
+) -> None:
+    write = writer(shop)
+
+    async def parent(ctx: JobContext) -> None:
+        async def branch(version: int, steps: int, seconds: float) -> None:
+            for number in range(steps):
+                await ctx.step(f"{version}-{number}", asyncio.sleep, seconds)
+            await ctx.call(f"v{version}", write.job(version), order_key="row")
+
+        await asyncio.gather(branch(3, 1, 5), branch(2, 2, 2), branch(1, 3, 1))
+
+    async with await shop.start(parent, enqueue={"expires_in": 1_000}) as h:
+        await h.advance(6)
+        await h.cancel(h.jobs(state="Leased")[0].job_id)
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).state, shop.ran) == ("Succeeded", [1, 2, 3])
+
+
+@pytest.mark.parametrize("requeue_at", [6, 60], ids=["it is still stopping", "it has stopped"])
+async def test_a_new_call_does_not_overtake_a_cancelled_one(shop: Shop, requeue_at: int) -> None:
+    write = writer(shop)
+
+    async def parent(ctx: JobContext) -> None:
+        first = asyncio.create_task(ctx.call("v1", write.job(1), order_key="row"))
+        await ctx.wait_for("go", timeout=600)
+        await asyncio.gather(first, ctx.call("v2", write.job(2), order_key="row"))
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(6)
+        await h.signal_job(JOB, "go")
+        await h.advance(requeue_at - 6)
+        await h.requeue(JOB)
+        await h.run_until_idle()
+        assert (h.job(JOB).state, shop.ran) == ("Succeeded", [1, 2])
+
+
+async def test_a_cancelled_child_with_an_order_key_that_has_lost_a_race_stays_cancelled(shop: Shop) -> None:
+    write = writer(shop)
+
+    async def parent(ctx: JobContext) -> None:
+        slow = asyncio.create_task(ctx.call("slow", write.job(1), order_key="row"))
+        await asyncio.wait([slow, asyncio.create_task(ctx.sleep("nap", 2))], return_when="FIRST_COMPLETED")
+        slow.cancel()
+        await ctx.call("instead", write.job(2))
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).state, shop.ran) == ("Succeeded", [2])
+
+
+async def test_a_try_that_began_after_its_output_is_not_waited_for(shop: Shop) -> None:
+    write = writer(shop)
+
+    async def parent(ctx: JobContext) -> None:
+        await asyncio.sleep(0.2)  # the child succeeds meanwhile
+        await ctx.call("one", shop.child.job(1, seconds=0.1), key="b")
+        await ctx.call("two", write.job(2), order_key="row")
+
+    @shop.app.job("top")
+    async def top(ctx: JobContext) -> None:
+        await ctx.call("middle", middle.job(), key="m")
+
+    middle = shop.app.job("middle")(parent)
+    shop.broken.add(1)
+    async with await shop.start(lambda: None) as h:
+        job_id = await h.enqueue(top.job())
+        await h.advance(5)
+        shop.broken.clear()
+        for each in (f"{shop.child.queue}/b", job_id):
+            await h.requeue(each)
+        await h.advance(3)
+        await h.cancel("default/m")
+        await h.advance(60)
+        assert [step.name for step in await h.steps("default/m")][2:4] == ["one", "call#2:one"]
+        await h.requeue(job_id)
+        await h.advance(30)
+        assert (h.job(job_id).state, h.job("default/m").attempt) == ("Succeeded", 2)

@@ -148,26 +148,21 @@ class Decision:
             if job.pending_number is not None:
                 self._notify_remote_parents(job, job.pending_number, event)
             if (job.caller is not None or job.journal is not None) and event.state.is_terminal:
-                self._end_calls(job)
+                self._end_calls(job, event)
 
-    def _end_calls(self, job: Job) -> None:
+    def _end_calls(self, job: Job, event: JobTransition) -> None:
         """Tell the caller of a job that has ended. A cancellation or the deadline also stops its children."""
         if job.caller is not None:
             self.tell_caller(job, job.caller)
-        # A dead letter has no timer, so its deadline could not do this later.
-        if job.state is JobState.CANCELLED or (job.state is not SUCCEEDED and job.deadline is not None):
+        if job.stops_children(event):
             self.cancel_children(job, job.open_calls())
 
     def tell_caller(self, child: Job, caller: Caller, refusal: str | None = None) -> None:
         """Send the end of a child to its caller. `refusal` says why a new try has not requeued it."""
         cause = child.terminal_cause
         is_done = child.state is JobState.DEAD_LETTERED and is_unstored_success(cause)
-        failure = CallFailure(
-            state=child.state,
-            cause=refusal or cause,
-            lost=is_done,
-            has_steps=child.is_half_done and not is_done,
-        )
+        has_worked = is_done or child.is_half_done
+        failure = CallFailure(state=child.state, cause=refusal or cause, lost=is_done, has_worked=has_worked)
         fields = self.call_fields(caller, child.job_id)
         self.tell(
             ChildEnded(**fields, output=child.output, failure=None if child.state is SUCCEEDED else failure)

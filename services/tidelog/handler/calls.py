@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import replace
-
 from tidelog.client.building.newjob import CallOptions, NewJob, request_of
 from tidelog.client.invalid import shown
 from tidelog.client.values import value_type
@@ -14,17 +12,15 @@ from tidelog.handler.step_gate import StepGate
 from tidelog.handler.step_records import StepRecords
 from tidelog.handler.waits import CallFailed
 from tidelog_events.bounds import MAX_CALL_NAME_CHARS
-from tidelog_events.calls import CALL_NAME, CallFailure, failure_name, last_try, start_name
-from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.calls import CallFailure, failure_name, last_try, start_name
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
-from tidelog_events.states import JobState
 from tidelog_events.steps import NamedWait, StepKind, StepValue, WaitKind
 from tidelog_events.wire import decode
 
 
 class Call:
-    """A call, as the steps of its job show it. Raises as `NewJob` if the arguments are no job.
+    """A call, as the steps of its job show it. Raises as `NewJob` if the arguments are no job, or `Waiting`.
 
     Attributes:
         caught: set if an earlier attempt has caught the call's failure and gone on. That failure then stays.
@@ -50,6 +46,8 @@ class Call:
         self._returns = records.type_of(name, value_type, self._request.returns)
         self.wait = NamedWait(kind=WaitKind.CALL, name=name, until=LAST_INSTANT)
         self.caught: StepFailure | None = None
+        if grant.stopping_call:  # a repair needs to know how each cancelled child has ended
+            gate.suspend_for(NamedWait(kind=WaitKind.CALL, name=grant.stopping_call, until=LAST_INSTANT))
 
     def meets(self, failure: StepFailure | None) -> None:
         """Take the recorded failure that the handler must meet under this name, if there is one."""
@@ -74,19 +72,24 @@ class Call:
         """Whether it has failed, the handler has not dealt with that, and the job was requeued since."""
         if (end := self.end) is None or end.kind is not StepKind.CALL_FAILED or self.caught:
             return False
-        return self._is_abandoned or self._records.positions[end.name] < (self._grant.steps_at_requeue or 0)
+        return self._records.positions[end.name] < (self._grant.steps_at_requeue or 0)
 
     @property
-    def rejoins_line(self) -> bool:
-        """Whether its child has lost its place under an order key because of this job, which goes on now."""
-        return self._options.get("order_key") is not None and self.is_retried and self._is_abandoned
+    def position(self) -> float | None:
+        """The place of its turn among the steps. None while it has no end.
+
+        Calls are retried after all earlier results, since one may have lost a race. They keep the order in
+        which they began, which is that of their order keys.
+        """
+        positions = self._records.positions
+        if self.is_retried:
+            return len(self._grant.steps or ()) - 1 / (10 + positions[start_name(self._name, self._number)])
+        return None if (end := self.end) is None else positions[end.name]
 
     @property
-    def _is_abandoned(self) -> bool:
-        """Whether the failed child was cancelled because of this job. It may stop only after the requeue."""
-        failure = CallFailure() if self.end is None else decode(CallFailure, self.end.value)
-        is_cancelled = failure.state is JobState.CANCELLED  # any other cause is a worker's text
-        return is_cancelled and CancelCause.parse(failure.cause).kind is CancelKind.CALLER_ENDED
+    def may_overtake(self) -> bool:
+        """Whether it has an order key, and calls that are retried may have to come first."""
+        return self._options.get("order_key") is not None and bool(self._grant.steps_at_requeue)
 
     @property
     def _number(self) -> int:
@@ -96,9 +99,6 @@ class Call:
         """Begin the next try, unless that has happened. Raises as `NewJob`."""
         if not (self.is_new or self.is_retried):
             return
-        if self.rejoins_line and (first := _first_open_call(self._grant, self._name)) != self._name:
-            # That child was cancelled with this one and is still stopping. It may come first in the line.
-            self._gate.suspend_for(replace(self.wait, name=first))
         options, end = self._options.copy(), self.end
         last = end.child if end is not None and decode(CallFailure, end.value).state is not None else None
         if last and last.wire_name == self._request.wire_name:
@@ -123,15 +123,3 @@ class Call:
                 f"The call {self._name!r} gets no result from {error.job_id}: {cause.rstrip('.')}."
             )
         raise error
-
-
-def _first_open_call(grant: Grant, own: str) -> str:
-    """Of the calls that were open at the grant and the `own` one, that whose newest try began first."""
-    calls: dict[str, None] = {}
-    for step in grant.steps or ():
-        name = parts["step"] if (parts := CALL_NAME.fullmatch(step.name)) else step.name
-        if name != own or step.kind is StepKind.CALL:
-            calls.pop(name, None)
-        if step.kind is StepKind.CALL:
-            calls[name] = None
-    return next(iter(calls), own)

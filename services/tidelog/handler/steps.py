@@ -315,19 +315,18 @@ class Steps:
 
     async def _run_call(self, call: Call) -> None:
         await self._failures.record()
-        # A failure is retried only in its turn. The call may have lost a race before that. But failures are
-        # in no useful order after a cancellation, so a line forms again in the order of the calls.
-        if call.is_new or call.rejoins_line or (await self._turn_of_call(call) and call.is_retried):
+        if call.is_new and call.may_overtake:
+            await self._turn(call.wait.name, len(self._grant.steps or ()))
+        if call.is_new or (await self._turn_of_call(call) and call.is_retried):
             with _DeferredCancellation() as cancellation:
                 await cancellation.complete(call.start)
             await self._turn_of_call(call)
 
     async def _turn_of_call(self, call: Call) -> bool:
         """Wait for the end of a call. Returns False if the handler seems to have left it behind."""
-        is_wanted, end = True, call.end
+        is_wanted = True
         if (sequencer := self.gate.sequencer) is not None:
-            position = None if end is None else self._records.positions[end.name]
-            is_wanted = await sequencer.wait(call.wait, end, position, if_wanted=call.is_retried)
+            is_wanted = await sequencer.wait(call.wait, call.end, call.position, if_wanted=call.is_retried)
         if call.end is None:
             self.gate.suspend_for(call.wait)
         return is_wanted

@@ -104,7 +104,8 @@ def child_ended(decision: Decision, message: ChildEnded) -> None:
         return  # a requeue has dropped the call
     failure = message.failure
     if failure is None and (bound := journal.exceeded_bound({name: message.output}, child)) is not None:
-        failure = CallFailure(state=JobState.SUCCEEDED, cause=f"its output does not fit: {bound}", lost=True)
+        cause = f"its output does not fit: {bound}"
+        failure = CallFailure(state=JobState.SUCCEEDED, cause=cause, lost=True, has_worked=True)
     if failure is None:  # also after a failure: an operator has requeued the child, which may be purged soon
         step, kind, value = name, StepKind.OUTPUT, message.output
     elif name in journal.calls:
@@ -143,8 +144,8 @@ def start_child(decision: Decision, message: StartChild) -> None:
         failure = CallFailure(cause="it was purged or lost", lost=True)
     elif job_id in state.jobs or job_id in state.pending or (state.was_purged(job_id) and last is None):
         failure = CallFailure(cause="another job has its id, or had it", lost=True)
-    elif last is not None and last.has_steps:
-        cause = "it was purged with its steps. Another requeue runs it again from its start"
+    elif last is not None and last.has_worked:
+        cause = "it has done work, and was purged. Another requeue runs it again from its start"
         failure = CallFailure(state=last.state, cause=cause, lost=True)
     elif refusal := create_job(
         decision, command, job_id, {}, worker_id=message.worker_id, caller=message.caller

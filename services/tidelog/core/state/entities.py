@@ -21,8 +21,16 @@ from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive,
 from tidelog_events.identity import NO_SEQUENCE, ClientId, CommandId, JobId, QueueName, Sequence
 from tidelog_events.instants import Instant, later
 from tidelog_events.record import JobRecord
-from tidelog_events.states import JobState
-from tidelog_events.transitions import CursorSaved, Enqueued, JobEvent, Leased, StepRecorded
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.transitions import (
+    CancelRequested,
+    CursorSaved,
+    Enqueued,
+    JobEvent,
+    JobTransition,
+    Leased,
+    StepRecorded,
+)
 from tidelog_events.wire import Message
 
 K = TypeVar("K", bound=str)
@@ -172,6 +180,16 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
             self.journal = Journal()
         if self.journal is not None:
             self.journal.apply(event, self.wait)
+            if self.stops_children(event):
+                self.journal.stopping = list(self.journal.calls)
+
+    def stops_children(self, event: JobEvent) -> bool:
+        """Whether an event that was just applied cancels the children that have not ended."""
+        if not isinstance(event, JobTransition):
+            return isinstance(event, CancelRequested)
+        # A dead letter has no timer, so its deadline could not do this later.
+        has_failed = self.state in REQUEUEABLE_STATES
+        return self.state is JobState.CANCELLED or (has_failed and self.deadline is not None)
 
     def start_signal_timeout(self, now: Instant) -> None:
         """Set the deadline, if the job waits only for its signal."""

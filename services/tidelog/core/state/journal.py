@@ -24,7 +24,7 @@ from tidelog_events.transitions import CursorSaved, JobEvent, Requeued, Reschedu
 from tidelog_events.wire import Message, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
-SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"DeadLettered","has_steps":true}')
+SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"DeadLettered","lost":true,"has_worked":true}')
 """No `CallFailure` without a cause is longer."""
 OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
 """The kinds of steps that only the handler itself records."""
@@ -73,6 +73,7 @@ class Journal(Message, omit_defaults=True):
         calls: the number of the current try of each call that has not ended.
         reserved: the bytes that the failures of these calls would take.
         steps_at_requeue: as in `Grant`.
+        stopping: the open calls whose children were cancelled because of this job.
     """
 
     steps: dict[str, StoredStep] = {}  # noqa: RUF012  msgspec copies it
@@ -84,6 +85,7 @@ class Journal(Message, omit_defaults=True):
     calls: dict[str, int] = {}  # noqa: RUF012
     reserved: int = 0
     steps_at_requeue: int = 0
+    stopping: list[str] = []  # noqa: RUF012
 
     @property
     def next_timeout(self) -> Instant | None:
@@ -147,6 +149,8 @@ class Journal(Message, omit_defaults=True):
                 step = StoredStep(event.kind, event.value, event.attempt, event.at, event.child or sender)
                 self._add(event.name, step)
                 self._close(event.name)
+                if self._forget_stopped() and event.kind is StepKind.CALL_FAILED:
+                    self.steps_at_requeue = len(self.steps)  # a requeue may have come first
             case CursorSaved():
                 self.cursor = event.cursor
             case Returned() if wait is not None:
@@ -163,6 +167,7 @@ class Journal(Message, omit_defaults=True):
                 self.waits = 0
                 if event.kept_steps is not None:
                     self._keep_only(event.kept_steps)
+                    self._forget_stopped()
                 has_failed_calls = any(step.kind is StepKind.CALL_FAILED for step in self.steps.values())
                 self.steps_at_requeue = len(self.steps) if has_failed_calls else 0
             case _ if event.state.is_terminal:
@@ -176,6 +181,10 @@ class Journal(Message, omit_defaults=True):
             if name == stored or (parts and parts["step"] == name):
                 return position
         return None
+
+    def _forget_stopped(self) -> bool:
+        before, self.stopping = self.stopping, [name for name in self.stopping if name in self.calls]
+        return before != self.stopping
 
     def _close(self, name: str) -> None:
         self.timeouts.pop(name, None)
