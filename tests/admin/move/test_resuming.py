@@ -156,3 +156,48 @@ async def test_a_log_in_use_is_refused_and_the_old_engines_continue(old: House, 
         with pytest.raises(MoveRefused, match="An engine has run on kafka://"):
             await move_log(source, new.log, new.topics)
         assert (await old.ask(enqueue("a/still-here")))["result"] == "Ok"
+
+
+async def assert_no_engine_can_write(old: House) -> None:
+    """`old.log` knows its topics already, as the log of a running engine does."""
+    for partition in range(PARTITIONS):
+        with pytest.raises(LogMoved):
+            await old.log.writer(old.topics.transactional_id(partition))
+
+
+async def test_the_old_engines_stay_stopped_if_their_pause_is_extended_during_the_switch(
+    old: House, new: House, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create_topics(new)
+    await old.log.partitions(old.topics.transitions)
+    leave = MovingLog.leave
+
+    async def leave_and_extend(source, address, topics, writers, *arguments, **options) -> None:
+        await leave(source, address, topics, writers, *arguments, **options)
+        await source.stay_paused(writers, seconds=SECONDS)  # it has waited for the lock of the switch
+
+    monkeypatch.setattr(MovingLog, "leave", leave_and_extend)
+    async with await MovingLog.open(old.log.address) as source:
+        await move_log(source, new.log, new.topics)
+    await assert_no_engine_can_write(old)
+
+
+async def test_a_second_move_at_the_same_time_does_not_start_the_old_engines_again(
+    old: House, new: House, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create_topics(new)
+    await old.log.partitions(old.topics.transitions)
+    async with (
+        await MovingLog.open(old.log.address) as first,
+        await MovingLog.open(old.log.address) as second,
+    ):
+        pause = second.pause
+
+        async def pause_too_late(*arguments, **options) -> None:
+            await move_log(first, new.log, new.topics)
+            await pause(*arguments, **options)
+
+        monkeypatch.setattr(second, "pause", pause_too_late)
+        with pytest.raises(LogError, match="has moved this log"):
+            await move_log(second, new.log, new.topics)
+    await assert_no_engine_can_write(old)

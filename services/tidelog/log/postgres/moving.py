@@ -29,14 +29,17 @@ _LOCK_PAUSE_SECONDS: Final = 0.5
 _SNAPSHOT_TRIES: Final = 10
 
 _MOVED_TO: Final = "SELECT moved_to FROM tidelog_log.topics WHERE name = $1"
+# After the move, the pause has no end. Nothing may shorten it, or engines would run on both logs.
 _PAUSE: Final = """
-INSERT INTO tidelog_log.paused_writers
+INSERT INTO tidelog_log.paused_writers AS p
 SELECT id, clock_timestamp() + $2 * interval '1 second' FROM unnest($1::text[]) id ORDER BY id
-ON CONFLICT (transactional_id) DO UPDATE SET until = excluded.until
+ON CONFLICT (transactional_id) DO UPDATE SET until = excluded.until WHERE p.until < 'infinity'
+RETURNING transactional_id
 """
 _FENCE: Final = "SELECT tidelog_log.open_writer(id) FROM unnest($1::text[]) id"
 _EXTEND: Final = """
-UPDATE tidelog_log.paused_writers SET until = clock_timestamp() + $2::float8 * interval '1 second'
+UPDATE tidelog_log.paused_writers
+SET until = greatest(until, clock_timestamp() + $2::float8 * interval '1 second')
 WHERE transactional_id = ANY($1) AND until > clock_timestamp() RETURNING transactional_id
 """
 _RESUME: Final = """
@@ -91,7 +94,8 @@ class MovingLog(PostgresLog):
 
     async def pause(self, writers: Sequence[str], *, seconds: float) -> None:
         """Fence these writers, and let no others open for some time. Waits for their transactions."""
-        await self._session.fetch(_PAUSE, writers, seconds)
+        if len(await self._session.fetch(_PAUSE, writers, seconds)) < len(writers):
+            raise LogError(f"Another `tidelog move-log` has moved this log, {self.address}, in the meantime.")
         await self._session.fetch(_FENCE, writers)
 
     async def stay_paused(self, writers: Sequence[str], *, seconds: float) -> None:
