@@ -1,6 +1,6 @@
 """Counts the instructions of a plain job here and in a commit: `python -m bench.instructions COMMIT`.
 
-Times vary by far more than 1 % from run to run, and the counts of Valgrind hardly do. Both trees run with the
+Times vary by far more than 1 % from run to run, and the counts of Valgrind by less. Both trees run with the
 same Python and libraries. A short run is subtracted from a long one, which leaves out the start.
 """
 
@@ -20,8 +20,11 @@ from tests.providers.packages import find_program
 _ROOT = Path(__file__).parent.parent
 _FEW = 200
 _RULES = """
+import gc
+
 from bench.rules import run_jobs
 
+gc.disable()  # or one collection more would outweigh the difference
 run_jobs({jobs}, batch=100)
 """
 _HARNESS = """
@@ -41,7 +44,7 @@ async def noop() -> None:
 
 async def main():
     async with Harness(app, worker=WorkerSettings(concurrency=100)) as h:
-        gc.disable()  # or one collection more would outweigh the difference
+        gc.disable()
         await h.enqueue_many([noop.job() for _ in range({jobs})])
         await h.run_due()
         assert len(h.jobs(state="Succeeded")) == {jobs}
