@@ -507,3 +507,44 @@ async def test_a_try_that_began_after_its_output_is_not_waited_for(shop: Shop) -
         await h.requeue(job_id)
         await h.advance(30)
         assert (h.job(job_id).state, h.job("default/m").attempt) == ("Succeeded", 2)
+
+
+@pytest.mark.parametrize("width", [1, 2])
+@pytest.mark.parametrize("how", ["gather", "wait", "race"])
+async def test_no_code_goes_on_while_a_cancelled_child_is_still_stopping(
+    shop: Shop, how: str, width: int
+) -> None:
+    write, after = writer(shop), []
+
+    async def parent(ctx: JobContext) -> None:
+        tasks = [asyncio.create_task(ctx.call(f"v{n}", write.job(n))) for n in range(width)]
+        await asyncio.sleep(0)
+        if how == "gather":
+            await asyncio.gather(*tasks, return_exceptions=True)
+        else:
+            await asyncio.wait(tasks, return_when="ALL_COMPLETED" if how == "wait" else "FIRST_COMPLETED")
+        after.append(bool(shop.ran))
+
+    async with await shop.start(parent, enqueue={"expires_in": 5}) as h:
+        await h.advance(6)
+        await h.requeue(JOB)
+        await h.run_until_idle()
+        assert (h.job(JOB).state, after, sorted(shop.ran)) == ("Succeeded", [True], [*range(width)])
+
+
+async def test_a_second_repair_keeps_the_order_although_one_call_has_had_more_tries(shop: Shop) -> None:
+    @shop.app.job("middle")
+    async def middle(ctx: JobContext) -> None:
+        await asyncio.gather(*(ctx.call(f"v{n}", shop.child.job(n, 10), order_key="row") for n in (1, 2, 3)))
+
+    async def parent(ctx: JobContext) -> None:
+        await ctx.call("middle", middle.job(), key="m")
+
+    shop.broken.add(1)
+    async with await shop.start(parent) as h:
+        await h.run_until_idle()
+        await h.requeue(JOB)
+        await h.advance(2)
+        await h.cancel("default/m")
+        await repaired(h, shop, JOB)
+        assert (h.job(JOB).state, shop.ran) == ("Succeeded", [1, 2, 3])

@@ -20,10 +20,11 @@ from tidelog_events.wire import decode
 
 
 class Call:
-    """A call, as the steps of its job show it. Raises as `NewJob` if the arguments are no job, or `Waiting`.
+    """A call, as the steps of its job show it. Raises as `NewJob` if the arguments are no job.
 
     Attributes:
         caught: set if an earlier attempt has caught the call's failure and gone on. That failure then stays.
+        obstacle: what the job must wait for first. A repair needs to know how each cancelled child has ended.
     """
 
     def __init__(
@@ -46,8 +47,9 @@ class Call:
         self._returns = records.type_of(name, value_type, self._request.returns)
         self.wait = NamedWait(kind=WaitKind.CALL, name=name, until=LAST_INSTANT)
         self.caught: StepFailure | None = None
-        if grant.stopping_call:  # a repair needs to know how each cancelled child has ended
-            gate.suspend_for(NamedWait(kind=WaitKind.CALL, name=grant.stopping_call, until=LAST_INSTANT))
+        self.obstacle: NamedWait | None = None
+        if grant.stopping_call:
+            self.obstacle = NamedWait(kind=WaitKind.CALL, name=grant.stopping_call, until=LAST_INSTANT)
 
     def meets(self, failure: StepFailure | None) -> None:
         """Take the recorded failure that the handler must meet under this name, if there is one."""
@@ -79,11 +81,11 @@ class Call:
         """The place of its turn among the steps. None while it has no end.
 
         Calls are retried after all earlier results, since one may have lost a race. They keep the order in
-        which they began, which is that of their order keys.
+        which they first began, which is that of their order keys.
         """
         positions = self._records.positions
         if self.is_retried:
-            return len(self._grant.steps or ()) - 1 / (10 + positions[start_name(self._name, self._number)])
+            return len(self._grant.steps or ()) - 1 / (10 + positions[start_name(self._name, 1)])
         return None if (end := self.end) is None else positions[end.name]
 
     @property

@@ -117,6 +117,15 @@ class Sequencer:
             if_wanted=if_wanted,
         )
 
+    async def suspend(self, name: str, wait: NamedWait) -> None:
+        """End the attempt with this wait alone, before any task gets another result.
+
+        The caller's task is blocked then, so a `gather` around it cannot take the ending for its result.
+        """
+        await self._block(name, -1, None, is_failure=True)
+        self._loop.call_soon(lambda: self.interrupt(self._suspend([wait], False, False)))
+        await self._block(name, _OPEN, wait, is_failure=False)
+
     def recorded(self, name: str, position: float) -> None:
         """A wait has got its result."""
         if (turn := self._turns.get(name)) is not None and turn.position == _OPEN:

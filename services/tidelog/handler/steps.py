@@ -283,6 +283,10 @@ class Steps:
         try:
             with self.gate.using(name, "ctx.call", task):
                 call = Call(name, (job, payload, options), self._grant, self._records, self.gate)
+                if call.obstacle is not None:
+                    if (sequencer := self.gate.sequencer) is not None:
+                        await sequencer.suspend(name, call.obstacle)
+                    self.gate.suspend_for(call.obstacle)
                 call.meets(self._failures.begin(name, task))
                 if call.caught is not None and call.caught.cancelled is not None:
                     await self._fail_again(call.caught)
@@ -303,6 +307,8 @@ class Steps:
         self._settle_commits()
         with self.gate.using(name, "ctx.call", None):
             call = Call(name, (job, payload, options), self._grant, self._records, self.gate)
+            if call.obstacle is not None:
+                self.gate.suspend_for(call.obstacle)
             call.meets(self._failures.begin(name))
             if call.is_new or call.is_retried:
                 if connections_in_atomic():
