@@ -34,6 +34,7 @@ class StickyAssignor:
 
     Attributes:
         declined: as in `Member.decline`. It takes effect at the next rebalance.
+        announced: what it had declined when it last joined.
     """
 
     name = "range"
@@ -41,10 +42,12 @@ class StickyAssignor:
     def __init__(self) -> None:
         self._share = _Share()
         self.declined: frozenset[int] = frozenset()
+        self.announced = self.declined
 
     def metadata(self, topics: Iterable[str]) -> ConsumerProtocolMemberMetadata:
         """What this member sends when it joins."""
-        share = msgspec.structs.replace(self._share, declined=sorted(self.declined))
+        self.announced = self.declined
+        share = msgspec.structs.replace(self._share, declined=sorted(self.announced))
         return ConsumerProtocolMemberMetadata(_VERSION, list(topics), msgspec.json.encode(share))
 
     def assign(

@@ -108,7 +108,7 @@ class KafkaMember(SignalledMember):
     def decline(self, partitions: frozenset[int]) -> None:
         if partitions != self._assignor.declined and not self.closed:
             self._assignor.declined = partitions
-            self._thread.call_soon(self._client._coordinator.request_rejoin)  # noqa: SLF001  it has no public name
+            self._thread.call_soon(self._announce_declines)
 
     def report_offsets(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
         self._reporting = asyncio.create_task(self._report(offsets))
@@ -201,6 +201,11 @@ class KafkaMember(SignalledMember):
         self._client.pause(*assigned)
         partitions = frozenset(tp.partition for tp in assigned)
         self._call(lambda: self._set_assignment(partitions))
+        self._announce_declines()  # aiokafka forgets a request that comes while it joins
+
+    def _announce_declines(self) -> None:
+        if self._assignor.declined != self._assignor.announced:
+            self._client._coordinator.request_rejoin()  # noqa: SLF001  it has no public name
 
     async def _read_committed(self, partition: int) -> int | None:
         async with self._connection.request(f"reading the offset of the group {self._group!r}"):
