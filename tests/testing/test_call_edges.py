@@ -34,20 +34,6 @@ async def test_the_remembered_key_of_another_job_stays_taken_after_a_requeue(sho
         assert (h.job(JOB).state, shop.ran) == ("DeadLettered", [])
 
 
-async def test_a_repair_does_not_repeat_a_child_whose_output_had_no_room(shop: Shop) -> None:
-    @shop.app.job("large", queue=shop.child.queue)
-    async def large() -> str:
-        shop.ran.append("large")
-        return "x" * 60_000
-
-    async def parent(ctx: JobContext) -> None:
-        await asyncio.gather(*(ctx.call(name, large.job()) for name in "abcde"))
-
-    async with await shop.start(parent) as h:
-        await repaired(h, shop, JOB)
-        assert (h.job(JOB).state, shop.ran) == ("DeadLettered", [])
-
-
 async def test_a_child_that_an_operator_has_cancelled_first_keeps_that_cause(shop: Shop) -> None:
     async def parent(ctx: JobContext) -> None:
         await ctx.call("one", slow.job(), key="b")

@@ -398,7 +398,8 @@ async def test_children_whose_steps_were_purged_start_again_only_after_a_second_
         assert h.job(JOB).output_value == [10, 20]
 
 
-async def test_so_does_a_child_whose_output_had_no_room(shop: Shop) -> None:
+@pytest.mark.parametrize("is_purged", [False, True])
+async def test_a_repair_does_not_repeat_a_child_whose_output_had_no_room(shop: Shop, is_purged: bool) -> None:
     @shop.app.job("large", queue=shop.child.queue)
     async def large() -> str:
         shop.ran.append("large")
@@ -408,9 +409,10 @@ async def test_so_does_a_child_whose_output_had_no_room(shop: Shop) -> None:
         await asyncio.gather(*(ctx.call(name, large.job()) for name in "abcde"))
 
     async with await shop.start(parent) as h:
-        await h.advance(2 * 86_400)
+        await h.advance(2 * 86_400 if is_purged else 0)
         await repaired(h, shop, JOB)
-        assert ("has done work, and was purged" in h.job(JOB).terminal_cause, shop.ran) == (True, [])
+        assert (h.job(JOB).state, shop.ran) == ("DeadLettered", [])
+        assert ("has done work, and was purged" in h.job(JOB).terminal_cause) is is_purged
 
 
 def writer(shop: Shop):
