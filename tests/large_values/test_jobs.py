@@ -366,3 +366,21 @@ async def test_the_log_line_of_a_step_leaves_out_its_large_value(caplog):
         await harness.client.enqueue(steps.job())
     small, large = (str(vars(each)) for each in caplog.records if each.name == "tidelog.events")
     assert ("tiny" in small, "Quill" in large) == (True, False)
+
+
+async def test_the_steps_of_earlier_attempts_count_towards_the_room_in_the_log():
+    app = shop()
+
+    @app.job("pages")
+    async def pages(ctx: StrictContext) -> int:
+        size = 0
+        for number in range(7):
+            size += len(await ctx.step(f"page-{number}", lambda: "x" * 50_000))
+            await ctx.sleep(f"pause-{number}", 60)
+        return size
+
+    async with Harness(app) as harness:
+        job_id = await harness.enqueue(pages.job())
+        await harness.run_until_idle()
+        harness.assert_output(job_id, 350_000)
+        assert len(await stored(harness)) == 6

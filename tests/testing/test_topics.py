@@ -32,7 +32,8 @@ from tidelog.admin.check.report import CheckTally
 from tidelog.admin.check.shapes import JobShape
 from tidelog.encryption import Encryption, Keys
 from tidelog.log.topics import Topics
-from tidelog.testing import Harness, HarnessError, SyncHarness
+from tidelog.testing import Harness, HarnessError, SyncHarness, WorkerSettings
+from tidelog_events.commands import Claim
 
 
 class Order(BaseModel):
@@ -406,6 +407,18 @@ def test_dead_letters_have_the_exact_bytes_and_their_key_goes_on(is_encrypted: b
         assert h.written("failed") == [(b"a", *each) for each in zip(bad, ids, strict=True)]
         assert dict(h.written("failed")[1].headers)["tidelog-offset"] == b"1"
         assert len(h.written("shipments")) == 1
+
+
+async def test_an_expired_lease_writes_a_dead_letter_only_if_no_attempt_is_left() -> None:
+    app, _ = shop(Source("orders", dead_letter_topic="failed"))
+    async with Harness(app, worker=WorkerSettings(queues=("other",))) as h:
+        [job_id] = await h.produce("orders", b'{"id":1}', key="a")
+        while not h.job(job_id).state.is_terminal:
+            assert h.written("failed") == []
+            assert (await h.execute(Claim(worker_id="crashes", queue="default"))).jobs
+            await h.advance(600)
+        assert [event.TYPE for event in h.transitions()].count("lease_expired") > 1
+        assert h.written("failed") == [(b"a", b'{"id":1}', job_id)]
 
 
 def test_an_output_becomes_any_number_of_records() -> None:

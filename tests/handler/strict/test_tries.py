@@ -19,6 +19,7 @@ from tidelog import (
     TryAgain,
 )
 from tidelog.encryption import Encryption, Keys
+from tidelog.testing import Harness
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
@@ -196,3 +197,47 @@ async def test_with_encryption_no_message_reaches_the_log_or_a_log_line(caplog):
     assert "Smith is down" not in str(shop.h.script()) + caplog.text
     shop.broken.clear()
     assert (await shop.requeue()).state == "Succeeded"
+
+
+async def test_a_step_fails_at_once_if_its_next_try_would_come_after_the_deadline(shop):
+    shop.broken = {"card"}
+
+    @shop.app.job("pay")
+    async def pay(ctx: StrictContext) -> str:
+        try:
+            return await ctx.step(Step("card", retry=Retry(5, delays=[60])), shop.do, "card")
+        except StepFailed:
+            return await ctx.step("wallet", shop.do, "wallet")
+
+    async with Harness(shop.app) as h:
+        job_id = await h.enqueue(pay.job(), expires_in=100)
+        await h.advance(99)
+        assert shop.effects == ["card!", "card!", "wallet"]
+        h.assert_output(job_id, "wallet")
+
+
+async def test_steps_keep_their_versions_when_a_requeue_drops_a_failure_before_them(shop):
+    shop.broken = {"mail"}
+
+    async def old(ctx: StrictContext):
+        with suppress(StepFailed):
+            await ctx.step("mail", shop.do, "mail")
+        await ctx.sleep("nap", 100)
+
+    async def new(ctx: StrictContext):
+        await old(ctx)
+        await ctx.step("pay", shop.do, "pay")
+        raise GiveUp
+
+    h = await shop.start(old)
+    await h.advance(50)
+    shop.deploy(new, version=2)
+    assert (await shop.finish()).state == "DeadLettered"
+    shop.broken.clear()
+    shop.deploy(old)
+    job = await shop.requeue(retry_failed=True)
+    assert (job.state, shop.effects) == ("Quarantined", ["mail!", "mail!", "pay"])
+    assert "a strict handler of version 2" in job.terminal_cause
+    shop.deploy(new, version=2)
+    await shop.requeue()
+    assert shop.effects == ["mail!", "mail!", "pay", "mail"]
