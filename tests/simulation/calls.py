@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import orjson
+from tests.simulation.replays import is_race, is_strict
 
 from tidelog.core.changelog import positions_in
 from tidelog_events.identity import partition_of, queue_of
@@ -57,11 +58,17 @@ class CallMessages:
             and (has_deadline or event.state == "Cancelled")
         )
         for name, child in was_open.items():
-            if stops or (isinstance(event, Requeued) and is_open.get(name) != child):
+            has_lost = is_race(event) and name in orjson.loads(bytes(event.value))["cancelled"]
+            if stops or has_lost or (isinstance(event, Requeued) and is_open.get(name) != child):
                 self._owe_cancellation(job, name, child.job_id)
+            elif isinstance(event, StepRecorded) and event.name == f"retry#{job.steps.tries[name][0]}:{name}":
+                if event.worker_id is None:  # the call has timed out, and the next attempt cancels the child
+                    self._abandoned.add((event.job_id, name, child.job_id))
+                else:
+                    self._owe_cancellation(job, name, child.job_id)
         if isinstance(event, StepRecorded) and event.kind == "Output":
             self._outputs[event.job_id, event.name].append(orjson.loads(bytes(event.value)))
-        if isinstance(event, StepRecorded) and event.name.startswith("call#1:"):
+        if isinstance(event, StepRecorded) and event.name.startswith("call#1:") and not is_strict(event):
             yield from _check_order(job, event.name.removeprefix("call#1:"))
         if getattr(event, "error", "").startswith("tidelog.InvalidStep") and not _may_be_refused(
             job, event, self._created

@@ -6,9 +6,11 @@ from enum import StrEnum
 
 
 class Fault(StrEnum):
-    """What may go wrong. `faults.py` starts each, and `network.py`, `disk.py` and `jobs.py` suffer them."""
+    """What may go wrong. `faults.py` starts each, and `network.py`, `disk.py` and handlers suffer them."""
 
     CRASH = "crash"
+    CRASH_AFTER_STEP = "crash after a step"
+    """A worker is killed a few awaits after a try of a strict step: before, during or after its record."""
     ZOMBIE = "zombie"
     """A process is frozen at some await, and wakes when others may have its partitions and jobs."""
     RESTART = "graceful restart"

@@ -6,6 +6,7 @@ from collections import Counter
 from textwrap import fill
 
 from tests.simulation.conditions import Fault
+from tests.simulation.replays import FEATURES
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.states import LEGAL_TRANSITIONS
@@ -18,6 +19,7 @@ _POSSIBLE = {
     "changes of state": sorted(f"{before} to {after}" for before, after in LEGAL_TRANSITIONS),
     "commands": list(COMMANDS_BY_TYPE),
     "steps": list(StepKind),
+    "strict handlers": FEATURES,
     "faults": list(Fault),
 }
 

@@ -19,7 +19,7 @@ from tests.simulation.ledger import Invariant, Ledger
 from tests.simulation.load import Actor
 from tests.simulation.machine import EPOCH
 from tests.simulation.network import Connection, Network
-from tests.simulation.scheduler import Host, Process, Scheduler
+from tests.simulation.scheduler import Fuse, Host, Process, Scheduler
 
 from tidelog.client.client import Client
 from tidelog.client.sending.exchange import Exchange
@@ -120,6 +120,12 @@ class Installation:
             self.busy.clear()
             self._requests = asyncio.Queue()
         self.loop.call_later(seconds, self.start, host)
+
+    def crash_if_due(self):
+        """The function of a step is ending in the current process."""
+        host = self.scheduler.process.host
+        if self.conditions.strikes(Fault.CRASH_AFTER_STEP, host.name):
+            host.fuses.appendleft(Fuse(self.rng.randint(1, 30), partial(self.kill, host.name, 1.0)))
 
     def suspend(self, seconds):
         """Freeze all processes, also those that start meanwhile. Returns until when."""

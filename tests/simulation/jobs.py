@@ -1,4 +1,4 @@
-"""The application: one job whose arguments say what it does, and an observer. Both write to the journals."""
+"""The application: a lenient job whose arguments say what it does, and an observer. Both keep journals."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ RETRY = Retry(max_attempts=1_000, delays=[0.5, 2])
 NEVER = 60 * 86_400
 """Seconds that no run lasts."""
 OBSERVER = "simulation"
-_TIMEOUT_SECONDS = 16
+TIMEOUT_SECONDS = 16
 
 app = App(redact=None)
 
 
-@app.job("scripted", retry=RETRY, timeout=_TIMEOUT_SECONDS)
+@app.job("scripted", retry=RETRY, timeout=TIMEOUT_SECONDS)
 async def scripted(
     ctx: JobContext, script: str, seconds: float, other_queue: str, calls: dict | None = None
 ) -> int:
@@ -36,7 +36,7 @@ async def scripted(
     with recorded(ledger.handlers, ctx):
         if script in ("steps", "progress", "resume"):
             ledger.report(Invariant.PROMISES, *ledger.cursors.check_read(ctx))
-        await _hang_if_due(ctx.state.conditions)
+        await hang_if_due(ctx.state.conditions)
         if calls is not None:
             await _make_calls(ctx, **calls)
         if script == "steps":
@@ -57,10 +57,10 @@ async def scripted(
         return ctx.attempt
 
 
-async def _hang_if_due(conditions):
+async def hang_if_due(conditions):
     """Ignore all cancellations, until some time after the handler's timeout."""
     if conditions.strikes(Fault.HANGING_HANDLERS, socket.gethostname()):
-        until = time.monotonic() + _TIMEOUT_SECONDS + conditions.rng.choice([2, 10, NEVER])
+        until = time.monotonic() + TIMEOUT_SECONDS + conditions.rng.choice([2, 10, NEVER])
         while time.monotonic() < until:
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(until - time.monotonic())
@@ -144,7 +144,7 @@ def observer_of(ledger, conditions, cycle):
 
     async def observe(ctx: ObserverContext) -> None:
         lot = ctx.sequence % cycle
-        await _hang_if_due(conditions)
+        await hang_if_due(conditions)
         if (lot == 0 and not ctx.is_redrive) or (lot == 1 and ctx.try_number == 1):
             raise RuntimeError("not this time")
         if lot in (2, 3):

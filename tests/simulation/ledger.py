@@ -8,6 +8,7 @@ from __future__ import annotations
 import traceback
 from collections import Counter
 from enum import StrEnum
+from functools import partial
 from hashlib import sha256
 from math import inf
 
@@ -16,6 +17,7 @@ import orjson
 from tests.core.log_checker import LogChecker, fields_of
 from tests.simulation.calls import CallMessages
 from tests.simulation.promises import Backlog, CallOrder, Cursors
+from tests.simulation.replays import Replays, is_strict
 from tests.torture.audit import Audit
 
 from tidelog.core.changelog import POSITION_KEY, dirty_range, positions_in
@@ -53,6 +55,8 @@ class Invariant(StrEnum):
     """The log has what senders were promised: the order of a call, cursors, and signals during a takeover."""
     CALLS = "calls"
     """A caller gets the end of each child. A child is cancelled if, and only if, its caller gives it up."""
+    REPLAY = "replay"
+    """A strict handler runs no recorded step again, and gets the results of its first run in their order."""
     PROJECTION = "projection"
     """The projector's fold equals the engine's state."""
     REPLIES = "replies"
@@ -153,6 +157,8 @@ class Ledger:
             for n in range(partitions)
         ]
         self.calls = CallMessages(self.folds, links_end)
+        self.replays = Replays(partial(self.report, Invariant.REPLAY))
+        self.occurred["strict handlers"] = self.replays.occurred
         self._is_audited = False
         self._records_after = {}
         self._letters, self._observed = set(), set()
@@ -226,6 +232,8 @@ class Ledger:
         for command in map(orjson.loads, values_in(record.value)):
             self.occurred["commands"].add(command["type"])
             self.folds[record.partition].backlog.sent(command)
+            if command.get("kind") == "Call" and command.get("value") is None:
+                self.replays.occurred.add("lingering")
             is_enqueue = command["type"] == "enqueue"
             if is_enqueue and partition_of(queue_of(command["job_id"]), len(self.folds)) != record.partition:
                 self.call_order.forwarded.add(command["command_id"])
@@ -280,6 +288,8 @@ class Ledger:
             *fold.backlog.check(event),
         )
         self.report(Invariant.CALLS, *self.calls.check(event, job))
+        if is_strict(event):
+            self.replays.check(event, job)
 
     def _take_entry(self, record):
         fold, key = self.folds[record.partition], record.key.decode()

@@ -12,6 +12,7 @@ from itertools import count
 
 from tests.simulation.jobs import NEVER, scripted
 from tests.simulation.ledger import TICK_SECONDS, Invariant
+from tests.simulation.programs import Programs, strict
 from tests.torture.jobs import SIGNAL, Kind, expected_state
 
 from tidelog import NewJob, Retry, Schedule, Signal
@@ -280,7 +281,7 @@ async def tree_of_calls(actor):
 
 async def steered_calls(actor):
     """An operator cancels, requeues and purges callers and children, mostly to repair what has failed."""
-    client, rng, tree = actor.client, actor.rng, actor.key(Kind.STEERED)
+    rng, tree = actor.rng, actor.key(Kind.STEERED)
     features = {
         "expires_in": rng.uniform(0.5, 4),
         "order_key": f"{tree}-{rng.choice('332')}",
@@ -291,6 +292,46 @@ async def steered_calls(actor):
     payload |= {"other_queue": "", "calls": actor.calls(tree, is_steered=True)}
     options |= {"queue": actor.queue, "key": tree, "workflow_id": tree, "retry": Retry(max_attempts=1)}
     await actor.enqueue(NewJob(scripted.wire_name, payload, **options))
+    await _steer_tree(actor, tree)
+
+
+async def strict_job(actor):
+    """It succeeds, however its steps and children end."""
+    programs = Programs(actor, actor.key(Kind.STEERED))
+    await _start_strict(actor, programs, {"program": programs.draw(2), "catches": True})
+
+
+async def wide_strict_job(actor):
+    """One in 30 has enough records to linger even if the setup does not lower that limit."""
+    programs = Programs(actor, actor.key(Kind.STEERED))
+    width = 70 if actor.rng.random() < 1 / 30 else actor.rng.randint(4, 7)
+    await _start_strict(actor, programs, {"program": programs.wide(width), "catches": True})
+
+
+async def steered_strict_job(actor):
+    """As `steered_calls`, with a strict handler."""
+    rng, tree = actor.rng, actor.key(Kind.STEERED)
+    programs = Programs(actor, tree)
+    payload = {"program": programs.draw(2), "catches": rng.random() < 0.3, "gambles": True}
+    features = {"expires_in": rng.uniform(0.5, 4), "order_key": tree, "unique_key": tree}
+    options = {name: value for name, value in features.items() if rng.random() < 0.2}
+    options |= {"workflow_id": tree, "retry": Retry(max_attempts=1)}
+    await _start_strict(actor, programs, payload, Kind.STEERED, **options)
+    await asyncio.sleep(rng.choice([0, 2, 4]))
+    await _steer_tree(actor, tree, {"retry_failed": True})
+
+
+async def _start_strict(actor, programs, payload, kind=Kind.ASYNC, **options):
+    """Enqueue the job, and send its signals: before its waits, during them, or too late."""
+    job = NewJob(strict.wire_name, payload, queue=actor.queue, key=actor.key(kind), **options)
+    await actor.enqueue(job)
+    for name in actor.rng.sample(programs.signals, len(programs.signals)):
+        await asyncio.sleep(actor.rng.choice([0, 0.05, 0.3, 1.5]))
+        await insist(actor.client.signal_job, job.job_id, name, f"signal for {name}")
+
+
+async def _steer_tree(actor, tree, *other_requeues):
+    client, rng = actor.client, actor.rng
     for _ in range(rng.randint(1, 5)):
         await asyncio.sleep(rng.choice([0.01, 0.2, 1, 3]))
         jobs = [job for job in actor.ledger.jobs if job.record.workflow_id == tree]
@@ -303,7 +344,8 @@ async def steered_calls(actor):
         call = client.purge if job.record.state.is_terminal else client.cancel
         if job.record.state in REQUEUEABLE_STATES and rng.random() < 0.9:
             step = rng.choice([*(step.name for step in job.steps.steps), "x"])
-            call = partial(client.requeue, **rng.choice([{}, {}, {"fresh": True}, {"from_step": step}]))
+            options = rng.choice([{}, {}, {"fresh": True}, {"from_step": step}, *other_requeues])
+            call = partial(client.requeue, **options)
         await insist(call, job.record.job_id)
 
 
@@ -419,6 +461,7 @@ ACTIONS = {
         *(job_with_steps, job_with_signal, cancelled_job, unroutable_job),
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
+        *(strict_job, wide_strict_job, steered_strict_job),
     )
 }
 

@@ -17,6 +17,13 @@ _AT_AN_AWAIT = {Fault.CRASH, Fault.ZOMBIE, Fault.QUIET}
 _ROLES = {"engine": 5, "worker": 3, "observer": 1.5, "client": 0.5}
 _WEIGHTS = {Fault.CRASH: 4, Fault.ZOMBIE: 3, Fault.UNKNOWN_OUTCOME: 2, Fault.QUIET: 1.5, Fault.IDLE: 0.1}
 _ACTION_WEIGHTS = {"mixed_jobs": 4, "steered_calls": 2}
+_STRICT_ACTIONS = {"strict_job": 3, "steered_strict_job": 2, "wide_strict_job": 1}
+_STRICT_FAULTS = [
+    *[("worker-0", fault) for fault in (Fault.CRASH, Fault.ZOMBIE, Fault.RESTART)],
+    *[(None, Fault.CRASH_AFTER_STEP)] * 5,
+    *[("engine-0", fault) for fault in (Fault.CRASH, Fault.ZOMBIE, Fault.UNKNOWN_OUTCOME)],
+    *[(None, fault) for fault in (Fault.LOST_REPLIES, Fault.DELAYED_REPLIES, Fault.REPEATED_COMMANDS)],
+]
 _BAD_CONNECTIONS = [
     *[("client-0", Fault.UNCONFIRMED_APPENDS)] * 2,
     ("worker-0", Fault.UNCONFIRMED_APPENDS),
@@ -37,6 +44,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
         chunk: the commands of a call that are sent at once, and the jobs that one signal reaches.
         min_stale: a heap with more stale entries may be rebuilt.
         observer_cycle: the observer gives up on one of so many events.
+        linger: a strict job with so many records lingers, for as long as one with 100 does in production.
     """
 
     partitions: int = 1
@@ -60,6 +68,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
     chunk: int = 500
     min_stale: int = 64
     observer_cycle: int = 16
+    linger: int = 100
 
     @property
     def hosts(self):
@@ -102,12 +111,13 @@ def plan_of(seed, size=1):
     """Each plan uses only some actions and faults, so that those meet each other often.
 
     `size` multiplies its time and its steps. One plan in 200 is five times as large anyway. One in 16 is
-    dense: it has 24 to 36 actions, in two or three bursts.
+    dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
-    names = rng.sample(list(ACTIONS), rng.randint(2, len(ACTIONS)))
+    names = [name for name in ACTIONS if name not in _STRICT_ACTIONS]
+    names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
     bursts, actions = rng.randint(2, 6), rng.randint(2, 6)
     if rng.random() < 1 / 16:
@@ -123,6 +133,9 @@ def plan_of(seed, size=1):
         steps += _injections(rng, setup, fault, round(at, 2))
     if rng.random() < 0.25:
         steps += _bad_connection(rng, seconds, actions * size)
+    setup.linger = rng.choice([3, 3, 3, 100])
+    for number in range(rng.choice([0, 1, 2, 2, 3, 3]) * size):
+        steps += _strict_job(rng, rng.choice(times), actions * size + 1 + number)
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 
@@ -180,6 +193,16 @@ def _injections(rng, setup, fault, at):
             Injection(at, fault, host, seconds, steps),
         ]
     return [Injection(at, fault, host, seconds, int(rng.random() ** 2 * 150))]
+
+
+def _strict_job(rng, at, number):
+    """Two jobs in three get a fault of their own, since most other faults begin before the first step."""
+    [name] = rng.choices(list(_STRICT_ACTIONS), list(_STRICT_ACTIONS.values()))
+    yield Action(at, name, number)
+    if rng.random() < 2 / 3:
+        host, fault = rng.choice(_STRICT_FAULTS)
+        begin = at if host is None else round(at + 2 * rng.random() ** 3, 2)
+        yield Injection(begin, fault, host, rng.choice([1.0, 2.0, 13.0]), rng.randint(1, 80))
 
 
 def _bad_connection(rng, seconds, number):

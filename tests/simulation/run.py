@@ -22,8 +22,10 @@ from tests.simulation.load import ACTIONS, ask_partition, tidy_up
 from tests.simulation.machine import garbage_at_the_end, replaced, simulated_machine
 from tests.simulation.network import Connection
 from tests.simulation.plan import Action
+from tests.simulation.replays import audit_steps
 from tests.simulation.sabotages import SABOTAGES
 from tests.simulation.states import Projection, differences_from_log, differences_in_future, restored_from_log
+from tests.torture import audit
 
 from tidelog.observer.dead_letters import request_redrive
 from tidelog.roles.engine import processor
@@ -105,6 +107,8 @@ class _Run(logging.Handler):
             "tidelog.roles.engine.store:_SLICE": setup.store_slice,
             "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
             "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
+            "tidelog.handler.durable.strict.scheduler:_MIN_RECORDS_TO_LINGER": setup.linger,
+            "tidelog.handler.durable.strict.scheduler:_PAUSE_SECONDS_PER_RECORD": 0.02 / setup.linger,
             **{
                 f"tidelog.core.state.{name}:MIN_STALE": setup.min_stale
                 for name in ("queue", "timers", "turns")
@@ -113,6 +117,7 @@ class _Run(logging.Handler):
         with (
             simulated_machine(scheduler, installation.disks, installation.rng, constants),
             replaced(processor, take_over=self._take_over),
+            replaced(audit, check_steps=audit_steps),
             self._noting_outcomes(),
             self._reading_log_messages(),
         ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -19,11 +20,17 @@ from tidelog.core.state.queue import OrderLines
 from tidelog.core.state.retention import RetainedJobs
 from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import KeyBuckets
+from tidelog.handler.durable.step_records import StepRecords
+from tidelog.handler.durable.strict.attempt import StrictAttempt
+from tidelog.handler.durable.strict.branches import RaceDecision
+from tidelog.handler.durable.strict.steps import StrictSteps
+from tidelog.handler.durable.strict.tries import StepOperation
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
 from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
 from tidelog.roles.worker import outcomes
+from tidelog_events.steps import StepKind, StepValue
 from tidelog_projections.tables.fold import Changes
 
 
@@ -216,3 +223,58 @@ def children_of_a_running_caller_are_not_cancelled(real, decision, job, calls):
 def cancelled_child_does_not_tell_its_caller(real, decision, child, caller):
     if child.state != "Cancelled":
         real(decision, child, caller)
+
+
+@_sabotage(StepOperation, "__init__", {Invariant.REPLAY})
+def recorded_step_runs_again(real, step, *args):
+    real(step, *args)
+    step.records.positions.pop(step.name, None)
+
+
+@_sabotage(StepOperation, "_verdict", {Invariant.REPLAY})
+def failed_tries_are_not_counted(real, step, error, _number):
+    return real(step, error, 1)
+
+
+@_sabotage(StepOperation, "_encode", {Invariant.REPLAY})
+def step_records_the_value_of_another(real, step, value):
+    return vars(step.attempt).setdefault("first_value", real(step, value))
+
+
+@_sabotage(StrictAttempt, "record", {Invariant.REPLAY})
+async def step_returns_before_its_commit(real, attempt, name, text, kind=StepKind.STEP, cancels=()):
+    asyncio.create_task(real(attempt, name, text, kind, cancels))  # noqa: RUF006  the scheduler keeps all tasks
+    attempt.records._add(StepValue(name=name, kind=kind, value=text))  # noqa: SLF001
+
+
+@_sabotage(StrictAttempt, "record", {Invariant.REPLAY})
+async def records_overtake_each_other(_real, attempt, *args, **options):
+    await attempt.records.record(*args, **options)
+
+
+@_sabotage(StepRecords, "poll", {Invariant.REPLAY})
+async def poll_reverses_the_new_records(real, records, start):
+    add = records._add_stored  # noqa: SLF001
+    with replaced(records, _add_stored=lambda steps: add(steps[::-1])):
+        return await real(records, start)
+
+
+@_sabotage(StrictSteps, "gather", {Invariant.REPLAY})
+async def gather_reverses_its_results(real, *args):
+    return (await real(*args))[::-1]
+
+
+@_sabotage(RaceDecision, "advance", {Invariant.REPLAY})
+async def race_records_a_loser(real, race):
+    with replaced(race.fork, branches=race.fork.branches[::-1]):
+        await real(race)
+
+
+@_sabotage(StrictAttempt, "record", {Invariant.CALLS})
+async def children_of_losers_are_not_cancelled(real, attempt, name, *args, cancels=()):
+    await real(attempt, name, *args, cancels=() if name.startswith("race-") else cancels)
+
+
+@_sabotage(StrictAttempt, "record", {Invariant.CALLS})
+async def timeout_of_a_call_does_not_cancel_its_child(real, attempt, name, *args, cancels=()):
+    await real(attempt, name, *args, cancels=() if name.startswith("retry#") else cancels)

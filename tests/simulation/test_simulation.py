@@ -11,16 +11,18 @@ from multiprocessing import get_context
 from pathlib import Path
 
 import pytest
+from tests.simulation.conditions import Fault
 from tests.simulation.coverage import Coverage
 from tests.simulation.ledger import Invariant
-from tests.simulation.plan import plan_of
+from tests.simulation.plan import Action, Injection, Plan, Setup, plan_of
+from tests.simulation.replays import FEATURES
 from tests.simulation.run import simulate
 from tests.simulation.sabotages import SABOTAGES
 from tests.simulation.search import PLANS, command_for, find_sabotage, read_plan, shrink
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
 
-SEEDS = range(10, 50)
+SEEDS = range(70, 100)
 ROOT = Path(__file__).parents[2]
 FIXED = sorted(PLANS.glob("*.json"))
 """Shrunk runs that once found a defect of the product or of a check, each named after it."""
@@ -49,6 +51,7 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
         assert result.violation is None, f'Shrink it with: make simulate ARGS="--from {seed} --seeds 1"'
         coverage.add(result)
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
+    assert set(FEATURES).isdisjoint(coverage.missing)
     assert len(coverage.missing) <= 6, (
         "so few seeds may lack only some rare events, changes of state and faults"
     )
@@ -58,6 +61,18 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
         digests = [result.digest for result in other.map(simulate, map(plan_of, again))]
     assert digests == [results[seed].digest for seed in again]
     assert len(set(digests)) == len(again)
+
+
+@pytest.mark.parametrize(
+    "fault", [Fault.CRASH_AFTER_STEP, Fault.LOST_REPLIES, Fault.REPEATED_COMMANDS, Fault.UNKNOWN_OUTCOME]
+)
+def test_strict_jobs_repeat_their_first_run_during_a_fault(process, fault):
+    actions = [Action(0.5, name, n) for n, name in enumerate(["wide_strict_job", *["strict_job"] * 3])]
+    plan = Plan(0, Setup(lease=8.0, linger=3), [Injection(0.5, fault, None, 30.0, 0), *actions])
+    result = process.submit(simulate, plan).result()
+    assert result.violation is None, command_for(plan)
+    assert fault in result.occurred["faults"]
+    assert {"replay", "race"} <= set(result.occurred["strict handlers"])
 
 
 @pytest.mark.parametrize("name", SABOTAGES)

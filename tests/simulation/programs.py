@@ -1,0 +1,158 @@
+"""The strict handler, and the random programs that it runs.
+
+A program is a tree. Each node is a method of `_Interpreter`, a unique name, and the method's arguments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+
+from tests.simulation.jobs import NEVER, RETRY, TIMEOUT_SECONDS, app, hang_if_due, scripted
+from tests.simulation.replays import WIRE_NAME
+from tests.torture.journal import recorded
+
+from tidelog import CallFailed, Retry, SignalTimeout, Step, StepFailed, StrictContext
+
+_LEAVES = {"step": 5, "sleep": 1.5, "wait": 1.5, "call": 2}
+_FORKS = {"in_turn": 2, "gather": 3, "race": 4, "bare_calls": 1}
+
+
+class Programs:
+    """Draws the program of one job. Its children have `tree` as their workflow.
+
+    Attributes:
+        signals: the names that the program may wait for.
+    """
+
+    def __init__(self, actor, tree):
+        self.signals = []
+        self._actor, self._rng, self._tree = actor, actor.rng, tree
+        self._numbers = count()
+
+    def draw(self, depth, kinds=_FORKS):
+        rng, choose = self._rng, self._rng.choice
+        [kind] = rng.choices(list(kinds), list(kinds.values()))
+        name = f"{kind}-{next(self._numbers)}"
+        if kind == "step":
+            return kind, name, choose([0, 0, 0.02, 0.3, 1.5]), choose([0, 0, 0, 1, 2]), rng.randint(1, 3)
+        if kind == "sleep":
+            return kind, name, choose([0.02, 0.3, 1.5])
+        if kind == "wait":
+            self.signals.append(name)
+            return kind, name, choose([0.3, 4])
+        if kind == "call":
+            return kind, name, *self._child(depth)
+        kinds = {"call": 1} if kind == "bare_calls" else _LEAVES | (_FORKS if depth > 1 else {})
+        nodes = [self.draw(depth - 1, kinds) for _ in range(choose([2, 2, 3]))]
+        if kind == "race":
+            return kind, name, nodes, rng.random() < 0.5
+        return kind, name, nodes, *([] if kind == "in_turn" else [choose([None, None, 1, 2])])
+
+    def wide(self, width):
+        """Many children that end shortly after each other, so that their caller lingers."""
+        choose, nodes = self._rng.choice, []
+        for number in range(width):
+            payload = {"script": "work", "seconds": choose([0, 0.03, 0.06]), "other_queue": ""}
+            options = {"queue": choose(self._actor.queues), "retry": 2}
+            nodes.append(("call", f"wide-{number}", payload, options))
+        return "gather", "wide", [*nodes, self.draw(0, _LEAVES)], choose([None, None, 4])
+
+    def _child(self, depth):
+        payload, options = self._actor.calls(self._tree, is_steered=False, depth=1)["children"]["x"]
+        if depth and self._rng.random() < 0.5:
+            payload = {"program": Programs(self._actor, self._tree).draw(1), "catches": False}
+            options.pop("order_key", None)  # its own children may need that key
+        return payload, options | {"timeout": self._rng.choice([None, None, None, 0.5])}
+
+
+@app.job(WIRE_NAME, retry=RETRY, timeout=TIMEOUT_SECONDS)
+async def strict(ctx: StrictContext, program: list, catches: bool, gambles: bool = False) -> int:
+    """Run a program. Unless the handler `catches` them, failed steps and calls dead-letter the job."""
+    with recorded(ctx.state.ledger.handlers, ctx):
+        interpreter = _Interpreter(ctx, catches)
+        await interpreter.run(program)
+        await interpreter.run(("sleep", "last", 0.1))  # so the program is replayed even without a fault
+        if gambles and ctx.lease % 2:
+            raise RuntimeError("so that it can be requeued with its steps")
+        return ctx.attempt
+
+
+class _Interpreter:
+    """Runs the nodes in one attempt, and passes each result to the checks."""
+
+    def __init__(self, ctx, catches):
+        self._ctx, self._catches = ctx, catches
+        self._checks = ctx.state.ledger.replays.attempts[ctx.job_id, ctx.lease]
+
+    async def run(self, node):
+        kind, name, *arguments = node
+        try:
+            await getattr(self, kind)(name, *arguments)
+        except (StepFailed, CallFailed) as error:
+            self._checks.got_failure(error)
+            if not self._catches:
+                raise
+        return name
+
+    async def step(self, name, seconds, failures, tries):
+        """The first `failures` tries raise, or run into the step's timeout."""
+
+        async def work() -> str:
+            number = self._checks.begins_try(name, tries)
+            await hang_if_due(self._ctx.state.conditions)
+            await asyncio.sleep(NEVER if number <= failures and seconds > 1 else seconds)
+            self._ctx.state.crash_if_due()
+            if number <= failures:
+                raise RuntimeError(f"try {number} in lease {self._ctx.lease}")
+            return self._checks.returns(name, f"{name} in lease {self._ctx.lease}")
+
+        step = Step(name, retry=Retry(max_attempts=tries, delays=[0.2]), timeout=2)
+        self._checks.got(name, await self._ctx.step(step, work))
+
+    async def sleep(self, name, seconds):
+        await self._ctx.sleep(name, seconds)
+        self._checks.got(name, None)
+
+    async def wait(self, name, seconds):
+        try:
+            self._checks.got(name, await self._ctx.wait_for(name, timeout=seconds))
+        except SignalTimeout:
+            self._checks.got(name, None)
+
+    async def call(self, name, payload, options):
+        self._checks.got(name, await self._bare_call(name, payload, options))
+
+    def _bare_call(self, name, payload, options):
+        job = (strict if "program" in payload else scripted).job(**payload)
+        return self._ctx.call(name, job, **options | {"retry": Retry(options["retry"], delays=[0.5])})
+
+    async def bare_calls(self, _name, nodes, limit):
+        """Without a function around the calls, the engine begins those that the limit holds back."""
+        outputs = await self._ctx.gather(*(self._bare_call(*node[1:]) for node in nodes), limit=limit)
+        for node, output in zip(nodes, outputs, strict=True):
+            self._checks.got(node[1], output)
+
+    async def in_turn(self, _name, nodes):
+        for node in nodes:
+            await self.run(node)
+
+    async def gather(self, name, nodes, limit):
+        results = await self._ctx.gather(*map(self.run, nodes), limit=limit)
+        self._checks.expect(list(results) == [node[1] for node in nodes], f"got {results} from {name}")
+
+    async def race(self, name, nodes, cleans_up):
+        ended = []
+
+        async def branch(node):
+            try:
+                ended.append(await self.run(node))
+            except asyncio.CancelledError:
+                if cleans_up:
+                    await self.run(("step", f"undo-{node[1]}", 0, 0, 1))
+                raise
+            return node[1]
+
+        winner, result = await self._ctx.race(name, **{node[1]: branch(node) for node in nodes})
+        self._checks.expect(winner == result == ended[0], f"let {winner} win {name}, after {ended} had ended")
+        self._checks.got(name, winner)

@@ -1,0 +1,127 @@
+"""Compares what strict handlers do and get with the log, and with their other attempts.
+
+The *path* of a job lists the results that its handler got, in their order. The first attempt to get a result
+extends the path, and every other attempt must repeat it, even one that has lost its lease.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from itertools import takewhile
+
+import orjson
+from tests.torture.history import check_steps
+
+from tidelog import StepFailed
+from tidelog_events.transitions import Leased, LeaseExpired, Requeued, StepRecorded
+
+WIRE_NAME = "programmed"
+FEATURES = ("replay", "expiry after a result", "requeue after a result", "second try", "race", "lingering")
+
+
+def is_strict(event):
+    return event.wire_name == WIRE_NAME
+
+
+def is_race(event):
+    return isinstance(event, StepRecorded) and event.name.startswith("race-")
+
+
+def audit_steps(history, *args):
+    """The audit expects an attempt's number in each step, so `Replays` checks those of strict jobs."""
+    events = [e for e in history.events if not (is_strict(e) and getattr(e, "kind", None) == "Step")]
+    return check_steps(replace(history, events=events), *args)
+
+
+class Replays:
+    """Follows the events of strict jobs.
+
+    Attributes:
+        attempts: the checks for each job id and lease.
+        occurred: which of `FEATURES` the run had.
+    """
+
+    def __init__(self, report):
+        self.report = report
+        self.attempts, self.occurred = {}, set()
+        self._paths = {}
+
+    def check(self, event, job):
+        """`job` is as the event has left it."""
+        path = self._paths.setdefault(job.key, [])
+        if path and isinstance(event, LeaseExpired | Requeued):
+            self.occurred.add(f"{'requeue' if isinstance(event, Requeued) else 'expiry'} after a result")
+        if isinstance(event, Leased):
+            self.attempts[event.job_id, event.sequence] = AttemptChecks(self, event, job, path)
+        elif isinstance(event, Requeued):
+            kept = {step.sequence for step in job.steps.steps}
+            self._paths[job.key] = list(takewhile(lambda result: result[-1] in kept, path))
+        elif isinstance(event, StepRecorded) and event.state == "Leased":
+            self.attempts[event.job_id, job.lease].recorded(event)
+
+
+class AttemptChecks:
+    """One attempt. It can know the records of its grant, and those that were added during its lease."""
+
+    def __init__(self, replays, leased, job, path):
+        self._replays, self._leased, self._path = replays, leased, path
+        self._records = {step.name: step for step in job.steps.steps}
+        self._tries = Counter(name.partition(":")[2] for name in self._records if name.startswith("failed#"))
+        self._returned = {}
+        self._results = 0
+
+    def expect(self, holds, problem):
+        if not holds:
+            self._replays.report(f"{self._leased.job_id}, in lease {self._leased.sequence}, {problem}")
+
+    def begins_try(self, name, max_tries):
+        """The function of a step is called. Returns the number of the try."""
+        self._tries[name] += 1
+        self.expect(name not in self._records and name not in self._returned, f"ran {name} again")
+        self.expect(self._tries[name] <= max_tries, f"tried {name} more than {max_tries} times")
+        if self._tries[name] > 1:
+            self._replays.occurred.add("second try")
+        return self._tries[name]
+
+    def returns(self, name, value):
+        self._returned[name] = value
+        return value
+
+    def recorded(self, step):
+        self._records[step.name] = step
+        if is_race(step):
+            self._replays.occurred.add("race")
+        elif step.kind == "Step" and not step.name.startswith("failed#"):
+            value = _result_in(step)
+            self.expect(
+                (step.name, value) in self._returned.items(),
+                f"recorded {value!r}, which {step.name} did not return",
+            )
+
+    def got(self, name, result):
+        """The handler has got a value, a race's winner, or None for the end of a sleep or a timeout."""
+        step = self._records.get(name)
+        self._follow(name, result, step if step and _result_in(step) == result else None)
+
+    def got_failure(self, error):
+        number = f"{error.attempts}:" if isinstance(error, StepFailed) else ""
+        failures = (s for name, s in reversed(self._records.items()) if name.startswith(f"failed#{number}"))
+        self._follow(
+            error.name, str(error), next((s for s in failures if s.name.endswith(f":{error.name}")), None)
+        )
+
+    def _follow(self, name, result, step):
+        self.expect(step is not None, f"got {result!r} from {name}, which the log does not have")
+        if self._results == len(self._path):
+            self._path.append((name, result, step and step.sequence))
+        else:
+            self._replays.occurred.add("replay")
+            first = self._path[self._results][:2]
+            self.expect(first == (name, result), f"got {name, result} where the first run got {first}")
+        self._results += 1
+
+
+def _result_in(step):
+    value = None if step.kind in ("Sleep", "Timeout") else orjson.loads(bytes(step.value))
+    return value["winner"] if is_race(step) else value
