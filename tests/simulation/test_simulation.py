@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import pickle
 import shlex
 import subprocess
 import sys
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
-from multiprocessing import get_context
 from pathlib import Path
 
 import pytest
@@ -26,26 +26,51 @@ SEEDS = range(70, 100)
 ROOT = Path(__file__).parents[2]
 FIXED = sorted(PLANS.glob("*.json"))
 """Shrunk runs that once found a defect of the product or of a check, each named after it."""
+_SERVE_CALLS = """
+import pickle, sys
+results, sys.stdout = sys.stdout.buffer, sys.stderr
+while sys.stdin.buffer.peek():
+    function, arguments = pickle.load(sys.stdin.buffer)
+    try:
+        outcome = function(*arguments)
+    except Exception:
+        sys.excepthook(*sys.exc_info())
+        outcome = RuntimeError("The call has failed in the other process. See the captured stderr.")
+    pickle.dump(outcome, results)
+    results.flush()
+"""
 
 
 @contextmanager
 def other_process(hash_seed):
-    """A simulation replaces the clocks of its process, which pytest and the fixtures need."""
-    with ProcessPoolExecutor(1, get_context("spawn")) as process:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("PYTHONHASHSEED", hash_seed)
-            process.submit(int).result()  # starts it
-        yield process
+    """Yield a function that makes a call in another process, since a simulation replaces the clocks.
+
+    `multiprocessing` would leave its resource tracker running after the tests.
+    """
+
+    def call(function, *arguments):
+        pickle.dump((function, arguments), child.stdin)
+        child.stdin.flush()
+        if isinstance(outcome := pickle.load(child.stdout), Exception):  # noqa: S301  from our own child
+            raise outcome
+        return outcome
+
+    command, env = [sys.executable, "-c", _SERVE_CALLS], os.environ | {"PYTHONHASHSEED": hash_seed}
+    with subprocess.Popen(command, cwd=ROOT, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        try:
+            yield call
+        finally:
+            child.kill()
 
 
 @pytest.fixture(scope="module")
-def process():
-    with other_process("1") as process:
-        yield process
+def call():
+    with other_process("1") as call:
+        yield call
 
 
-def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_process(process):
-    results = dict(zip(SEEDS, process.map(simulate, map(plan_of, SEEDS)), strict=True))
+def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_process(call):
+    results = {seed: call(simulate, plan_of(seed)) for seed in SEEDS}
     coverage = Coverage()
     for seed, result in results.items():
         assert result.violation is None, f'Shrink it with: make simulate ARGS="--from {seed} --seeds 1"'
@@ -58,7 +83,7 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
 
     again = SEEDS[::-8]  # and after other runs than before
     with other_process("2") as other:
-        digests = [result.digest for result in other.map(simulate, map(plan_of, again))]
+        digests = [other(simulate, plan_of(seed)).digest for seed in again]
     assert digests == [results[seed].digest for seed in again]
     assert len(set(digests)) == len(again)
 
@@ -66,19 +91,19 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
 @pytest.mark.parametrize(
     "fault", [Fault.CRASH_AFTER_STEP, Fault.LOST_REPLIES, Fault.REPEATED_COMMANDS, Fault.UNKNOWN_OUTCOME]
 )
-def test_strict_jobs_repeat_their_first_run_during_a_fault(process, fault):
+def test_strict_jobs_repeat_their_first_run_during_a_fault(call, fault):
     actions = [Action(0.5, name, n) for n, name in enumerate(["wide_strict_job", *["strict_job"] * 3])]
     plan = Plan(0, Setup(lease=8.0, linger=3), [Injection(0.5, fault, None, 30.0, 0), *actions])
-    result = process.submit(simulate, plan).result()
+    result = call(simulate, plan)
     assert result.violation is None, command_for(plan)
     assert fault in result.occurred["faults"]
     assert {"replay", "race"} <= set(result.occurred["strict handlers"])
 
 
 @pytest.mark.parametrize("name", SABOTAGES)
-def test_a_sabotage_is_found(process, name):
+def test_a_sabotage_is_found(call, name):
     advice = f'Keep the plan of `make simulate ARGS="--sabotage {name}"` in plans/sabotages.'
-    assert process.submit(find_sabotage, name).result() is not None, advice
+    assert call(find_sabotage, name) is not None, advice
 
 
 def test_each_invariant_has_a_sabotage_that_it_must_find_itself():
@@ -87,18 +112,18 @@ def test_each_invariant_has_a_sabotage_that_it_must_find_itself():
 
 
 @pytest.mark.parametrize("path", FIXED, ids=lambda path: path.stem)
-def test_a_defect_stays_fixed(process, path):
+def test_a_defect_stays_fixed(call, path):
     plan = read_plan(path)
-    assert process.submit(simulate, plan).result().violation is None, command_for(plan)
+    assert call(simulate, plan).violation is None, command_for(plan)
 
 
-def test_a_failing_run_is_shrunk_and_its_command_repeats_it(process):
+def test_a_failing_run_is_shrunk_and_its_command_repeats_it(call):
     name = "projector_drops_an_event"
     short = (plan for plan in map(plan_of, SEEDS) if 4 < len(plan.steps) < 8)
-    whole = next(plan for plan in short if process.submit(simulate, plan, name).result().violation)
-    plan = process.submit(shrink, whole, name).result()
+    whole = next(plan for plan in short if call(simulate, plan, name).violation)
+    plan = call(shrink, whole, name)
     assert len(plan.steps) <= 2
-    invariant, message = process.submit(simulate, plan, name).result().violation
+    invariant, message = call(simulate, plan, name).violation
 
     _, *arguments = shlex.split(command_for(plan, name))
     repeated = subprocess.run(
