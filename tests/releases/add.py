@@ -1,7 +1,7 @@
 """Records a release for the tests of this folder: `make release VERSION=0.3.0 COMMIT=…`.
 
 The modules of `recording` run with the release's own code and dependencies. Files that exist are kept,
-because what a release has promised never changes.
+because what a release has promised never changes. The installation on Kafka needs Java.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tests.releases.stored import FOLDER, migrations
 
 _RECORDINGS = {"installation": "installation.json", "state_entries": "state.jsonl", "surface": "surface.json"}
 """Each module of `recording`, and the last file that it writes."""
+_RECORDINGS_SINCE_0_5_0 = {"topics": "kafka.json.gz"}
 
 
 def _record(module: str, release: Path, target: Path) -> None:
@@ -46,12 +47,13 @@ def main() -> None:
         parser.error(f"{arguments.version} is the commit {known}, not {commit}")
     release = install(commit)
     target.mkdir(exist_ok=True)
-    for module, file in _RECORDINGS.items():
+    has_topics = tuple(map(int, arguments.version.split("."))) >= (0, 5, 0)
+    for module, file in (_RECORDINGS | (_RECORDINGS_SINCE_0_5_0 if has_topics else {})).items():
         if not (target / file).exists():
             _record(module, release, target)
     checksums = migrations(release / "source")
     description.write_text(json.dumps({"commit": commit, "migrations": checksums}, indent=1) + "\n")
-    print(f"Recorded {arguments.version} in {target.relative_to(ROOT)}. Run `make test`, and commit it.")  # noqa: T201
+    print(f"Recorded {arguments.version} in {target.relative_to(ROOT)}. Run `.ci/run`, and commit it.")  # noqa: T201
 
 
 if __name__ == "__main__":

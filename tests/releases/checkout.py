@@ -9,12 +9,17 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-_EXTRAS = {"django", "embedded", "encryption", "faust", "jwt", "kafka", "mcp", "otel", "webhook"}
+_EXTRAS = {"django", "embedded", "encryption", "faust", "fsspec", "jwt", "kafka", "mcp", "otel", "webhook"}
 
 
 def extract(commit: str, folder: Path, *, without: tuple[str, ...] = ()) -> None:
     """Write the files of a commit into a new folder. Ends the program if the history lacks the commit."""
     command = ["git", "archive", commit, ".", *(f":(exclude){path}" for path in without)]
+    if shutil.which("git") is None:
+        raise SystemExit(
+            "Releases are read from the git history. "
+            "Install git, and in a shallow clone run `git fetch --unshallow`."
+        )
     archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
         raise SystemExit(

@@ -79,6 +79,18 @@ class Release:
                 log.executescript(self.text("sqlite.sql.gz"))
                 log.executescript(_redate("records", now - log.execute(_newest("records")).fetchone()[0]))
 
+    async def restore_on_kafka(self, dsn: str, folder: Path) -> None:
+        """Restore the tables of the installation on Kafka, and its folders `kafka/data` and `values`."""
+        files = {name: bytes.fromhex(content) for name, content in self.json("kafka.json.gz").items()}
+        connection = await asyncpg.connect(dsn)
+        try:
+            await connection.execute(files.pop("postgres.sql").decode())
+        finally:
+            await connection.close()
+        for name, content in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+
     def restore_stores(self, log_address: str, folder: Path) -> None:
         """Restore the engine's stores as if they were saved now, from this log. Older ones are not used."""
         for name, entries in self.json("stores.json.gz").items():

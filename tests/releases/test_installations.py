@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import asyncpg
 import pytest
 from tests.cli.running import Installation, wait_until
-from tests.releases import travel, vault
+from tests.releases import studio, travel, vault
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES
 
 from tidelog import App, Duplicate, Settings
@@ -232,3 +232,59 @@ def test_stored_jobs_with_calls_failures_and_erasures_keep_their_branches(instal
         "travel/failed-call:flight": 1,
         "travel/withdrawn:card": 1,
     }
+
+
+@pytest.mark.parametrize("queue", studio.APPS)
+@pytest.mark.parametrize("release", RELEASES[4:], ids=str)
+def test_stored_strict_jobs_and_large_values_finish_without_repeating_steps(
+    installation, postgres_dsn, queue
+):
+    expected = {
+        "crashed": "39.98 from the bank",
+        "sleeping": "bill of 39.98 after Declined: declined with code 51",
+        "between_tries": "the agent has left",
+        "failed": "19.99 by card",
+        "waiting": "19.99 approved by cy",
+        "racing": "savings, approved by cy",
+        "gathering": [studio.REMARKS, "take 1", "take 2", "last"],
+        "branching": ["take 3", "DeadLettered", "short"],
+        "large": [studio.SCRIPT, studio.SCRIPT.upper(), studio.REMARKS],
+        "large_output": studio.SCRIPT,
+    }
+
+    async def finish():
+        settings = Settings(postgres=postgres_dsn, large_values="postgres")
+        async with App(settings, encryption=studio.APPS[queue].encryption).client() as client:
+            for key in ("sleeping", "between_tries", "large"):
+                await client.reschedule(f"{queue}/{key}", timeout=60)
+            for key in ("waiting", "racing"):
+                await client.signal_job(f"{queue}/{key}", "approval", "cy", timeout=60)
+            for number in (3, 2, 1):
+                await client.signal_job(
+                    f"{queue}-set/open-{number}", "approval", f"take {number}", timeout=60
+                )
+            await client.requeue(f"{queue}/failed", timeout=60)
+            return {key: (await client.wait(f"{queue}/{key}", 60)).output_value for key in expected}
+
+    (installation.folder / "tests").symlink_to(FOLDER.parent)
+    (installation.folder / "repaired").touch()
+    installation = installation.having(large_values="postgres")
+    assert installation.run("init").exit_code == 0
+    # Each application has stored a payload, a step, a signal, an output, and the output of a child.
+    assert asyncio.run(query(postgres_dsn, "SELECT count(*) FROM tidelog.large_values")) == [(10,)]
+    assert ("data_key" in installation.job(f"{queue}/large")["payload"]) == (queue == "encrypted")
+    with installation.start("up", f"tests.releases.studio:{queue}", "--no-monitor") as process:
+        process.expect("Tidelog is up")
+        outputs = asyncio.run(finish())
+        process.stop()
+
+    assert outputs == expected
+    remaining = (
+        "crashed:bank",
+        "sleeping:bill",
+        "between_tries:agent",
+        "failed:card",
+        "gathering:last",
+        "branching:cut-open-3",
+    )
+    assert lines(installation.folder / "steps.txt") == {f"{queue}/{step}": 1 for step in remaining}

@@ -168,6 +168,47 @@ async def use_what_came_with_0_4_0():
             await client.erase("user-eve", actor="support")
 
 
+async def use_what_came_with_0_5_0(queue):
+    """Half-done strict jobs, and large values. Each job has the name of its handler as its key."""
+    from tests.releases import studio
+
+    waits = {
+        f"{queue}/sleeping": "premiere",
+        f"{queue}/between_tries": "retry#1:agent",
+        f"{queue}/waiting": "approval",
+        f"{queue}/large": "premiere",
+        **{f"{queue}-set/open-{number}": "approval" for number in (1, 2, 3)},
+    }
+    suspended = [*waits, *(f"{queue}/{key}" for key in ("racing", "gathering", "branching"))]
+    steps = ("crashed:bank", "racing:ask", "branching:cut-failing", "branching:cut-short")
+
+    async def all_wait():
+        ran = Path("steps.txt").read_text(encoding="utf-8").split()  # noqa: ASYNC240
+        jobs = {job_id: await client.get(job_id) for job_id in suspended}
+        return (
+            all(f"{queue}/{step}" in ran for step in steps)
+            and all(job and job.wait and job.state == "Scheduled" for job in jobs.values())
+            and all(jobs[job_id].wait.name == name for job_id, name in waits.items())
+            and {"cut-failing", "cut-short"}
+            <= {step.name for step in await client.steps(f"{queue}/branching")}
+        )
+
+    declared = studio.APPS[queue]
+    data_key = declared.encryption and "user-fay"
+    sender = tidelog.App(tidelog.Settings(large_values="postgres"), encryption=declared.encryption)
+    arguments = ("worker", f"tests.releases.studio:{queue}", "--lease-seconds", "30")
+    with running(*arguments, TIDELOG_LARGE_VALUES="postgres") as worker:
+        async with sender.client() as client:
+            for name in (job.wire_name for job in declared.registry if job.queue == queue):
+                payload = {"script": studio.SCRIPT} if name == "large" else {}
+                await client.enqueue(name, payload, queue=queue, key=name, data_key=data_key)
+            await client.signal_job(f"{queue}/large", "remarks", studio.REMARKS)
+            for key in ("failed", "large_output"):
+                await client.wait(f"{queue}/{key}", SECONDS)
+            await until(all_wait)
+        worker.kill()
+
+
 async def let_a_job_expire():
     """Since 0.2.0, its key stays taken."""
     with running("engine", TIDELOG_RETENTION_CANCELLED="1s"):
@@ -224,6 +265,9 @@ async def build(dsn):
                 await use_what_came_with_0_3_0()
             if hasattr(tidelog, "CallFailed"):
                 await use_what_came_with_0_4_0()
+            if hasattr(tidelog, "StrictContext"):
+                await use_what_came_with_0_5_0("plain")
+                await use_what_came_with_0_5_0("encrypted")
             with running("observe", APP):
                 await until(observer_has_caught_up)
             unseen = await client.enqueue(quote.job(parent="billing/paid"), key="unobserved")
@@ -256,6 +300,8 @@ async def build(dsn):
         " SELECT queue, sum(succeeded) AS succeeded FROM tidelog.queue_stats GROUP BY queue"
     )
     await postgres.close()
+    if hasattr(tidelog, "StrictContext"):
+        await check_log(dsn)
     return said
 
 
@@ -290,11 +336,23 @@ def dump_stores(folder):
     return json.dumps(stores)
 
 
-def save(file, text):
+def check_anonymous(name, text):
     """Refuses a text that tells anything about this machine, also in its hexadecimal parts."""
     for private in (str(Path.cwd()), sys.prefix, str(Path(__file__).parents[3]), socket.gethostname()):
         if len(private) > 5 and (private in text or private.encode().hex() in text.lower()):
-            raise SystemExit(f"{file.name} would contain {private!r}")
+            raise SystemExit(f"{name} would contain {private!r}")
+
+
+async def check_log(address):
+    """The log compresses records, so `save` cannot see into them."""
+    from tests.releases.depot import read
+
+    for topic in tidelog.Settings().topics.specs():
+        check_anonymous(topic.name, repr(await read(address, topic.name)))
+
+
+def save(file, text):
+    check_anonymous(file.name, text)
     file.write_bytes(gzip.compress(text.encode(), mtime=0) if file.suffix == ".gz" else text.encode())
 
 

@@ -36,7 +36,7 @@ def commands(command=None, path="tidelog"):
     for parameter in command.params:
         if parameter in arguments:
             names = [f"argument {arguments.index(parameter)}"]
-        elif parameter.name == "lifeline":  # how a supervisor starts its children
+        elif parameter.name in ("lifeline", "is_child"):  # how a supervisor starts its children
             continue
         else:
             names = [
@@ -248,6 +248,9 @@ pause-schedule orders/every-minute
 resume-schedule orders/every-minute
 erase user-42
 """
+_QUESTIONS_SINCE_0_5_0 = """
+observers skip sink:echo orders/later
+"""
 
 
 def documents():
@@ -265,6 +268,8 @@ def documents():
             questions += _QUESTIONS_SINCE_0_2_0
         if hasattr(tidelog, "Snooze"):
             questions += _QUESTIONS_SINCE_0_3_0
+        if hasattr(tidelog, "StrictContext"):
+            questions += _QUESTIONS_SINCE_0_5_0
         for line in filter(None, questions.splitlines()):
             surface.setdefault(f"json tidelog {line}", set()).update(_json_fields(_run(line)))
     return {subject: sorted(fields) for subject, fields in surface.items()}
