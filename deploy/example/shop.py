@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncpg
 
-from tidelog import App, JobContext, ObserverContext, Retry
+from tidelog import App, JobContext, ObserverContext, Retry, StrictContext
 
 app = App()
 
@@ -21,6 +21,14 @@ async def charge_card(order_id: str, bank_is_down: bool = False) -> str:
     if bank_is_down:
         raise ConnectionError("the bank does not respond")
     return f"order {order_id} is paid"
+
+
+@app.job("check-out", queue="billing")
+async def check_out(ctx: StrictContext, order_id: str) -> str:
+    """Charge the card, and then send the invoice. After a crash, a finished call is not repeated."""
+    receipt = await ctx.call("charge", charge_card.job(order_id))
+    await ctx.call("invoice", send_invoice.job(order_id))
+    return receipt
 
 
 CREATE = """

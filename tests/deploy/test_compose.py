@@ -132,6 +132,10 @@ def test_the_services_run_the_example(host: Host, files) -> None:
     assert host.get("monitor", 8377, f"/api/v1/jobs/{invoice}", token)["state"] == "Succeeded"
     assert list(host.folder.glob("volumes/stores/store/*/CURRENT"))
 
+    order = host.run(tool, *documented("enqueue check-out")).strip()
+    assert host.ended(order)["output"] == "order 41 is paid"
+    assert {"charge", "invoice"} <= set(host.run(tool, *documented("steps")).split())
+
     payment = host.run(tool, *documented("enqueue charge-card")).strip()
     unpaid = [(payment, "43", "ConnectionError: the bank does not respond")]
     until(lambda: host.query("SELECT 1 FROM pg_tables WHERE tablename = 'unpaid_orders'"))

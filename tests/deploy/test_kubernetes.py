@@ -72,9 +72,8 @@ def test_keda_scales_the_workers_by_the_demand_of_their_queues(tmp_path) -> None
     trigger, arguments = scaler["triggers"][0]["metadata"], container_of("worker")["args"]
     assert trigger["threshold"] == arguments[arguments.index("--concurrency") + 1]
 
-    queues = re.findall(
-        r'@app.job\(.*queue="(\w+)"', (DEPLOY / "example/shop.py").read_text(encoding="utf-8")
-    )
+    example = (DEPLOY / "example/shop.py").read_text(encoding="utf-8")
+    queues = sorted(set(re.findall(r'@app.job\(.*queue="(\w+)"', example)))
     engine = {"series": "tidelog_engine_partitions", "values": "12"}
     demands = [
         {"series": f'tidelog_queue_demand_jobs{{queue="{queue}", instance="{instance}"}}', "values": "7"}

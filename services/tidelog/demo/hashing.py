@@ -9,7 +9,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from tidelog import App, JobContext, Retry
+from tidelog import App, JobContext, Retry, StrictContext
 
 app = App()
 FAST_RETRY = Retry(max_attempts=10, delays=[0.2])
@@ -91,7 +91,7 @@ def count_charges() -> int:
 
 
 @app.job("order", queue="problems", retry=FAST_RETRY)
-async def order(ctx: JobContext) -> dict[str, int | str]:
+async def order(ctx: StrictContext) -> dict[str, int | str]:
     """Kills its worker between two steps, and later waits for an approval."""
     await ctx.step("charge", charge_card)
     if ctx.attempt == 1:
