@@ -259,8 +259,8 @@ class Simulation:
     def close(self) -> None:
         """Cancel running handlers, and restore the event loop's clock. Does not wait."""
         if self._loop is not None and not self._loop.is_closed():
-            if self._worker is not None:
-                self._worker.close()
+            if running := self._worker or self._executor:  # a worker also closes the executor
+                running.close()
             if self._lifespan is not None:
                 self._lifespan.task.cancel()
             uninstall(self._loop)
