@@ -2,12 +2,14 @@
 # PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lock check lowest django newest compatible test test-long kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
+.PHONY: help venv lock check lowest django newest compatible test test-system test-long test-all programs kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
 
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 export PYTHON
+# Downloads stay in the checkout.
+export UV_CACHE_DIR ?= $(CURDIR)/.cache/uv
 # Many containers set this. Each process that a test starts would then compile all its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -43,13 +45,25 @@ newest: $(READY) ## Test handlers and the harness on the newest Python; NEWEST_P
 compatible: $(READY) ## Run the tests of earlier releases against this tree; ARGS="--release 0.3.0 -k steps"
 	@$(BIN)/python -m tests.releases.own_tests $(ARGS)
 
-test: $(READY) ## Run the tests in three processes; starts the services that it needs
-	@$(BIN)/python -m tests.providers
-	@$(BIN)/python -m pytest --numprocesses 3 --dist worksteal -m "not long"
+# Three processes keep two cores busy while tests wait.
+PROCESSES := 3
+PYTEST = $(BIN)/python -m pytest --dist worksteal --one-broker
 
-test-long: $(READY) ## Run the long tests that `make test` leaves out
-	@$(BIN)/python -m tests.providers
-	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal -m long
+test: $(READY) ## Run the tests without a server, and the main path on Postgres and Kafka; ARGS="--shuffle 1"
+	@$(PYTEST) -n $(PROCESSES) -m "not long and (main_path or not system)" $(ARGS)
+
+test-system: $(READY) ## Run the other tests with servers or a browser
+	@$(PYTEST) -n $(PROCESSES) -m "not long and system and not main_path" $(ARGS)
+
+test-long: PROCESSES := 2
+test-long: $(READY) ## Run the long tests: torture, slow faults, accessibility, most guides
+	@$(PYTEST) -n $(PROCESSES) -m long $(ARGS)
+
+test-all: ## Run all that CI runs, and also test-long, lowest and newest
+	@$(MAKE) -j1 check test test-system compatible test-long lowest newest
+
+programs: $(READY) ## Install the missing programs of the tests, with apt as root and with micromamba; ARGS="java mvn"
+	@$(BIN)/python -m tests.providers $(ARGS)
 
 kafka: $(READY) ## Run a Kafka broker until Ctrl-C, for trying things out
 	@$(BIN)/python -m tests.providers.kafka_broker
@@ -111,7 +125,7 @@ upgrade: $(READY) ## Upgrade from each release while jobs run, on both logs, and
 	@$(BIN)/python -m tests.releases.rolling $(ARGS)
 	@$(if $(ARGS),true,$(BIN)/python -m pytest tests/deploy/from_releases.py)
 
-release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.5.0, and COMMIT unless it is HEAD
+release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.6.0, and COMMIT unless it is HEAD
 	@$(BIN)/python -m tests.releases.add "$(VERSION)" $(or $(COMMIT),HEAD)
 
 docs: $(READY) ## Build the documentation site into build/site

@@ -15,7 +15,7 @@ from typing import IO, Any
 from uuid import uuid4
 
 import orjson
-from tests.providers.kafka import prepare, running_kafka
+from tests.providers.kafka import running_kafka
 
 from bench.figures import MeasureFailed
 from bench.jobs import QUEUE
@@ -54,10 +54,8 @@ def addresses(logs: list[str]) -> Iterator[list[str]]:
     if KAFKA not in logs:
         yield logs
         return
-    with TemporaryDirectory(prefix="tidelog-bench-") as folder:
-        prepare()
-        with running_kafka(Path(folder)) as broker:
-            yield [f"kafka://{broker.address}" if log == KAFKA else log for log in logs]
+    with TemporaryDirectory(prefix="tidelog-bench-") as folder, running_kafka(Path(folder)) as broker:
+        yield [f"kafka://{broker.address}" if log == KAFKA else log for log in logs]
 
 
 class RunningRole:

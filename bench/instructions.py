@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from tests.providers.packages import find_program
+from tests.providers.programs import find_program
 
 from bench.trees import ROOT, run_in, tree_of
 

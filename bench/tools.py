@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import asyncpg
 import orjson
-from tests.providers.packages import find_program
+from tests.providers.programs import find_program
 
 from bench.figures import MeasureFailed
 from tidelog import App, Client, NewJob

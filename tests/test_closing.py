@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import asyncpg
 import httpx
 import psutil
 import pytest
@@ -87,6 +88,19 @@ async def cancel_at_each_turn(opened, settings) -> AsyncIterator[int]:
             while others := asyncio.all_tasks() - before:
                 await asyncio.wait(others)
         yield turns
+
+
+@pytest.fixture
+def asyncpg_connections(monkeypatch) -> list[asyncpg.Connection]:
+    """The connections to Postgres that this process opens."""
+    opened, init = [], asyncpg.Connection.__init__
+
+    def remember(connection, *arguments, **options) -> None:
+        init(connection, *arguments, **options)
+        opened.append(connection)
+
+    monkeypatch.setattr(asyncpg.Connection, "__init__", remember)
+    return opened
 
 
 @pytest.mark.parametrize("opened", [busy_log, log_with_member, projection_after_wait, monitor_after_page])

@@ -1,4 +1,4 @@
-"""The first `make test` on a new machine installs what it needs, or says what failed."""
+"""`make programs` installs what the tests need, or says what failed."""
 
 import fcntl
 import os
@@ -13,9 +13,10 @@ INSTALL = """
 import os, sys
 from tests.providers import __main__, packages
 os.geteuid = lambda: 0
+packages.CACHE = packages.Path(sys.argv[1]).parent
 packages.APT_LOCKS = [sys.argv[1]]
 packages.shutil.which = lambda name, path=None: None if name == "pgbouncer" else name
-__main__.main()
+__main__.main(["curl", "pgbouncer"])
 """
 
 
@@ -26,7 +27,7 @@ def start(tmp_path):
     def start(apt_get):
         (tmp_path / "apt-get").write_text(f'#!/bin/sh\necho "$1" >> {tmp_path}/calls\n{apt_get}\n')
         (tmp_path / "apt-get").chmod(0o755)
-        variables = {"PATH": str(tmp_path), "TMPDIR": str(tmp_path), "TIDELOG_TEST_KAFKA": "given:9092"}
+        variables = {"PATH": str(tmp_path), "TMPDIR": str(tmp_path)}
         command = [sys.executable, "-c", INSTALL, str(tmp_path / "lock")]
         return subprocess.Popen(command, cwd=ROOT, env=variables, stderr=subprocess.PIPE, text=True)
 
@@ -49,7 +50,7 @@ def test_a_failure_names_the_program_and_its_cause(start):
     _, said = installing.communicate()
     assert installing.returncode == 1
     assert said == (
-        "The tests need PgBouncer, which could not be installed. "
+        "The tests need pgbouncer, which could not be installed. "
         "apt-get install pgbouncer failed: E: no space left\n"
     )
 

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import threading
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import fields
 from io import StringIO
 from pathlib import Path
@@ -159,9 +160,12 @@ def test_a_result_of_a_django_task_has_a_field_for_its_value():
 
 
 @covers("single_thread_executor")
-def test_asgiref_names_the_executor_of_its_shared_thread():
-    shared = SyncToAsync.single_thread_executor.submit(threading.current_thread).result()
-    assert asyncio.run(sync_to_async(threading.current_thread)()) is shared
+def test_asgiref_names_the_executor_of_its_shared_thread(monkeypatch):
+    assert isinstance(SyncToAsync.single_thread_executor, ThreadPoolExecutor)
+    with ThreadPoolExecutor(1) as executor:  # the thread of the original never ends
+        monkeypatch.setattr(SyncToAsync, "single_thread_executor", executor)
+        shared = executor.submit(threading.current_thread).result()
+        assert asyncio.run(sync_to_async(threading.current_thread)()) is shared
 
 
 @covers("_transport")

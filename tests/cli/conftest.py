@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 from tests.cli.running import Installation
-from tests.providers.postgres import create_database, drop_database, server_folder
+from tests.providers.postgres import create_database, drop_database
 
 
 @pytest.fixture(scope="package")
-def running() -> Iterator[Installation]:
+def running(own_postgres) -> Iterator[Installation]:
     """An installation with `tidelog up`, shared by all tests. Each uses its own queues and keys."""
-    with server_folder() as folder:
+    with own_postgres() as folder:
         installation = Installation.at(folder)
         with installation.start("up", "shop:app", "--quarantine-after", "0") as process:
             process.expect("Tidelog is up")
@@ -23,9 +23,9 @@ def running() -> Iterator[Installation]:
 
 
 @pytest.fixture
-def embedded() -> Iterator[Installation]:
+def embedded(own_postgres) -> Iterator[Installation]:
     """An installation before `tidelog init`, which creates its own Postgres."""
-    with server_folder() as folder:
+    with own_postgres() as folder:
         yield Installation.at(folder)
 
 

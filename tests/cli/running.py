@@ -10,17 +10,22 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from queue import Empty, Queue
-from threading import Thread
+from tempfile import TemporaryFile
 from typing import Any, Self
 
 import orjson
+import psutil
 from typer.testing import CliRunner, Result
 
 from tidelog.cli.commands import app
 
-SECONDS = 30.0
+SECONDS = 60.0
 """The timeout of every wait; all of them take much less."""
+
+PROCESS_SECONDS = 120.0
+"""The same for a child process, whose imports alone can take half a minute on a busy machine."""
+STOP_SECONDS = 30.0
+"""The same after a signal. A process that waits out the default grace time takes longer."""
 
 _POLL_SECONDS = 0.02
 """Asking again at once would take the CPU time of the processes that it waits for."""
@@ -129,10 +134,9 @@ def wait_until(condition: Callable[[], object], seconds: float = SECONDS) -> Non
 def is_alive(pid: int) -> bool:
     """Whether a process runs. It does not if its parent has yet to read its exit code."""
     try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
-    except (FileNotFoundError, ProcessLookupError):
+        return psutil.Process(pid).status() not in {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
+    except psutil.NoSuchProcess:
         return False
-    return stat.rpartition(")")[2].split()[0] not in {"Z", "X"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,51 +204,66 @@ def begin(installation: Installation, wire_name: str, **payload: object) -> None
     wait_until(marker.exists)
 
 
-@dataclass(slots=True)
 class Process:
-    """`tidelog …` as a child process, whose standard error is read as it comes."""
+    """A child process. The arguments are those of `Popen`.
 
-    popen: subprocess.Popen[str]
-    said: list[str] = field(default_factory=list)
-    _lines: Queue[str | None] = field(default_factory=Queue)
+    Its standard error goes to a file, so an assertion sees all that was written until then.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        self._file = TemporaryFile("ab+", buffering=0)  # noqa: SIM115  `__exit__` closes it
+        self._written = b""
+        self._lines_expected = 0
+        self._end_seconds = PROCESS_SECONDS
+        # A child inherits an ignored SIGINT, as in background jobs of a shell, but no handler.
+        inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
+        try:
+            self.popen = subprocess.Popen(**options, stderr=self._file)
+        finally:
+            signal.signal(signal.SIGINT, inherited)
 
     @classmethod
     def start(
         cls, arguments: Sequence[str], folder: Path, variables: Mapping[str, str], module: str = "tidelog"
     ) -> Self:
-        """Start it in that folder."""
-        # A child inherits an ignored SIGINT, as in background jobs of a shell, but no handler.
-        inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
-        try:
-            popen = subprocess.Popen(
-                [sys.executable, "-m", module, *arguments],
-                cwd=folder,
-                env={**os.environ, **variables},
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                text=True,
-            )
-        finally:
-            signal.signal(signal.SIGINT, inherited)
-        process = cls(popen)
-        Thread(target=process._read, daemon=True).start()
-        return process
+        """Start `tidelog …` in that folder."""
+        return cls(
+            args=[sys.executable, "-m", module, *arguments],
+            cwd=folder,
+            env={**os.environ, **variables},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
 
-    def expect(self, text: str, seconds: float = SECONDS) -> str:
-        """Wait for a line with that text on standard error, and return it. `seconds`: for each line."""
-        while (line := self._next(seconds)) is not None:
-            if text in line:
-                return line
-        raise AssertionError(f"{text!r} was not printed, but this:\n{''.join(self.said)}")
+    @property
+    def said(self) -> list[str]:
+        """The lines on its standard error. An unfinished line counts only once the process has ended."""
+        has_ended = self.popen.poll() is not None
+        self._read()
+        lines = self._written.splitlines(keepends=True)
+        return [line.decode(errors="replace") for line in lines if has_ended or line.endswith((b"\n", b"\r"))]
+
+    def expect(self, text: str, seconds: float = PROCESS_SECONDS) -> str:
+        """Wait for a further line with that text on standard error, and return it."""
+        deadline = time.monotonic() + seconds
+        while True:
+            is_over = self.popen.poll() is not None or time.monotonic() > deadline
+            for line in self.said[self._lines_expected :]:
+                self._lines_expected += 1
+                if text in line:
+                    return line
+            assert not is_over, f"{text!r} was not printed, but this:\n{''.join(self.said)}"
+            time.sleep(_POLL_SECONDS)
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal."""
         self.popen.send_signal(number)
+        self._end_seconds = STOP_SECONDS
 
     def end(self) -> int:
         """Wait until it has ended; its exit code, negative for a signal."""
-        return self.popen.wait(SECONDS)
+        return self.popen.wait(self._end_seconds)
 
     def stop(self) -> None:
         """Stop it with SIGTERM, which must succeed."""
@@ -265,25 +284,15 @@ class Process:
         if self.popen.poll() is None:
             self.popen.terminate()  # not SIGKILL: it may have to stop the embedded Postgres
             try:
-                self.popen.wait(SECONDS)
+                self.popen.wait(STOP_SECONDS)
             except subprocess.TimeoutExpired:
                 self.popen.kill()
-                self.popen.wait(SECONDS)
-        for stream in (self.popen.stdout, self.popen.stderr):
-            if stream is not None:
-                stream.close()
+                self.popen.wait(STOP_SECONDS)
+        self._read()
+        self._file.close()
+        if self.popen.stdout is not None:
+            self.popen.stdout.close()
 
     def _read(self) -> None:
-        assert self.popen.stderr is not None
-        try:
-            for line in self.popen.stderr:
-                self.said.append(line)
-                self._lines.put(line)
-        finally:
-            self._lines.put(None)
-
-    def _next(self, seconds: float) -> str | None:
-        try:
-            return self._lines.get(timeout=seconds)
-        except Empty:
-            return None
+        while not self._file.closed and (more := os.pread(self._file.fileno(), 1 << 16, len(self._written))):
+            self._written += more

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import urllib.request
 from collections import Counter
-from collections.abc import Callable
 
 from prometheus_client.parser import text_string_to_metric_families
 from tests.cli.running import Installation, wait_until
+from tests.providers.ports import free_ports
 
 from tidelog.cli.exits import ExitCode
 
@@ -26,10 +26,8 @@ def read(port: int) -> Counter[str]:
     return found
 
 
-def test_each_process_serves_the_metrics_of_its_roles(
-    installation: Installation, unused_tcp_port_factory: Callable[[], int]
-) -> None:
-    up, workers = unused_tcp_port_factory(), unused_tcp_port_factory()
+def test_each_process_serves_the_metrics_of_its_roles(installation: Installation) -> None:
+    up, workers = free_ports(2)
     serving = ("worker", "shop:app", "--queues", "watched,naps", "--processes", "2")
     with (
         installation.start("up", "shop:app", "--queues", "none", "--metrics", str(up), "--no-monitor"),

@@ -8,7 +8,6 @@ import stat
 
 import pytest
 from tests.cli.running import Installation, begin, is_alive, wait_until
-from tests.providers.postgres import server_folder
 
 from tidelog.roles.engine.store import Store
 
@@ -28,8 +27,8 @@ def exposed(path):
     return [path] if mode & 0o066 else []
 
 
-def test_up_closes_what_an_earlier_release_left_open_and_stops_its_postgres_after_its_jobs():
-    with server_folder() as folder:
+def test_up_closes_what_an_earlier_release_left_open_and_stops_its_postgres_after_its_jobs(own_postgres):
+    with own_postgres() as folder:
         own, temporary = folder / ".tidelog", folder / "tmp"
         (own / "store/other-0").mkdir(parents=True)
         temporary.mkdir(0o755)

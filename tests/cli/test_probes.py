@@ -16,8 +16,8 @@ from uuid import uuid4
 import httpx
 import pytest
 from tests.cli.running import Installation, Process, begin, wait_until
-from tests.providers.kafka_broker import Broker, free_ports
-from tests.providers.postgres import server_folder
+from tests.providers.kafka_broker import Broker
+from tests.providers.ports import free_ports
 from tests.providers.postgres_pair import Server
 
 HUNG_SECONDS = 4
@@ -258,8 +258,8 @@ Processor.serve = serve
 
 
 @pytest.fixture
-def own_postgres() -> Iterator[Server]:
-    with server_folder() as folder, closing(Server(folder)) as server:
+def server(own_postgres) -> Iterator[Server]:
+    with own_postgres() as folder, closing(Server(folder)) as server:
         server.create()
         yield server
 
@@ -287,19 +287,19 @@ def survive(
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_an_outage_of_the_log_in_postgres_fails_only_readiness(tmp_path: Path, own_postgres: Server) -> None:
-    installation = Installation.at(tmp_path).having(log=own_postgres.dsn, postgres=own_postgres.dsn)
-    killed = (own_postgres.kill, own_postgres.start, set[str]())
-    survive(installation, [killed, (own_postgres.pause, own_postgres.resume, set())])
+def test_an_outage_of_the_log_in_postgres_fails_only_readiness(tmp_path: Path, server: Server) -> None:
+    installation = Installation.at(tmp_path).having(log=server.dsn, postgres=server.dsn)
+    killed = (server.kill, server.start, set[str]())
+    survive(installation, [killed, (server.pause, server.resume, set())])
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_an_outage_of_kafka_or_of_the_tables_fails_only_readiness(
-    tmp_path: Path, own_postgres: Server, own_kafka: Broker
+    tmp_path: Path, server: Server, own_kafka: Broker
 ) -> None:
     installation = Installation.at(tmp_path).having(
-        log=f"kafka://{own_kafka.address}", postgres=own_postgres.dsn, prefix=f"test-{uuid4().hex}"
+        log=f"kafka://{own_kafka.address}", postgres=server.dsn, prefix=f"test-{uuid4().hex}"
     )
-    without_tables = (own_postgres.kill, own_postgres.start, ROLES.keys() - {"projector", "monitor"})
+    without_tables = (server.kill, server.start, ROLES.keys() - {"projector", "monitor"})
     survive(installation, [without_tables, (own_kafka.kill, own_kafka.start, set())])

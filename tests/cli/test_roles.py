@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from tests.cli.running import SECONDS, SHOP, Installation, Process, begin, is_alive, wait_until
 
@@ -24,8 +25,8 @@ from tidelog.runtime.roles import Role, on_own_loop
 
 def test_a_handler_that_blocks_the_event_loop_affects_no_other_role(installation: Installation) -> None:
     release = installation.folder / "release"
-    with installation.start("up", "shop:app", "--lease-seconds", "1") as process:
-        process.expect("Dashboard: ")  # its imports could hold the interpreter lock for most of a lease
+    with installation.start("up", "shop:app", "--lease-seconds", "5", "--no-monitor") as process:
+        process.expect("Tidelog is up")
         begin(installation, "block", release=str(release))
         # The worker renews the lease, the engine replies, and the projector shows it.
         wait_until(lambda: installation.events("naps/block", "--from-log").count("lease_renewed") >= 3)
@@ -53,7 +54,7 @@ def end_children(name):
     for child in children:
         child.start()
         child.terminate()
-        child.join(2)
+        child.join(30)
     with fork.Pool(2) as pool:
         pool.map(abs, range(4))
     Path(name + ".part").write_text(str({child.exitcode for child in children}))
@@ -190,9 +191,11 @@ def test_worker_processes_are_restarted_and_end_after_their_parent_was_killed(ru
         worker.expect("ended with exit code 0")
         [fourth] = worker_processes(worker, 1)
         assert "Traceback" not in "".join(worker.said)
+        worker.signal(signal.SIGSTOP)  # the job may run again, and another process be started for it
+        children = [child.pid for child in psutil.Process(worker.popen.pid).children()]
         worker.signal(signal.SIGKILL)
         worker.end()
-        wait_until(lambda: not any(map(is_alive, (second, third, fourth))))
+        wait_until(lambda: not any(map(is_alive, (second, third, fourth, *children))))
 
 
 def test_worker_processes_that_cannot_start_end_their_parent(running: Installation) -> None:

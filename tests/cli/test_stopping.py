@@ -9,7 +9,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from tests.cli.running import SECONDS, Installation, is_alive, wait_until
+from tests.cli.running import STOP_SECONDS, Installation, is_alive, wait_until
 
 APP = """\
 import fcntl
@@ -104,14 +104,13 @@ def own_group(site, *command):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_process_1_during_its_imports(tmp_path, number):
+def test_a_signal_ends_process_1_during_its_imports(unshare, tmp_path, number):
     (tmp_path / "typer.py").write_text("import time; open('importing', 'w').close(); time.sleep(300)")
-    user = [] if os.geteuid() == 0 else ["--map-root-user"]
     command = ("env", "--default-signal", sys.executable, "-m", "tidelog", "engine")
-    with own_group(Installation(tmp_path), "unshare", *user, "--pid", "--fork", *command) as parent:
+    with own_group(Installation(tmp_path), *unshare, *command) as parent:
         wait_until((tmp_path / "importing").exists)
         os.kill(int(Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text()), number)
-        assert parent.wait(SECONDS) == 128 + number
+        assert parent.wait(STOP_SECONDS) == 128 + number
 
 
 def test_a_stop_of_the_whole_group_returns_the_jobs_whose_programs_it_has_ended(site, queue):
@@ -126,7 +125,7 @@ def test_a_stop_of_the_whole_group_returns_the_jobs_whose_programs_it_has_ended(
         os.kill(programs["before-the-stop"], signal.SIGTERM)
         site.ended(f"{queue}/before-the-stop")
         os.killpg(worker.pid, signal.SIGTERM)
-        assert worker.wait(SECONDS) == 0
+        assert worker.wait(STOP_SECONDS) == 0
     assert {site.ended(f"{queue}/{name}")["state"] for name in failed} == {"DeadLettered"}
     for name in returned:
         # A claim that the worker has yet to withdraw may get the job, which is then returned a second time.

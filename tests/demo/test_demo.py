@@ -102,6 +102,7 @@ def test_a_subscriber_that_missed_an_event_or_was_not_killed_fails(tmp_path: Pat
     assert [is_true for _, is_true in Subscribers(receipts).check({"q/a", "q/b"})] == [False]
 
 
+@pytest.mark.usefixtures("own_postgres")
 def test_all_checks_pass_and_the_jobs_can_be_explored(odd_files: Path, temporary: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tidelog", "demo", odd_files, "--keep"],

@@ -24,12 +24,11 @@ from uuid import uuid4
 
 import asyncpg
 import httpx
-import pytest
 from ruamel.yaml import YAML
 from tests.cli.running import Installation
 from tests.packaging.tools import ROOT
-from tests.providers.kafka_broker import free_ports
-from tests.providers.packages import find_compose, find_kubectl
+from tests.providers.ports import free_ports
+from tests.providers.programs import docker_compose, program
 
 DEPLOY = ROOT / "deploy"
 KAFKA = (ROOT / "docker-compose.yml",)
@@ -68,7 +67,7 @@ def _output(*command, **variables: str) -> str:
 @cache
 def compose(*files: Path, **variables: str):
     """The project as `docker compose config` has validated and merged it."""
-    command = find_compose() or pytest.fail("This test needs Docker Compose, or micromamba to install it.")
+    command = docker_compose()
     options = [f"--file={file}" for file in files]
     return json.loads(_output(*command, *options, "--profile=tools", "config", "--format=json", **variables))
 
@@ -76,7 +75,7 @@ def compose(*files: Path, **variables: str):
 @cache
 def kustomize(folder: Path = DEPLOY):
     """The resources that `kubectl kustomize` renders."""
-    kubectl = find_kubectl() or pytest.fail("This test needs kubectl, or micromamba to install it.")
+    kubectl = program("kubectl")
     return list(YAML(typ="safe", pure=True).load_all(_output(kubectl, "kustomize", folder)))
 
 

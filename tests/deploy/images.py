@@ -12,7 +12,7 @@ import pytest
 from tests.deploy.containers import SECONDS, Host, until
 from tests.deploy.engines import TMP, Buildah, Docker
 from tests.packaging.tools import ROOT
-from tests.providers.packages import has_docker
+from tests.providers.programs import has_docker
 
 MANUAL = (ROOT / "docs/deploying.md").read_text(encoding="utf-8")
 

@@ -18,7 +18,7 @@ ROLES = {"engine", "projector", "worker", "observer", "monitor"}
 
 
 @pytest.fixture(scope="module", params=[KAFKA, POSTGRES_ONLY], ids=["kafka-log", "postgres-log"])
-def services(request):
+def services(request, docker_compose):  # noqa: ARG001
     return compose(*request.param)["services"]
 
 
@@ -49,6 +49,7 @@ def test_the_image_has_all_extras_except_the_embedded_server() -> None:
     assert set(extras.split(",")) == project["optional-dependencies"].keys() - {"dev", "docs", "embedded"}
 
 
+@pytest.mark.usefixtures("docker_compose")
 def test_the_released_command_with_two_files_starts_the_same_on_the_same_volumes() -> None:
     project = compose(*RELEASED)
     assert project == compose(*KAFKA)
@@ -57,6 +58,7 @@ def test_the_released_command_with_two_files_starts_the_same_on_the_same_volumes
     }
 
 
+@pytest.mark.usefixtures("docker_compose")
 def test_a_variable_opens_the_database_of_the_first_release() -> None:
     services = compose(*KAFKA, EXAMPLE_DATABASE="tidelog")["services"]
     address = services["init"]["environment"]["TIDELOG_POSTGRES"]
@@ -75,6 +77,7 @@ def test_servers_have_versions_and_volumes_and_all_ports_are_local(services, our
     assert {port["host_ip"] for each in services.values() for port in each.get("ports", ())} == {"127.0.0.1"}
 
 
+@pytest.mark.usefixtures("docker_compose")
 def test_the_only_broker_writes_to_disk_before_it_confirms() -> None:
     assert compose(*KAFKA)["services"]["kafka"]["environment"]["KAFKA_LOG_FLUSH_INTERVAL_MESSAGES"] == "1"
 

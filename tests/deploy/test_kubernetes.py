@@ -10,9 +10,11 @@ import pytest
 from tests.deploy.containers import DEPLOY, Container, Host, kustomize, until
 from tests.packaging.tools import run
 from tests.providers import packages
-from tests.providers.kafka_broker import free_ports
+from tests.providers.ports import free_ports
 
 from tidelog.roles.worker.settings import WorkerSettings
+
+pytestmark = pytest.mark.usefixtures("kubectl")
 
 ROLES = {"engine", "projector", "worker", "observer", "monitor"}
 SECRET = {"TIDELOG_LOG": "kafka://broker:9092", "TIDELOG_POSTGRES": "postgresql://shop@db/shop"}
@@ -65,7 +67,7 @@ def test_each_budget_and_service_selects_the_pods_of_its_role() -> None:
         assert [role for role in labels if selector.items() <= labels[role].items()] == [name]
 
 
-def test_keda_scales_the_workers_by_the_demand_of_their_queues(tmp_path) -> None:
+def test_keda_scales_the_workers_by_the_demand_of_their_queues(promtool, tmp_path) -> None:
     scaler = of_kind("ScaledObject")["worker"]
     assert scaler["scaleTargetRef"] == {"name": "tidelog-worker"}
     assert "replicas" not in of_kind("Deployment")["worker"]  # each `apply` would reset them
@@ -92,7 +94,6 @@ def test_keda_scales_the_workers_by_the_demand_of_their_queues(tmp_path) -> None
         for series, values in cases
     ]
     (tmp_path / "tests.yml").write_text(json.dumps({"tests": tests}), encoding="utf-8")
-    promtool = packages.find_promtool() or pytest.fail("This test needs promtool, a part of Prometheus.")
     packages.run([promtool, "test", "rules", str(tmp_path / "tests.yml")], seconds=60)
 
 

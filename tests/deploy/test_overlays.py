@@ -10,6 +10,8 @@ import pytest
 from tests.deploy.containers import DEPLOY, kustomize
 from tests.packaging.tools import ROOT
 
+pytestmark = pytest.mark.usefixtures("kubectl")
+
 MANUAL = (ROOT / "docs/deploying.md").read_text(encoding="utf-8")
 RUNBOOK = (ROOT / "docs/runbooks/upgrading.md").read_text(encoding="utf-8")
 BLOCKS = dict(re.findall(r'```text title="(.*)"\n((?:.*\n)*?)```', MANUAL))

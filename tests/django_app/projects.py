@@ -11,7 +11,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from textwrap import dedent
-from threading import Thread
 
 from psycopg.conninfo import conninfo_to_dict
 from tests.cli.running import SECONDS, Process
@@ -78,9 +77,7 @@ class Project:
         (self.folder / path).write_text(dedent(source))
 
     def start(self, line, folder=None):
-        process = Process(subprocess.Popen(**self._options(line, folder), stderr=subprocess.PIPE))
-        Thread(target=process._read, daemon=True).start()  # noqa: SLF001
-        return process
+        return Process(**self._options(line, folder))
 
     def _options(self, line, folder=None):
         program, *arguments = shlex.split(line)
@@ -129,7 +126,7 @@ def _save(project, block, settings):
 def _type(project, line, shown, running):
     if line.endswith("tidelog up"):
         process = running.enter_context(project.start(f"{line} --port 0"))
-        process.expect("Tidelog is up", 100)
+        process.expect("Tidelog is up")
         running.callback(process.stop)
         return
     printed, deadline = project.run(line), time.monotonic() + SECONDS

@@ -23,9 +23,7 @@ def test_the_page_as_it_is_printed(source, tmp_path):
         follow_page(project, install=f"tidelog[django,embedded] @ {url}")
 
 
-async def test_runserver_and_workers_with_two_databases(
-    postgres_server, postgres_dsn, unused_tcp_port, tmp_path
-):
+async def test_runserver_and_workers_with_two_databases(postgres_server, postgres_dsn, free_port, tmp_path):
     entry, jobs = database(postgres_dsn), await create_database(postgres_server)
     entry["OPTIONS"] |= {"options": "-c search_path=public", "assume_role": entry["USER"]}
     databases = {"default": entry | {"ATOMIC_REQUESTS": True}, "archive": database(jobs)}
@@ -36,7 +34,7 @@ async def test_runserver_and_workers_with_two_databases(
 
     def get(path):
         try:
-            with urlopen(f"http://127.0.0.1:{unused_tcp_port}/{path}", timeout=30) as response:
+            with urlopen(f"http://127.0.0.1:{free_port}/{path}", timeout=30) as response:
                 return response.read().decode()
         except URLError as error:
             if not isinstance(error.reason, ConnectionError):
@@ -44,7 +42,7 @@ async def test_runserver_and_workers_with_two_databases(
             return ""
 
     manage = f"python {project.folder}/manage.py"
-    with project.start(f"{manage} runserver --noreload 127.0.0.1:{unused_tcp_port}"):
+    with project.start(f"{manage} runserver --noreload 127.0.0.1:{free_port}"):
         placed = []
         wait_until(lambda: placed.append(get("place/tea")) or placed[-1])
         assert get(f"status/{placed[-1]}") == "READY"  # although nothing of Tidelog runs

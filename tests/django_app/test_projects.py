@@ -37,12 +37,10 @@ async def test_a_project_whose_jobs_are_encrypted_and_in_another_database(
 
 
 @pytest.mark.long
-def test_the_processes_of_a_worker_answer_probes(postgres_dsn, tmp_path, unused_tcp_port):
+def test_the_processes_of_a_worker_answer_probes(postgres_dsn, tmp_path, free_port):
     project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), TIDELOG={"PARTITIONS": 1})
-    address = f"http://127.0.0.1:{unused_tcp_port}"
-    with project.start(
-        f"python manage.py tidelog worker --processes 2 --metrics {unused_tcp_port}"
-    ) as worker:
+    address = f"http://127.0.0.1:{free_port}"
+    with project.start(f"python manage.py tidelog worker --processes 2 --metrics {free_port}") as worker:
         worker.expect("Waiting for")
         assert [httpx.get(address + path).status_code for path in ("/healthz", "/readyz")] == [200, 503]
         project.run("python manage.py migrate --run-syncdb")

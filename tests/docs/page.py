@@ -33,7 +33,7 @@ from tests.cli.running import SECONDS, Process
 from tests.docs.blocks import ROOT, Block
 from tests.docs.command_line import CHECKS, command_lines, environment_of, words_of
 from tests.integration.console import PRODUCER, java_command
-from tests.providers.packages import find_program
+from tests.providers.programs import program
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
@@ -175,6 +175,7 @@ class Page:
         self._runner.close()
         self._roles.close()
         sentry_sdk.get_client().close()  # a page starts it, and its threads disturb later tests
+        sentry_sdk.get_global_scope().set_client(None)  # a closed client would start them again
         for name, module in list(sys.modules.items()):
             if Path(getattr(module, "__file__", None) or "/").parent == self._folder:
                 del sys.modules[name]
@@ -260,7 +261,7 @@ class Page:
                 records = (self._folder / file).read_text(encoding="utf-8")
                 self._process(java_command(PRODUCER, *options), records)
             case ["curl", *arguments]:
-                curl = find_program("curl") or pytest.skip("curl is not installed")
+                curl = program("curl")
                 self._process([curl, "--noproxy", "*", *map(os.path.expandvars, arguments)])
             case ["cat", file]:
                 self._printed, self._exit_code = (self._folder / file).read_text(encoding="utf-8"), 0

@@ -14,7 +14,6 @@ from tests.docs.blocks import GENERATED, PAGES, ROOT, Block, blocks_of
 from tests.docs.page import Page, starts_role
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
-from tests.providers.packages import find_chromium
 
 from tidelog import App
 
@@ -33,40 +32,40 @@ def name(page: Path) -> str:
     return str(page.relative_to(ROOT))
 
 
-def is_long(page: Path) -> bool:
-    """Whether it is a guide that starts a role, which takes seconds."""
-    return page.parent.name == "how-to" and any(starts_role(block) for block in blocks_of(page))
+def marks_of(page: Path) -> list[pytest.MarkDecorator]:
+    """A guide that starts a role takes seconds."""
+    if page.parent.name == "how-to" and any(starts_role(block) for block in blocks_of(page)):
+        return [pytest.mark.long]
+    return [pytest.mark.main_path] if page == ROOT / "README.md" else []
 
 
-@pytest.mark.parametrize(
-    "page", [pytest.param(page, marks=[pytest.mark.long] * is_long(page)) for page in WITH_CODE], ids=name
-)
+@pytest.mark.parametrize("page", [pytest.param(page, marks=marks_of(page)) for page in WITH_CODE], ids=name)
 def test_page(
-    page: Path, postgres_dsn: str, unused_tcp_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    page: Path, postgres_dsn: str, free_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     words = own_database(postgres_dsn) | {"postgresql://shop:secret@db.example/shop": postgres_dsn}
-    words |= {"127.0.0.1:9464": f"127.0.0.1:{unused_tcp_port}"}
+    words |= {"127.0.0.1:9464": f"127.0.0.1:{free_port}"}
     if page.name == "recipes.md":  # it sends requests to the dashboard
-        words = {"8377": str(unused_tcp_port)}
+        words = {"8377": str(free_port)}
     with Page(tmp_path, postgres_dsn, monkeypatch, words=words) as running:
         run_all(page, running)
 
 
 @pytest.mark.long
 def test_the_agent_survives_a_crash_and_answers_in_a_browser(
-    postgres_dsn: str, unused_tcp_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    chromium, postgres_dsn: str, free_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def approve_in_view_of_a_browser(approval: Block) -> None:
         with sync_playwright() as playwright:
             flags = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
-            tab = playwright.chromium.launch(executable_path=find_chromium(), args=flags).new_page()
-            tab.goto(f"http://127.0.0.1:{unused_tcp_port}/answers/cup", timeout=100_000)
+            tab = playwright.chromium.launch(executable_path=chromium, args=flags).new_page()
+            tab.goto(f"http://127.0.0.1:{free_port}/answers/cup", timeout=100_000)
             assert tab.text_content("#answer") == ""
             # The command needs a process of its own, because Playwright has an event loop in this thread.
             running.run(replace(approval, source=approval.source.replace("$ ", "$ python -m ")))
             expect(tab.locator("#answer")).to_have_text("Your money is on its way.", timeout=100_000)
 
-    words = {"8000": str(unused_tcp_port)} | own_database(postgres_dsn)
+    words = {"8000": str(free_port)} | own_database(postgres_dsn)
     words["    return await validate_call"] = (
         "    open('calls', 'a').write(tool + ' ')\n    return await validate_call"
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from tests.cli.running import Installation, wait_until
 from tests.docs.blocks import ROOT, blocks_of
-from tests.providers.postgres import server_folder
 
 SHOP = """\
 import os
@@ -32,10 +31,10 @@ async def fulfil(ctx: JobContext, order: int) -> None:
 
 
 @pytest.mark.long
-def test_each_order_that_was_charged_and_has_failed_is_refunded_once() -> None:
+def test_each_order_that_was_charged_and_has_failed_is_refunded_once(own_postgres) -> None:
     """The charge of order 0 cannot store its output. All others are declined at first, and 1 then waits."""
     [recipe] = (each for each in blocks_of(ROOT / "docs/how-to/calls.md") if each.title == "undo.py")
-    with server_folder() as folder:
+    with own_postgres() as folder:
         tidelog = Installation.at(folder)
         (folder / "shop.py").write_text(SHOP, encoding="utf-8")
         (folder / "undo.py").write_text(recipe.source, encoding="utf-8")

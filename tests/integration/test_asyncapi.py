@@ -262,7 +262,7 @@ def test_a_model_that_is_not_complete_is_named(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_asyncapis_own_schema_and_parser_accept_the_documents(document: Json, tmp_path: Path) -> None:
-    tools = find_asyncapi() or pytest.skip("npm is not installed")
+    tools = find_asyncapi()
     schema = json.loads((tools / "node_modules/@asyncapi/specs/schemas/3.0.0-without-$id.json").read_text())
     encrypted = document_of(Installation(tmp_path, {"SHOP_ENCRYPTS": "yes"}))
     for each in (json.loads(SHIPPED.read_text(encoding="utf-8")), document, encrypted):

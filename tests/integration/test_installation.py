@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from uuid import uuid4
 
+import pytest
 from tests.integration.foreign import CommandSender, TopicReader
 from tests.integration.site import Site
+
+pytestmark = pytest.mark.main_path
 
 
 def test_a_batch_grows_by_follow_ups(sender: CommandSender, events: TopicReader) -> None:

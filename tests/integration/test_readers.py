@@ -6,6 +6,7 @@ import asyncio
 from uuid import uuid4
 
 import asyncpg
+import pytest
 from tests.integration.foreign import SECONDS, CommandSender, ForeignWorker, Json
 from tests.integration.site import Site
 
@@ -34,6 +35,7 @@ def fill_queue(sender: CommandSender, queue: str) -> Json:
     return request(type="set_concurrency_limit", queue=queue, limit=3, actor="bob")
 
 
+@pytest.mark.main_path
 async def test_the_tables_show_what_happened(site: Site, sender: CommandSender) -> None:
     queue = f"prints-{uuid4().hex}"
     parent, child, dropped = (f"{queue}/{key}" for key in ("parent", "child", "dropped"))

@@ -26,7 +26,7 @@ from tidelog.log.port import NewRecord, TopicPartition, TopicSpec
 from tidelog.topics.groups import followed_topics
 
 BIG = "b" * 100_000
-SECONDS = 4 * running.SECONDS
+SECONDS = running.PROCESS_SECONDS
 """One wait may cover the start of processes and three sweeps, or a job that was returned for 90 s."""
 wait_until = partial(running.wait_until, seconds=SECONDS)
 pytestmark = pytest.mark.timeout(600)

@@ -6,11 +6,11 @@ import json
 
 import pytest
 from tests.metrics.test_definitions import DEPLOY
-from tests.providers.packages import find_promtool, run
+from tests.providers.packages import run
 
 
 @pytest.fixture
-def check(tmp_path):
+def check(promtool, tmp_path):
     """Takes series with a value for each minute, and the labels of the alerts that fire at some minutes."""
 
     def check(alert: str, series: dict[str, str], firing: dict[int, list[str]]) -> None:
@@ -29,7 +29,6 @@ def check(tmp_path):
         }
         file = tmp_path / "tests.yml"
         file.write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
-        promtool = find_promtool() or pytest.fail("This test needs promtool, a part of Prometheus.")
         run([promtool, "test", "rules", str(file)], seconds=60)
 
     return check

@@ -8,7 +8,7 @@ from itertools import chain
 from pathlib import Path
 
 import pytest
-from tests.providers.packages import find_promtool, run
+from tests.providers.packages import run
 
 from tidelog.metrics.definitions import DEFINITIONS
 from tidelog_events.states import JobState
@@ -35,8 +35,7 @@ def test_files_for_operators_use_existing_metrics(name: str) -> None:
     assert grouped <= {"le", *chain(*LABELS.values())}
 
 
-def test_only_new_failures_raise_an_alert(tmp_path: Path) -> None:
-    promtool = find_promtool() or pytest.fail("This test needs promtool, a part of Prometheus. Install it.")
+def test_only_new_failures_raise_an_alert(promtool, tmp_path: Path) -> None:
 
     def jobs(queue: str, values: str) -> dict[str, str]:
         return {"series": f'tidelog_queue_jobs{{queue="{queue}", state="DeadLettered"}}', "values": values}

@@ -14,11 +14,13 @@ from typing import TypeAlias
 import httpx
 import pytest
 from tests.cli.running import SECONDS, Installation
-from tests.providers.postgres import server_folder
 
 from tidelog.monitor.app import monitor_app
 from tidelog.monitor.security.access import AccessFile
 from tidelog.settings import Settings
+
+_NO_IDLE_CONNECTIONS = httpx.Limits(max_keepalive_connections=0)
+"""A connection would outlive its test, and the server could close it just as the next test uses it."""
 
 
 class _Projected(Installation):
@@ -50,6 +52,7 @@ class Site:
             base_url=self.address,
             headers={"Authorization": f"Bearer {self.token(name, scopes)}"},
             timeout=SECONDS,
+            limits=_NO_IDLE_CONNECTIONS,
         )
 
     @contextmanager
@@ -60,6 +63,7 @@ class Site:
             headers={"Sec-Fetch-Site": "same-origin", "Accept": "text/html"},
             follow_redirects=True,
             timeout=SECONDS,
+            limits=_NO_IDLE_CONNECTIONS,
         ) as browser:
             link = self.installation.run("monitor", "link", "--port", self.address.rpartition(":")[2])
             assert browser.get(link.stdout.strip()).status_code == 200
@@ -67,9 +71,9 @@ class Site:
 
 
 @pytest.fixture(scope="session")
-def site() -> Iterator[Site]:
+def site(own_postgres) -> Iterator[Site]:
     """The installation, shared by all tests. Each uses its own queues and keys."""
-    with server_folder() as folder:
+    with own_postgres() as folder:
         installation = _Projected.at(folder).having(
             monitor_access=f"{folder}/monitor.toml",
             monitor_anonymous="off",

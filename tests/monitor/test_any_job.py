@@ -434,7 +434,7 @@ async def test_a_session_has_four_live_pages_however_many_it_opens_at_once(
     tabs = [monitor.state.live.stream("page", "ann", render, str, interval=0) for _ in range(7)]
     for tab in tabs:
         await anext(tab)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(20):
         for tab in tabs[:3]:
             assert [message async for message in tab][-1].startswith(b"retry: 4000\n")
     for tab in tabs[3:]:

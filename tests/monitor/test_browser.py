@@ -15,7 +15,6 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Browser, BrowserContext, Page, Route, expect, sync_playwright
 from tests.cli.running import Installation, wait_until
-from tests.providers.packages import find_chromium
 
 PAGES: Final = {
     "/": None,
@@ -40,7 +39,7 @@ async context => (await axe.run(context, {resultTypes: ["violations"]})).violati
   rule => rule.nodes.map(node => `${rule.id}: ${node.html} ${node.failureSummary}`)
 )
 """
-NO_BROWSER: Final = "These tests need Chromium. Install it, or set TIDELOG_TEST_BROWSER to its path."
+
 PHONE: Final = {"width": 360, "height": 740}
 
 
@@ -79,19 +78,19 @@ async def add_schedules(postgres: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def signed_in(demo: str) -> Iterator[BrowserContext]:
+def signed_in(chromium, demo: str) -> Iterator[BrowserContext]:
     """A browser that has signed in with the link."""
     with sync_playwright() as playwright:
-        chromium: Browser = playwright.chromium.launch(
-            executable_path=find_chromium() or pytest.fail(NO_BROWSER),
+        browser: Browser = playwright.chromium.launch(
+            executable_path=chromium,
             args=["--disable-gpu", "--disable-quic", "--disable-background-networking"],
         )
-        context = chromium.new_context(base_url=demo.partition("/sign-in")[0])
+        context = browser.new_context(base_url=demo.partition("/sign-in")[0])
         page = context.new_page()
         page.goto(demo)
         page.close()
         yield context
-        chromium.close()
+        browser.close()
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 import pytest
 from tests.cli.running import Installation, wait_until
 from tests.monitor.conftest import Site
-from tests.providers.postgres import server_folder
 
 APP = """\
 import asyncio
@@ -73,8 +72,8 @@ WAITS, FAILS = {"does": "wait"}, {"does": "fail"}
 
 
 @pytest.fixture(scope="module")
-def site() -> Iterator[Site]:
-    with server_folder() as folder:
+def site(own_postgres) -> Iterator[Site]:
+    with own_postgres() as folder:
         tidelog = Installation.at(folder).having(monitor_access=f"{folder}/m.toml", monitor_anonymous="off")
         (folder / "trees.py").write_text(APP, encoding="utf-8")
         with tidelog.start("up", "trees:app", "--quarantine-after", "0") as process:

@@ -82,8 +82,8 @@ def monitor(site: Site) -> Iterator[Monitor]:
     """A monitor in its own process, which users of this machine may view."""
     token = site.token("limits", "all")
     with site.installation.having(monitor_anonymous="on").start("monitor", "--port", "0") as process:
-        process.expect("Dashboard: ")
-        monitor = Monitor(process.popen.pid, int(re.search(r":(\d+)/sign-in", process.said[-1])[1]), token)
+        line = process.expect("Dashboard: ")
+        monitor = Monitor(process.popen.pid, int(re.search(r":(\d+)/sign-in", line)[1]), token)
         for address in ("/", "/api/v1/problems", "/api/v1/openapi.json"):  # they load modules
             assert monitor.send("GET", address)[0] == 200
         monitor.send("POST", "/mcp", JSON, b"{}")

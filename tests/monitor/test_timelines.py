@@ -9,7 +9,6 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 from tests.cli.running import wait_until
 from tests.monitor.conftest import Site
-from tests.monitor.test_browser import find_chromium
 
 
 def snoozed(site: Site, job_id: str) -> str:
@@ -29,12 +28,12 @@ def test_requests_share_a_reading_until_the_job_ends(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_the_page_of_a_job_that_keeps_changing_asks_seldom_and_stays_up_to_date(site: Site) -> None:
+def test_the_page_of_a_job_that_keeps_changing_asks_seldom_and_stays_up_to_date(chromium, site: Site) -> None:
     job_id = snoozed(site, "greetings/changing")
     link = site.installation.run("monitor", "link", "--port", site.address.rpartition(":")[2]).stdout
     with site.api("changing", "all") as api, sync_playwright() as playwright:
         flags = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
-        page = playwright.chromium.launch(executable_path=find_chromium(), args=flags).new_page()
+        page = playwright.chromium.launch(executable_path=chromium, args=flags).new_page()
         asked: list[str] = []
         page.on("request", lambda request: asked.append(request.url) if "why-late" in request.url else None)
         page.goto(link.strip())

@@ -87,7 +87,7 @@ async def with_sqlalchemy_async_session(dsn: str, work: Work, *, commit: bool) -
 def with_django(dsn: str, work: Work, *, commit: bool) -> None:
     if not django_settings.configured:
         django_settings.configure()
-    if not apps.ready:  # another test may have configured Django only
+    if not apps.ready:
         django.setup()
     names = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
     parts = conninfo_to_dict(dsn)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 from tests.projections.tables import Tables
-from tests.providers.postgres import create_database, drop_database, server_folder
+from tests.providers.postgres import create_database, drop_database
 
 from tidelog_projections.projection import Projection
 
@@ -43,7 +43,7 @@ async def tables(dsn: str) -> AsyncIterator[Tables]:
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def folder(own_postgres) -> Iterator[Path]:
     """An empty folder for an embedded server."""
-    with server_folder() as folder:
+    with own_postgres() as folder:
         yield folder

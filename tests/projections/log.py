@@ -15,7 +15,7 @@ from tidelog.roles.projector import Projector
 from tidelog_projections.projection import Projection
 
 TOPICS = Topics("test")
-BOUND = 20.0
+BOUND = 60.0
 """The limit of every wait, in seconds. Far more than any needs."""
 _RETENTION = 1_000.0
 

@@ -1,42 +1,67 @@
-"""Installs the programs that the tests need. `make test` runs it once, before the processes of pytest start.
-
-If one of those ended the run for a failed installation, pytest would show an internal error, not the cause.
-"""
+"""`make programs`: installs the missing programs of the tests, or only those that the arguments name."""
 
 from __future__ import annotations
 
 import sys
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
-from tests.providers.kafka import prepare
-from tests.providers.kafka_jars import NoBroker
-from tests.providers.packages import (
-    CommandFailed,
-    find_chromium,
-    find_compose,
-    find_kubectl,
-    find_program,
-    find_promtool,
-)
+from tests.providers.kafka_jars import java
+from tests.providers.packages import CACHE, INSTALL_SECONDS, CommandFailed, apt, install, run
+from tests.providers.programs import BIN, Missing, chromium, docker_compose, find_program, program
 
-INSTALLERS = {
-    "Kafka": prepare,
-    "PgBouncer": lambda: find_program("pgbouncer"),
-    "curl": lambda: find_program("curl"),
-    "Chromium": find_chromium,
-    "promtool": find_promtool,
-    "Docker Compose": find_compose,
-    "kubectl": find_kubectl,
+
+def _extract_promtool() -> None:
+    """Take it out of the package of Prometheus, whose installation would start a service."""
+    with tempfile.TemporaryDirectory(dir=CACHE) as name:
+        folder = Path(name)
+        apt("download", "prometheus", "-qq", folder=folder)
+        extract = "dpkg-deb --fsys-tarfile *.deb | tar -x ./usr/bin/promtool"
+        run(["sh", "-c", extract], INSTALL_SECONDS, folder)
+        (folder / "usr/bin/promtool").rename(BIN / "promtool")
+
+
+def _from_conda_forge(name: str, package: str) -> None:
+    """For programs that Debian lacks, or has only in a version that is too old for our files."""
+    if find_program("micromamba") is None:
+        raise CommandFailed("Install it yourself, or put micromamba on the PATH.")
+    run(
+        ["micromamba", "create", "-y", "-p", str(CACHE / package), "-c", "conda-forge", package],
+        INSTALL_SECONDS,
+    )
+    (BIN / name).unlink(missing_ok=True)
+    (BIN / name).symlink_to(f"../{package}/bin/{name}")
+
+
+_INSTALLERS: dict[str, Callable[[], None]] = {
+    "java": partial(install, "default-jre-headless"),
+    "mvn": partial(install, "maven"),
+    **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "chromium")},
+    "promtool": _extract_promtool,
+    "docker-compose": partial(_from_conda_forge, "docker-compose", "docker-compose"),
+    "kubectl": partial(_from_conda_forge, "kubectl", "kubernetes-client"),
+    "actionlint": partial(_from_conda_forge, "actionlint", "actionlint"),
 }
-"""Without the right to install, all but the first do nothing. The tests that need the program then say so."""
+_FINDERS = {"java": java, "chromium": chromium, "docker-compose": docker_compose}
 
 
-def main() -> None:
-    for name, installer in INSTALLERS.items():
+def main(names: list[str]) -> None:
+    if unknown := set(names) - _INSTALLERS.keys():
+        sys.exit(f"The tests do not need {min(unknown)}. Choose from {', '.join(_INSTALLERS)}.")
+    BIN.mkdir(parents=True, exist_ok=True)
+    failures = []
+    for name in names or _INSTALLERS:
         try:
-            installer()
-        except (NoBroker, CommandFailed) as error:
-            sys.exit(f"The tests need {name}, which could not be installed. {error}")
+            _FINDERS.get(name, partial(program, name))()
+        except Missing:
+            try:
+                _INSTALLERS[name]()
+            except CommandFailed as error:
+                failures.append(f"The tests need {name}, which could not be installed. {error}")
+    sys.exit("\n".join(failures) or None)
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

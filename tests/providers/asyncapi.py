@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.providers.packages import CACHE, alone, find_program, run
+from tests.providers.packages import CACHE, alone, run
+from tests.providers.programs import program
 
 PACKAGES = ("@asyncapi/parser@3.6.6", "@asyncapi/specs@6.11.1")
 
 
-def find_asyncapi() -> Path | None:
-    """The folder that has their `node_modules`. None without npm. Raises `CommandFailed`."""
+def find_asyncapi() -> Path:
+    """The folder that has their `node_modules`. Raises `Missing` and `CommandFailed`."""
     folder = CACHE / "asyncapi"
-    npm = find_program("npm")
-    if npm is None:
-        return None
+    npm = program("npm")
     with alone("asyncapi"):
         stamp = folder / "installed"
         if not stamp.exists() or stamp.read_text() != str(PACKAGES):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -11,9 +10,6 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from tests.providers.packages import find_program
-
-_OPENSSL_SECONDS = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,37 +20,40 @@ class Certificate:
     key_file: Path
 
 
-def make_certificate(folder: Path) -> Certificate | None:
-    """Create a self-signed certificate in a folder. None without openssl."""
-    if find_program("openssl") is None:
-        return None
-    made = Certificate(folder / "certificate.pem", folder / "key.pem")
-    curve = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"]
-    whose = ["-subj", "/CN=tidelog-tests", "-addext", "subjectAltName=IP:127.0.0.1"]
-    whose += ["-addext", "keyUsage=digitalSignature,keyCertSign"]  # Python 3.13 demands it of an authority
-    files = ["-keyout", str(made.key_file), "-out", str(made.file)]
-    subprocess.run(
-        ["openssl", "req", "-x509", *curve, "-nodes", "-days", "2", *whose, *files],
-        check=True,
-        capture_output=True,
-        timeout=_OPENSSL_SECONDS,
+def make_certificate(folder: Path) -> Certificate:
+    """Create a self-signed certificate in a folder. It can also sign others."""
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=tidelog-tests")
+    unused = "content_commitment key_encipherment data_encipherment key_agreement crl_sign"
+    others = dict.fromkeys([*unused.split(), "encipher_only", "decipher_only"], False)
+    builder = (
+        x509.CertificateBuilder(issuer_name=name, subject_name=name)
+        # Python 3.13 demands these of an authority.
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .add_extension(x509.KeyUsage(digital_signature=True, key_cert_sign=True, **others), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
-    return made
+    return _sign(builder, key, key, folder, days=2)
 
 
 def issue(authority: Certificate, folder: Path, *, is_expired: bool = False) -> Certificate:
     """Create a certificate that an authority has signed, with a new key."""
     signer = serialization.load_pem_private_key(authority.key_file.read_bytes(), None)
-    assert isinstance(signer, ec.EllipticCurvePrivateKey)
-    key, now, pem = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC), serialization.Encoding.PEM
+    builder = x509.CertificateBuilder(
+        issuer_name=x509.load_pem_x509_certificate(authority.file.read_bytes()).subject,
+        subject_name=x509.Name.from_rfc4514_string("CN=ann"),
+    )
+    return _sign(
+        builder, ec.generate_private_key(ec.SECP256R1()), signer, folder, days=-1 if is_expired else 1
+    )
+
+
+def _sign(builder: x509.CertificateBuilder, key, signer, folder: Path, *, days: int) -> Certificate:
+    now, pem = datetime.now(UTC), serialization.Encoding.PEM
     certificate = (
-        x509.CertificateBuilder()
-        .issuer_name(x509.load_pem_x509_certificate(authority.file.read_bytes()).subject)
-        .subject_name(x509.Name.from_rfc4514_string("CN=ann"))
-        .public_key(key.public_key())
+        builder.public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(days=2))
-        .not_valid_after(now + timedelta(days=-1 if is_expired else 1))
+        .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False

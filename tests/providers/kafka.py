@@ -8,8 +8,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.providers.kafka_broker import Broker, own_broker
-from tests.providers.kafka_jars import jars, java
-from tests.providers.packages import has_docker
 
 ADDRESS_VARIABLE = "TIDELOG_TEST_KAFKA"
 """`host:port` of a broker for the tests. They create topics there and do not delete them."""
@@ -20,13 +18,6 @@ class GivenBroker:
 
     def __init__(self, address: str) -> None:
         self.address = address
-
-
-def prepare() -> None:
-    """Install what a broker needs, unless it is installed. Raises `NoBroker`."""
-    if not os.environ.get(ADDRESS_VARIABLE) and not has_docker():
-        java()
-        jars()
 
 
 @contextmanager

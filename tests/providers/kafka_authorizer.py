@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
-from tests.providers.kafka_broker import JavaBroker, free_ports, single_broker
+from tests.providers.kafka_broker import JavaBroker, single_broker
 from tests.providers.kafka_jars import jars, java
+from tests.providers.ports import free_ports
 
 _LOGIN = "org.apache.kafka.common.security.plain.PlainLoginModule"
 _LOG_DENIALS = "-Dorg.slf4j.simpleLogger.log.kafka.authorizer.logger=info"

@@ -7,7 +7,6 @@ runs one until it is interrupted, and prints its address.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import signal
@@ -24,16 +23,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.providers.kafka_jars import VERSION, NoBroker, jars, java
+from tests.providers.kafka_jars import VERSION, KafkaMissing, NoBroker, jars, java
 from tests.providers.kafka_secured import make_listener
-from tests.providers.packages import has_docker
+from tests.providers.packages import INSTALL_SECONDS, CommandFailed, run
+from tests.providers.ports import free_ports
+from tests.providers.programs import has_docker
 
 if TYPE_CHECKING:
     from testcontainers.core.container import DockerContainer
 
-READY_SECONDS = 60.0
-_STOP_SECONDS = 10.0
-_FORMAT_SECONDS = 60.0
+READY_SECONDS = 120.0
 _IMAGE = f"apache/kafka:{VERSION}"
 _HEAP = ["-Xms256m", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 """For a quick start: without the optimising compiler."""
@@ -93,12 +92,12 @@ class Broker(ABC):
     def stop(self) -> None:
         """Stop it permanently."""
 
-    def _wait_until_ready(self, is_running: Callable[[], bool], message: str) -> None:
+    def _wait_until_ready(self, is_running: Callable[[], bool], message: Callable[[], str]) -> None:
         deadline = time.monotonic() + READY_SECONDS
         while not _responds(self.address):
             if not is_running() or time.monotonic() > deadline:
                 self.stop()
-                raise NoBroker(message)
+                raise NoBroker(message())
             time.sleep(0.05)
 
 
@@ -110,7 +109,7 @@ class JavaBroker(Broker):
         of_cluster: the settings of a broker that is one of several, with its listeners and `cluster.id`.
 
     Attributes:
-        secured: another listener, with TLS and a password. None without openssl.
+        secured: another listener, with TLS and a password. None in a cluster.
         java_options: for its next start.
     """
 
@@ -146,7 +145,7 @@ class JavaBroker(Broker):
 
     def kill(self) -> None:
         self._signal(signal.SIGKILL)
-        self._wait(_STOP_SECONDS)
+        self._wait(READY_SECONDS)
 
     def shut_down(self) -> None:
         """End it as for maintenance: it first hands its partitions to other brokers."""
@@ -156,17 +155,15 @@ class JavaBroker(Broker):
     def start(self) -> None:
         process = self._process = self._parent.submit(self._spawn).result()
         self._wait_until_ready(
-            lambda: process.poll() is None, f"The Kafka broker did not start. Its log is {self._log_file}."
+            lambda: process.poll() is None,
+            lambda: (
+                f"The Kafka broker did not start. Its log ends with:\n{self._log_file.read_text()[-2_000:]}"
+            ),
         )
 
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:
-            self.resume()
-            self._process.terminate()
-            try:
-                self._wait(_STOP_SECONDS)
-            except subprocess.TimeoutExpired:
-                self.kill()
+            self.kill()  # an orderly shutdown takes seconds, and nobody needs its data
         self._parent.shutdown()
 
     def _spawn(self) -> subprocess.Popen[bytes]:
@@ -191,7 +188,7 @@ class JavaBroker(Broker):
             ],
             capture_output=True,
             text=True,
-            timeout=_FORMAT_SECONDS,
+            timeout=READY_SECONDS,
             check=False,
         )
         if formatting.returncode != 0:
@@ -217,11 +214,17 @@ class DockerBroker(Broker):
 
     def __init__(self) -> None:
         # Not at the top: without Docker the tests do not need the package.
+        from docker.errors import DockerException
         from testcontainers.core.container import DockerContainer
 
+        try:
+            _pull()
+            container: DockerContainer = DockerContainer(_IMAGE)
+        except (CommandFailed, DockerException) as error:
+            raise KafkaMissing(f"Docker could not provide {_IMAGE}: {error}") from error
         (port,) = free_ports(1)
         self.address = f"127.0.0.1:{port}"
-        container: DockerContainer = DockerContainer(_IMAGE).with_bind_ports(9092, port)
+        container.with_bind_ports(9092, port)
         properties = _PROPERTIES | {
             "listeners": "PLAINTEXT://0.0.0.0:9092,CONTROLLER://localhost:9093",
             "advertised.listeners": f"PLAINTEXT://{self.address}",
@@ -247,16 +250,33 @@ class DockerBroker(Broker):
         else:
             self._container.start()
             self._is_created = True
-        self._wait_until_ready(lambda: True, f"The container {_IMAGE} did not respond at {self.address}.")
+        self._wait_until_ready(
+            lambda: True, lambda: f"The container {_IMAGE} did not respond at {self.address}."
+        )
 
     def stop(self) -> None:
         if self._is_created:
             self._container.stop()
 
 
+def _pull() -> None:
+    try:
+        run(["docker", "image", "inspect", _IMAGE], READY_SECONDS)
+    except CommandFailed:
+        run(["docker", "pull", _IMAGE], INSTALL_SECONDS)
+
+
 def own_broker(folder: Path) -> Broker:
     """A broker in a container or, without Docker, in a process. Raises `NoBroker`."""
-    return DockerBroker() if has_docker() else JavaBroker(folder)
+    if not has_docker():
+        return JavaBroker(folder)
+    try:
+        return DockerBroker()
+    except KafkaMissing as in_docker:
+        try:
+            return JavaBroker(folder)
+        except KafkaMissing as on_java:
+            raise in_docker from on_java
 
 
 def single_broker(port: int, controller_port: int) -> dict[str, str]:
@@ -275,15 +295,6 @@ def listeners(port: int, controller_port: int) -> dict[str, str]:
         "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}",
         "advertised.listeners": f"PLAINTEXT://127.0.0.1:{port}",
     }
-
-
-def free_ports(count: int) -> list[int]:
-    """Free ports, all different."""
-    with contextlib.ExitStack() as stack:
-        probes = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for probe in probes:
-            probe.bind(("127.0.0.1", 0))
-        return [probe.getsockname()[1] for probe in probes]
 
 
 _API_VERSIONS = bytes.fromhex("0000000a 0012 0000 00000001 ffff")

@@ -11,7 +11,8 @@ from pathlib import Path
 from aiokafka.conn import create_conn
 from aiokafka.errors import KafkaError
 from aiokafka.protocol.metadata import MetadataRequest
-from tests.providers.kafka_broker import JavaBroker, free_ports, listeners, new_cluster_id
+from tests.providers.kafka_broker import JavaBroker, listeners, new_cluster_id
+from tests.providers.ports import free_ports
 
 SIZE = 3
 _WAIT_SECONDS = 180.0

@@ -1,4 +1,4 @@
-"""Kafka without Docker: finds or installs Java and the jars of the broker."""
+"""Kafka without Docker: finds Java, and downloads the jars of the broker into the checkout."""
 
 from __future__ import annotations
 
@@ -7,24 +7,32 @@ import re
 import shutil
 import subprocess
 import tempfile
+from functools import cache
 from pathlib import Path
 
-from tests.providers.packages import CACHE, CommandFailed, alone, can_install, install, run
+from tests.providers.packages import CACHE, CommandFailed, alone, run
+from tests.providers.programs import Missing
 
 VERSION = "4.1.1"
 JAVA_AT_LEAST = 17
 _CACHE = CACHE / "kafka"
 _MAVEN_SECONDS = 600
-_JAVA_PACKAGES = ("openjdk-17-jre-headless", "openjdk-21-jre-headless", "default-jre-headless")
 
 WAYS = (
-    "These tests need a Kafka broker. Set TIDELOG_TEST_KAFKA to the address of one (host:port), or install"
-    f" Docker, or Java {JAVA_AT_LEAST} and Maven. As root on Debian or Ubuntu, the tests install the latter."
+    f"For a Kafka broker, install Docker, or Java {JAVA_AT_LEAST} or later with Maven. Tests that run "
+    "Kafka's own tools need the latter. Or set TIDELOG_TEST_KAFKA to the address of a broker (host:port)."
 )
 
 
 class NoBroker(Exception):
-    """No broker can be started. The message says what is missing."""
+    """No broker can be started. The message says why."""
+
+
+class KafkaMissing(NoBroker, Missing):
+    """This machine cannot run a broker, or cannot download it."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"{cause} {WAYS}")
 
 
 def jars() -> Path:
@@ -44,16 +52,19 @@ def _resolve(pom: Path) -> Path:
         if folder.is_dir():
             return folder
         if shutil.which("mvn") is None:
-            _install("maven")
+            raise KafkaMissing("Maven, which downloads the broker, is not on the PATH.")
         _CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=_CACHE) as unfinished:
             libs = Path(unfinished) / "libs"
             options = [f"-DoutputDirectory={libs}", f"-Dkafka.version={VERSION}"]
+            options.append(f"-Dmaven.repo.local={_CACHE / 'maven'}")
             fetch = ["mvn", "-q", "-B", "-f", str(pom), "dependency:copy-dependencies", *options]
             try:
                 run(fetch, _MAVEN_SECONDS)
             except CommandFailed as error:
-                raise NoBroker(f"{error}\n{WAYS}") from error
+                raise KafkaMissing(
+                    f"The broker could not be downloaded: {str(error).splitlines()[0]}"
+                ) from error
             libs.rename(folder)  # so an interrupted download is never used
     return folder
 
@@ -61,12 +72,11 @@ def _resolve(pom: Path) -> Path:
 def java() -> str:
     """The path of a recent enough Java. Raises `NoBroker`."""
     if _java_version() < JAVA_AT_LEAST:
-        _install(next(filter(_apt_knows, _JAVA_PACKAGES), _JAVA_PACKAGES[0]))
-        if _java_version() < JAVA_AT_LEAST:
-            raise NoBroker(f"Java {_java_version()} is too old for a broker. {WAYS}")
+        raise KafkaMissing(f"There is no Java {JAVA_AT_LEAST} or later on the PATH.")
     return "java"
 
 
+@cache
 def _java_version() -> int:
     """The major version; 0 if it does not run."""
     if shutil.which("java") is None:
@@ -74,19 +84,3 @@ def _java_version() -> int:
     output = subprocess.run(["java", "-version"], capture_output=True, text=True, check=False).stderr
     found = re.search(r'version "(?:1\.)?(\d+)', output)
     return int(found[1]) if found else 0
-
-
-def _install(package: str) -> None:
-    if not can_install():
-        raise NoBroker(WAYS)
-    try:
-        install(package)
-    except CommandFailed as error:
-        raise NoBroker(f"{error}\n{WAYS}") from error
-
-
-def _apt_knows(package: str) -> bool:
-    if shutil.which("apt-cache") is None:
-        return False
-    policy = subprocess.run(["apt-cache", "policy", package], capture_output=True, check=False)
-    return bool(policy.stdout.strip())

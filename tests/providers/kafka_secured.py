@@ -43,11 +43,9 @@ def make_token(seconds: float = 3_600) -> str:
     return "".join(urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") + "." for part in parts)
 
 
-def make_listener(address: str, folder: Path) -> SecuredListener | None:
-    """A listener on this host, with its files in a folder. None without openssl."""
+def make_listener(address: str, folder: Path) -> SecuredListener:
+    """A listener on this host, with its files in a folder."""
     certificate = make_certificate(folder)
-    if certificate is None:
-        return None
     keystore = folder / "keystore.pem"
     keystore.write_text(certificate.key_file.read_text() + certificate.file.read_text())
     return SecuredListener(address, certificate.file, "ann", "open sesame")

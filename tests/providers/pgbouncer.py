@@ -12,6 +12,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import parse_qs, unquote, urlsplit, urlunsplit
 
+from tests.providers.ports import free_ports
+from tests.providers.programs import program
+
 _SECONDS = 20.0
 # Each transaction gets another connection of the server than the one before, so that code which relies on a
 # session fails. Unknown startup parameters are rejected.
@@ -30,14 +33,12 @@ server_round_robin = 1
 
 
 @contextmanager
-def running_pgbouncer(command: str, server: str, more_settings: str = "") -> Iterator[str]:
+def running_pgbouncer(server: str, more_settings: str = "") -> Iterator[str]:
     """The address of a pooler for all databases of a server."""
-    with TemporaryDirectory(prefix="tidelog-pgbouncer-") as name, socket.socket() as free:
+    with TemporaryDirectory(prefix="tidelog-pgbouncer-") as name:
         folder = Path(name)
         folder.chmod(0o755)  # PgBouncer refuses to run as root
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-        free.close()
+        (port,) = free_ports(1)
         parts = urlsplit(server)
         host = parts.hostname or parse_qs(parts.query)["host"][0]
         settings = folder / "pgbouncer.ini"
@@ -48,7 +49,9 @@ def running_pgbouncer(command: str, server: str, more_settings: str = "") -> Ite
         owner = Path(host).owner() if Path(host).is_dir() else "nobody"
         account = ["-u", owner] if os.geteuid() == 0 else []
         with (folder / "log").open("wb") as log:
-            process = subprocess.Popen([command, *account, str(settings)], stdout=log, stderr=log)
+            process = subprocess.Popen(
+                [program("pgbouncer"), *account, str(settings)], stdout=log, stderr=log
+            )
         try:
             _wait_for(port, process, folder / "log")
             yield urlunsplit(parts._replace(netloc=f"postgres@127.0.0.1:{port}", query=""))

@@ -1,4 +1,4 @@
-"""PostgreSQL for the tests: the server in a variable, else a container, else the embedded server."""
+"""PostgreSQL for the tests: the embedded server, unless a variable names another one."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ from urllib.parse import urlsplit, urlunsplit
 from uuid import uuid4
 
 import asyncpg
-from tests.providers.packages import has_docker
 
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 ADDRESS_VARIABLE = "TIDELOG_TEST_POSTGRES"
-"""A DSN of a user who can create databases. Each test creates one and drops it."""
+"""The DSN of a user who can create a database for each test, or `docker` for a container."""
 _IMAGE = "postgres:16-alpine"
 
 
@@ -25,11 +24,11 @@ _IMAGE = "postgres:16-alpine"
 def running_postgres() -> Iterator[str]:
     """The DSN of a server for the tests."""
     address = os.environ.get(ADDRESS_VARIABLE)
-    if address:
-        yield address
-    elif has_docker():
+    if address == "docker":
         with _container() as dsn:
             yield dsn
+    elif address:
+        yield address
     else:
         with server_folder() as folder:
             server = EmbeddedPostgres.start_blocking(folder)

@@ -21,7 +21,7 @@ from pathlib import Path
 from uuid import uuid4
 
 import asyncpg
-from tests.providers.kafka import prepare, running_kafka
+from tests.providers.kafka import running_kafka
 from tests.providers.postgres import create_database, drop_database, running_postgres
 from tests.releases.checkout import ROOT, install
 from tests.releases.stored import RELEASES, Release
@@ -264,7 +264,6 @@ def main() -> int:
         postgres, kafka = servers.enter_context(running_postgres()), None
         for release, log in cases:
             if log == "kafka" and kafka is None:
-                prepare()
                 (folder / "kafka").mkdir()
                 kafka = servers.enter_context(running_kafka(folder / "kafka")).address
             logs = folder / f"{release}-{log}"

@@ -7,7 +7,6 @@ import signal
 
 import pytest
 from tests.cli.running import SECONDS, Installation
-from tests.providers.postgres import server_folder
 
 from tidelog import App, JobRecord, JobState, NewJob, Retry
 from tidelog.settings import Settings
@@ -38,7 +37,7 @@ def kill_worker_once(ctx: JobContext) -> None:
 
 
 @pytest.mark.long
-def test_jobs_that_kill_their_worker_do_not_stop_others() -> None:
+def test_jobs_that_kill_their_worker_do_not_stop_others(own_postgres) -> None:
     retry = Retry(max_attempts=10, delays=[0])
     jobs = [
         NewJob("kill-worker", queue="pool", retry=Retry(max_attempts=3, delays=[0])),
@@ -52,7 +51,7 @@ def test_jobs_that_kill_their_worker_do_not_stop_others() -> None:
             ids = await client.enqueue_many(jobs)
             return [await client.wait(job_id, timeout=SECONDS) for job_id in ids]
 
-    with server_folder() as folder:
+    with own_postgres() as folder:
         (folder / "deadly.py").write_text(DEADLY, encoding="utf-8")
         installation = Installation.at(folder)
         variables = installation.variables

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable
 
 import pytest
 from tests.cli.running import SECONDS, Installation, Process
-from tests.providers.postgres import server_folder
 
 from tidelog import App, Client, JobRecord, JobState, NewJob
 from tidelog.settings import Settings
@@ -59,8 +58,8 @@ OF_THE_BLOG = [NewJob("publish", {"title": "news"}) for _ in range(4)]
 
 
 @pytest.mark.long
-def test_a_rolling_deploy_quarantines_and_loses_nothing() -> None:
-    with server_folder() as folder:
+def test_a_rolling_deploy_quarantines_and_loses_nothing(own_postgres) -> None:
+    with own_postgres() as folder:
         for name, code in RELEASES.items():
             (folder / name).write_text(code, encoding="utf-8")
         installation = Installation.at(folder)

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from tests.cli.running import SECONDS, Installation
 from tests.log.postgres.proxy import Proxy
-from tests.providers.postgres import server_folder
 
 from tidelog import Settings
 from tidelog.cli.admin import initialise
@@ -84,8 +83,8 @@ def on(system, installation):
 
 
 @pytest.mark.long
-def test_the_roles_and_the_embedded_postgres_run_without_the_calls_of_linux():
-    with server_folder() as folder:
+def test_the_roles_and_the_embedded_postgres_run_without_the_calls_of_linux(own_postgres):
+    with own_postgres() as folder:
         linux = Installation.at(folder)
         (folder / "shop.py").write_text(ON_MACOS)
         macos = on("macOS", linux)

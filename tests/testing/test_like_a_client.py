@@ -26,10 +26,10 @@ async def simulated() -> AsyncIterator[Harness]:
         yield h
 
 
-@pytest.fixture(params=["installed", "simulated"])
+@pytest.fixture(params=["postgres", "simulated"], ids=["installed", "simulated"])
 def client(request: pytest.FixtureRequest) -> Client | Harness:
     """Neither has a worker."""
-    return request.getfixturevalue(request.param)
+    return request.getfixturevalue("installed" if request.param == "postgres" else "simulated")
 
 
 async def claim(client, queue):

@@ -46,7 +46,7 @@ class Shop:
         self.name = f"ship-{uuid4().hex[:8]}"
         self.orders, self.shipments = f"{self.name}.orders", f"{self.name}.shipments"
         self.source, self.sink = f"source:{self.name}", f"sink:{self.name}"
-        self.admin = AdminClient({"bootstrap.servers": address})
+        self.admin = stack.enter_context(AdminClient({"bootstrap.servers": address}))
         self.settings = Settings(**{name[8:].lower(): value for name, value in site.variables.items()})
         self.app = App(self.settings)
 

@@ -7,9 +7,11 @@ import multiprocessing
 import os
 import pkgutil
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
+from multiprocessing import forkserver, resource_tracker
 from pathlib import Path
 from uuid import uuid4
 
@@ -47,6 +49,15 @@ _CONTEXT.set_forkserver_preload(
     [__name__, "pytest", "rich.table", *(f"tidelog.{name}" for name in _LAZY)]
     + [owner.partition(":")[0] for owner, _, _ in PHASES.values()]
 )
+
+
+@contextmanager
+def running_fork_server() -> Iterator[None]:
+    """Start the two helper processes of `multiprocessing`, which has no public way to stop them."""
+    forkserver.ensure_running()
+    yield
+    forkserver._forkserver._stop()  # noqa: SLF001
+    resource_tracker._resource_tracker._stop()  # noqa: SLF001
 
 
 def _main(arguments, variables, output, phase, number, silent_seconds) -> None:

@@ -18,7 +18,7 @@ import orjson
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
-from tests.admin.move.interrupted import Run
+from tests.admin.move.interrupted import Run, running_fork_server
 from tests.at_work import BOUND, at_work
 from tests.log.kafka.test_replaced_topics import until
 from tests.projections.tables import Tables
@@ -227,6 +227,12 @@ class Scene:
             events = [orjson.loads(record.value) async for record in records_of(self.kafka, tp)]
             assert [event["sequence"] for event in events] == list(range(len(events)))
         assert self.ran == Counter(self.jobs)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def fork_server():
+    with running_fork_server():
+        yield
 
 
 @pytest.fixture

@@ -14,7 +14,6 @@ from tests.cli.test_progress import on_terminal
 from tests.monitor.conftest import Site
 from tests.monitor.test_any_job import browse
 from tests.monitor.test_assistants import call
-from tests.providers.postgres import server_folder
 from tests.roles.engine.house import eventually
 
 from tidelog.explain.whatif import process
@@ -50,13 +49,13 @@ BIG, SMALL = 12, 2
 
 
 @pytest.fixture(scope="module")
-def mail():
+def mail(own_postgres):
     """One job ran at a time, those of a big tenant first, and the settings have changed since.
 
     The worker has spare slots, so its next claim is parked when a job ends. All waits come from the pause and
     the limit. Load on the machine makes the recorded run times longer, which the simulation then uses.
     """
-    with server_folder() as folder:
+    with own_postgres() as folder:
         installation = Installation.at(folder).having(
             monitor_access=f"{folder}/monitor.toml", monitor_anonymous="off"
         )

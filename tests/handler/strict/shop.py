@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 from functools import partial
 
 from tidelog import App, Retry
@@ -16,8 +17,9 @@ def let_workers_linger(patch):
     patch.setattr("tidelog.testing.worker.Runner", partial(Runner, may_linger=True))
 
 
-class StrictShop:
+class StrictShop(ExitStack):
     def __init__(self, **options):
+        super().__init__()
         self.app = App(**options)
         self.effects = []
         self.broken = set()
@@ -44,6 +46,7 @@ class StrictShop:
         retry = Retry(2, delays=[10])
         self.definition = self.app.job("work", retry=retry, version=version, timeout=timeout)(handler)
         self.h = Harness(self.app, **options)
+        self.callback(self.h.close)
         await self.h.enqueue("work", key="a")
         await self.h.run_due()
         return self.h

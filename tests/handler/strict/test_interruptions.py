@@ -8,7 +8,7 @@ from signal import SIGTERM
 from subprocess import CalledProcessError
 
 import pytest
-from tests.handler.strict.shop import JOB, StrictShop
+from tests.handler.strict.shop import JOB
 
 from tidelog import InvalidStep, Retry, Snooze, Step, StrictContext
 from tidelog.roles.worker.group_stop import watch_for_stop
@@ -28,14 +28,14 @@ async def test_a_broken_rule_in_a_task_ends_a_handler_that_never_awaits_the_task
     assert "another task" in str((await shop.run(handler, patience=0.1)).terminal_cause)
 
 
-async def test_a_broken_rule_ends_a_loop_that_catches_every_exception():
+async def test_a_broken_rule_ends_a_loop_that_catches_every_exception(new_shop):
     async def watch(_ctx, call_next):
         try:
             await call_next()
         except InvalidStep:
             seen.append("middleware")
 
-    shop, seen = StrictShop(middleware=[watch]), []
+    shop, seen = new_shop(middleware=[watch]), []
 
     async def handler(ctx: StrictContext):
         while len(seen) < 100:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import count
 
 import pytest
-from tests.handler.strict.shop import JOB, StrictShop
+from tests.handler.strict.shop import JOB
 
 from tidelog import App, DefinitionError, InvalidStep, JobContext, Step, StrictContext
 
@@ -61,11 +61,11 @@ async def test_a_broken_rule_stops_the_job_whatever_the_handler_catches(shop, me
     assert message in job.terminal_cause
 
 
-async def test_middleware_may_run_the_handler_in_a_task_under_a_timeout():
+async def test_middleware_may_run_the_handler_in_a_task_under_a_timeout(new_shop):
     async def limit(_ctx, call_next):
         await asyncio.wait_for(asyncio.ensure_future(call_next()), 5)
 
-    shop, seconds = StrictShop(middleware=[limit]), [1, 9]
+    shop, seconds = new_shop(middleware=[limit]), [1, 9]
 
     async def handler(ctx: StrictContext):
         await ctx.step("a", shop.do, "a")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import pytest
-from tests.handler.strict.shop import JOB, StrictShop
+from tests.handler.strict.shop import JOB
 
 from tidelog import (
     CallFailed,
@@ -183,8 +183,8 @@ async def test_retry_failed_repairs_a_loop_that_fails_at_its_end(shop):
     assert shop.effects == ["ann", "bob!", "bob!", "cid", "bob"]
 
 
-async def test_with_encryption_no_message_reaches_the_log_or_a_log_line(caplog):
-    shop = StrictShop(encryption=Encryption(Keys({"one": bytes(range(32))}, current="one")))
+async def test_with_encryption_no_message_reaches_the_log_or_a_log_line(new_shop, caplog):
+    shop = new_shop(encryption=Encryption(Keys({"one": bytes(range(32))}, current="one")))
     shop.broken = {"Ann Smith"}
 
     async def handler(ctx: StrictContext):

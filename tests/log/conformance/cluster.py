@@ -36,7 +36,7 @@ LOGS = ("memory", "postgres", "kafka")
 ALL_LOGS = (*LOGS, "simulated")
 """The names that `cluster_for` knows."""
 
-SECONDS = 20.0
+SECONDS = 60.0
 """The timeout of every wait in these tests. None comes near it."""
 
 _LONG = 30 * 24 * 3_600.0

@@ -10,7 +10,7 @@ from tests.log.conformance.cluster import ALL_LOGS, Cluster, cluster_for
 from tidelog.log.port import Log
 
 
-@pytest.fixture(params=ALL_LOGS)
+@pytest.fixture(params=[pytest.param(log, marks=pytest.mark.main_path) for log in ALL_LOGS])
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     cluster = cluster_for(request)
     yield cluster

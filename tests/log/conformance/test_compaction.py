@@ -12,7 +12,10 @@ from tests.log.conformance.cluster import ALL_LOGS, Cluster, append, fold, read_
 
 from tidelog.log.port import Cleanup, Log, TopicPartition
 
-pytestmark = pytest.mark.parametrize("cluster", [log for log in ALL_LOGS if log != "kafka"], indirect=True)
+pytestmark = [
+    pytest.mark.parametrize("cluster", [log for log in ALL_LOGS if log != "kafka"], indirect=True),
+    pytest.mark.main_path,
+]
 
 
 async def test_a_reader_still_sees_a_recent_tombstone(cluster: Cluster, log: Log) -> None:

@@ -73,7 +73,7 @@ async def test_a_reader_never_gets_a_part_of_a_transaction(
 async def test_a_new_writer_fences_all_earlier_ones(cluster: Cluster, log: Log, topics: TopicPair) -> None:
     first = await log.writer("writer")
     await first.append(batch(topics, "first"), timeout=SECONDS)
-    second = await (await cluster.connect()).writer("writer", transaction_seconds=1.5)
+    second = await (await cluster.connect()).writer("writer", transaction_seconds=SECONDS + 0.5)
     with pytest.raises(Fenced, match="writer"):
         await first.append(batch(topics, "fenced"), timeout=SECONDS)
     await second.append(batch(topics, "second"), timeout=SECONDS)

@@ -20,7 +20,7 @@ import typer.main
 from scripts import kafka_acls
 from tests.cli.running import SECONDS, Installation, wait_until
 from tests.providers.kafka_authorizer import Authorizer, running_authorizer
-from tests.providers.kafka_broker import free_ports
+from tests.providers.ports import free_ports
 
 from tidelog.cli.commands import app
 from tidelog.log.address import open_log

@@ -14,7 +14,8 @@ import truststore
 from aiokafka.conn import create_conn
 from tests.log.conformance.cluster import SECONDS, read_to_end, record, values
 from tests.providers.certificates import issue, make_certificate
-from tests.providers.kafka_broker import JavaBroker, free_ports, single_broker
+from tests.providers.kafka_broker import JavaBroker, single_broker
+from tests.providers.ports import free_ports
 
 from tidelog import Settings
 from tidelog.log.address import open_log

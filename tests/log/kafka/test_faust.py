@@ -15,15 +15,13 @@ import psutil
 import pytest
 from msgspec.structs import replace
 from tests.events.samples import LIFE
-from tests.providers.kafka_broker import free_ports
 from tests.providers.kafka_cluster import running_cluster
+from tests.providers.ports import free_ports
 
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, NewRecord, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog_events.codec import encode_transition
-
-pytestmark = pytest.mark.long
 
 HEAD = """\
 import asyncio, os
@@ -177,7 +175,9 @@ async def stream(log: Log, topics: Topics, tmp_path: Path) -> Stream:
     return Stream(log, topics, tmp_path)
 
 
-@pytest.mark.parametrize("no_cython", ["", "1"])
+@pytest.mark.parametrize(
+    "no_cython", [pytest.param("", marks=pytest.mark.main_path), pytest.param("1", marks=pytest.mark.long)]
+)
 async def test_a_clean_restart_repeats_nothing(stream: Stream, no_cython: str, monkeypatch) -> None:
     monkeypatch.setenv("NO_CYTHON", no_cython)
     await stream.write(range(100))
@@ -192,6 +192,7 @@ async def test_a_clean_restart_repeats_nothing(stream: Stream, no_cython: str, m
     assert stream.seen("count-0") == stream.seen("count-1") == list(range(1, 56))
 
 
+@pytest.mark.long
 async def test_a_restart_misses_no_event_while_a_table_is_recovered(stream: Stream) -> None:
     (port,) = free_ports(1)
     await stream.write(range(4))
@@ -205,6 +206,7 @@ async def test_a_restart_misses_no_event_while_a_table_is_recovered(stream: Stre
     assert stream.seen("seen") == list(range(8))
 
 
+@pytest.mark.long
 async def test_a_takeover_misses_no_event_of_a_partition_without_a_commit(stream: Stream) -> None:
     with stream.worker(HANGING + LATE_PAUSE):
         with stream.worker(HANGING + LATE_PAUSE):
@@ -223,6 +225,7 @@ def ports_of(worker: subprocess.Popen[bytes]) -> list[int]:
     return [one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN]
 
 
+@pytest.mark.long
 async def test_a_rebalance_repeats_nothing_and_a_port_is_opened_only_on_request(stream: Stream) -> None:
     (port,) = free_ports(1)
     await stream.write(range(20))
@@ -239,6 +242,7 @@ async def test_a_rebalance_repeats_nothing_and_a_port_is_opened_only_on_request(
     assert stream.seen("seen") == list(range(30))
 
 
+@pytest.mark.long
 async def test_a_kill_misses_no_event_in_progress(log: Log, topics: Topics, tmp_path: Path) -> None:
     """Partition 0 hangs at its first event, partition 1 at its sixth, and partition 2 at none."""
     await log.create_topics(topics.specs(3, 1))
@@ -261,6 +265,7 @@ def three_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield cluster.address
 
 
+@pytest.mark.long
 async def test_a_changelog_has_the_replication_of_the_log(
     three_brokers: str, topics: Topics, tmp_path
 ) -> None:

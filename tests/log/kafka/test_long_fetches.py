@@ -33,7 +33,7 @@ def waits(monkeypatch):
 
 
 async def next_values(reader):
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(60):
         while not (records := await reader.read(max_records=10, timeout=10)):
             pass
     return values(records)

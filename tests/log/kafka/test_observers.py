@@ -14,6 +14,8 @@ from tests.roles.observer.stage import HASTY, PARTITIONS, START, Seen, Stage
 from tidelog.log.topics import Topics
 from tidelog.observer.dead_letters import request_redrive
 
+pytestmark = pytest.mark.main_path
+
 ROOT = Path(__file__).parents[3]
 BOUND = 60.0
 

@@ -6,6 +6,7 @@ import asyncio
 import sys
 import threading
 import traceback
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +15,7 @@ from uuid import uuid4
 import pytest
 from tests.log.conformance.cluster import SECONDS, read_to_end, record, until, values
 from tests.projections.story import Story, batch_of
-from tests.providers.kafka_broker import Broker, JavaBroker
+from tests.providers.kafka_broker import JavaBroker
 from tests.providers.kafka_secured import SecuredListener, make_token
 
 from tidelog import Settings
@@ -29,13 +30,13 @@ from tidelog_events.instants import SECOND
 from tidelog_projections.projection import Projection
 
 
-@pytest.fixture
-def secured(own_kafka: Broker) -> SecuredListener:
-    """A listener with TLS and SASL."""
-    listener = own_kafka.secured if isinstance(own_kafka, JavaBroker) else None
-    if listener is None:
-        pytest.skip("only a broker that Java runs here, with openssl at hand, has a secured listener")
-    return listener
+@pytest.fixture(scope="module")
+def secured(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredListener]:  # noqa: ARG001
+    """A listener with TLS and SASL, which a broker in a container lacks."""
+    broker = JavaBroker(tmp_path_factory.mktemp("secured"))
+    broker.start()
+    yield broker.secured
+    broker.stop()
 
 
 def security(listener: SecuredListener, *, password: str | None = None) -> KafkaSecurity:

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 import pytest
 from tests.at_work import BOUND
 from tests.log.conformance.cluster import append
-from tests.providers.kafka_broker import JavaBroker, free_ports, single_broker
+from tests.providers.kafka_broker import JavaBroker, single_broker
 from tests.providers.kafka_cluster import SIZE, Cluster, running_cluster
+from tests.providers.ports import free_ports
 
 from tidelog.log.address import open_log
 from tidelog.log.port import LogError, LogUnavailable, Member, NewRecord, TopicPartition

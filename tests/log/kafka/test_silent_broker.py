@@ -10,7 +10,7 @@ from aiokafka import AIOKafkaConsumer
 from aiokafka.errors import KafkaConnectionError
 from tests.log.conformance.cluster import KafkaCluster, read_count, record, until, values
 from tests.log.kafka.second_broker import SecondBroker
-from tests.providers.kafka_broker import free_ports
+from tests.providers.ports import free_ports
 
 from tidelog.log.kafka.log import KafkaLog
 from tidelog.log.port import LogUnavailable, TopicPartition

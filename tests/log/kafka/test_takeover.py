@@ -18,6 +18,8 @@ from tidelog.log.topics import Topics
 from tidelog.roles.engine.takeover import Term, take_over
 from tidelog_events.identity import Partition
 
+pytestmark = pytest.mark.main_path
+
 _COMMITTED = 25
 
 
@@ -28,15 +30,17 @@ async def state(log: Log, topics: Topics) -> TopicPartition:
 
 
 @asynccontextmanager
-async def hung_producer(address: str, transactional_id: str, tp: TopicPartition) -> AsyncIterator[None]:
+async def hung_producer(
+    address: str, transactional_id: str, tp: TopicPartition
+) -> AsyncIterator[AIOKafkaProducer]:
     """A producer with an open transaction."""
     producer = AIOKafkaProducer(
-        bootstrap_servers=address, transactional_id=transactional_id, transaction_timeout_ms=2_000
+        bootstrap_servers=address, transactional_id=transactional_id, transaction_timeout_ms=600_000
     )
     await producer.start()
     await producer.begin_transaction()
     await producer.send_and_wait(tp.topic, b"never seen", key=b"@position", partition=tp.partition)
-    yield
+    yield producer
     async with asyncio.timeout(SECONDS):
         await producer.stop()
 
@@ -70,8 +74,13 @@ async def test_a_takeover_reads_past_the_open_transaction_of_another_producer(
     kafka_address: str, log: Log, topics: Topics, state: TopicPartition
 ) -> None:
     """The committed end offset is that of the open transaction, so state after it would be missed."""
-    async with hung_producer(kafka_address, f"{topics.prefix}-stranger", state):
+    async with hung_producer(kafka_address, f"{topics.prefix}-stranger", state) as stranger:
         await commit_positions(log, topics, topics.transactional_id(0))
         assert await log.end_offset(state) == 0
-        term = await taken_over(log, topics)  # it waits until the broker aborts that transaction
+        taking = asyncio.create_task(taken_over(log, topics))
+        assert not (await asyncio.wait([taking], timeout=1))[0], (
+            "it must wait for the end of that transaction"
+        )
+        await stranger.abort_transaction()
+        term = await taking
         assert term.positions.commands == _COMMITTED

@@ -10,7 +10,6 @@ import psutil
 import pytest
 from tests.log.postgres.proxy import Proxy
 from tests.providers.certificates import issue, make_certificate
-from tests.providers.packages import find_program
 from tests.providers.pgbouncer import running_pgbouncer
 from tests.providers.postgres import server_folder
 
@@ -22,7 +21,7 @@ from tidelog_projections.postgres.connector import Connector, is_transient
 
 @pytest.fixture
 def authority(tmp_path):
-    return make_certificate(tmp_path) or pytest.fail("This test needs openssl.")
+    return make_certificate(tmp_path)
 
 
 @contextmanager
@@ -36,8 +35,7 @@ def mutual_tls(dsn, authority, client, *, is_expired=False):
             f"client_tls_sslmode = verify-ca\nclient_tls_ca_file = {folder}/ca.pem\n"
             f"client_tls_cert_file = {own.file}\nclient_tls_key_file = {own.key_file}\n"
         )
-        command = find_program("pgbouncer") or pytest.fail("This test needs PgBouncer.")
-        with running_pgbouncer(command, dsn, settings) as address:
+        with running_pgbouncer(dsn, settings) as address:
             files = f"sslrootcert={authority.file}&sslcert={client.file}&sslkey={client.key_file}"
             yield f"{address}?sslmode=verify-full&{files}"
 

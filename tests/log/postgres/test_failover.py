@@ -22,7 +22,7 @@ OURS = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tidelog'
 
 
 @pytest.fixture
-def pair():
+def pair(own_postgres):  # noqa: ARG001
     with running_pair() as pair:
         yield pair
 

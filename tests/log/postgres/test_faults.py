@@ -18,7 +18,6 @@ import pytest
 from tests.at_work import at_work
 from tests.log.conformance.cluster import SECONDS, append, read_count, read_to_end, record, values
 from tests.log.postgres.proxy import Proxy
-from tests.providers.postgres import server_folder
 from tests.torture.targets import Postgres, running_postgres
 
 from tidelog.client.building.newjob import NewJob
@@ -43,7 +42,7 @@ TP = TopicPartition("events", 0)
 
 
 @pytest.fixture
-def own_postgres() -> Iterator[Postgres]:
+def killable(own_postgres) -> Iterator[Postgres]:  # noqa: ARG001
     """A server that can be killed."""
     with running_postgres() as postgres:
         yield postgres
@@ -115,14 +114,14 @@ async def test_a_connection_that_the_server_ended_is_replaced(log: PostgresLog, 
     assert result == 1
 
 
-async def test_everything_continues_after_a_crash_of_the_server(own_postgres: Postgres) -> None:
-    async with await PostgresLog.open(own_postgres.dsn) as log:
+async def test_everything_continues_after_a_crash_of_the_server(killable: Postgres) -> None:
+    async with await PostgresLog.open(killable.dsn) as log:
         await log.create_topics([TopicSpec(TP.topic, 1)])
         reader, producer, writer = await log.reader({TP: 0}), await log.producer(), await log.writer("engine")
         member = await log.join("group", TP.topic)
         await append(log, record(TP.topic, "before"))
         await read_count(reader, 1)
-        await own_postgres.kill(0.0)
+        await killable.kill(0.0)
         with pytest.raises(Fenced):
             await connected(lambda: writer.append([record(TP.topic, "fenced")], timeout=SECONDS))
         await connected(lambda: producer.append([record(TP.topic, "after")], timeout=SECONDS))
@@ -132,10 +131,10 @@ async def test_everything_continues_after_a_crash_of_the_server(own_postgres: Po
             await member.changed(timeout=0.1)
 
 
-async def test_a_command_that_is_lost_in_a_crash_is_sent_again(own_postgres: Postgres) -> None:
+async def test_a_command_that_is_lost_in_a_crash_is_sent_again(killable: Postgres) -> None:
     """A client that waits for a reply does not also wait for the disk."""
     topics = Topics("test")
-    async with await PostgresLog.open(own_postgres.dsn) as log:
+    async with await PostgresLog.open(killable.dsn) as log:
         await log.create_topics(topics.specs(1))
         ((wal_writer,),) = await log.session.fetch(
             "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'"
@@ -146,14 +145,14 @@ async def test_a_command_that_is_lost_in_a_crash_is_sent_again(own_postgres: Pos
             enqueueing = asyncio.create_task(client.enqueue(NewJob("x"), timeout=8))
             while not await log.end_offset(commands):  # noqa: ASYNC110  other readers get no notification
                 await asyncio.sleep(0.01)
-            await own_postgres.kill(0.0)
+            await killable.kill(0.0)
             assert await connected(lambda: log.end_offset(commands)) == 0
             async with at_work(Engine(log, topics)):
                 await enqueueing
 
 
-async def test_the_embedded_server_is_started_again_if_it_dies() -> None:
-    with server_folder() as folder:
+async def test_the_embedded_server_is_started_again_if_it_dies(own_postgres) -> None:
+    with own_postgres() as folder:
         async with await PostgresLog.open(f"embedded:{folder}") as log:
             await log.create_topics([TopicSpec(TP.topic, 1)])
             await append(log, record(TP.topic, "before"))
@@ -168,7 +167,7 @@ async def test_the_embedded_server_is_started_again_if_it_dies() -> None:
 
 
 async def test_a_standby_that_takes_over_fences_writers_that_know_more(
-    own_postgres: Postgres, tmp_path: Path
+    killable: Postgres, tmp_path: Path
 ) -> None:
     """An asynchronous standby may have lost the last transactions."""
 
@@ -180,15 +179,15 @@ async def test_a_standby_that_takes_over_fences_writers_that_know_more(
         subprocess.run(["cp", "-a", tmp_path / "standby", data], check=True)
         (data / "standby.signal").touch()
 
-    async with await PostgresLog.open(own_postgres.dsn) as log:
+    async with await PostgresLog.open(killable.dsn) as log:
         await log.create_topics([TopicSpec(TP.topic, 1)])
         await append(log, record(TP.topic, "kept"))
-        await own_postgres.kill(0.0, save)
+        await killable.kill(0.0, save)
         writer = await connected(lambda: log.writer("engine"))
         await writer.append([record(TP.topic, "lost")], timeout=SECONDS)
         assert await log.end_offset(TP) == 2
-        await own_postgres.kill(0.0, restore)
-        connection = await asyncpg.connect(own_postgres.dsn)
+        await killable.kill(0.0, restore)
+        connection = await asyncpg.connect(killable.dsn)
         # Its end is lower than a reader's position, which would look like another log.
         with pytest.raises(LogUnavailable, match="standby"):
             await connected(lambda: log.end_offset(TP))

@@ -124,6 +124,7 @@ async def test_after_a_failed_commit_the_next_batch_is_decided_again(house: Hous
 
 
 @on_every_log
+@pytest.mark.main_path
 async def test_a_fenced_engine_writes_nothing_more(house: House) -> None:
     log = await held_log(house)
     fenced = asyncio.create_task(house.processor(log).serve())

@@ -62,6 +62,7 @@ async def test_a_signal_sent_during_an_outage_is_in_time(house: House) -> None:
 
 
 @on_every_log
+@pytest.mark.main_path
 async def test_a_claim_from_before_a_takeover_gets_no_jobs(house: House) -> None:
     """Its worker may be dead. A living one claims again: at the `hello` if the claim waits, else at once."""
     granted = claim("q", "w", command_id="0")
@@ -109,6 +110,7 @@ async def test_a_repeated_report_starts_follow_ups_once(wide_house: House) -> No
 
 
 @on_every_log
+@pytest.mark.main_path
 async def test_an_engine_continues_where_another_stopped(house: House) -> None:
     async with house.running():
         await house.ask(enqueue("q/a", retry={"max_attempts": 1}, command_id="1"))
@@ -133,6 +135,7 @@ async def test_an_engine_continues_where_another_stopped(house: House) -> None:
 
 
 @on_every_log
+@pytest.mark.main_path
 async def test_crashes_lose_no_job_that_has_no_entry_yet(house: House) -> None:
     async with at_work(await house.engine()) as task:
         await house.ask(enqueue("q/a", command_id="1"))
@@ -358,7 +361,7 @@ async def test_the_event_loop_runs_while_a_state_is_restored(
 
     def restore_beside_the_loop(*arguments: Any, **options: Any) -> Restored:
         loop.call_soon_threadsafe(has_run.set)
-        assert has_run.wait(timeout=1), "the event loop is blocked"
+        assert has_run.wait(timeout=SECONDS), "the event loop is blocked"
         return restore(*arguments, **options)
 
     monkeypatch.setattr("tidelog.roles.engine.takeover.restore", restore_beside_the_loop)

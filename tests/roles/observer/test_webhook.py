@@ -141,8 +141,6 @@ async def test_a_value_that_cannot_be_decrypted_is_posted_as_its_envelope() -> N
 
 async def test_the_certificate_is_checked(tmp_path: Path) -> None:
     certificate = make_certificate(tmp_path)
-    if certificate is None:
-        pytest.skip("there is no openssl")
     async with receiving(OK, certificate=certificate) as receiver:
         await receiver.handler(ca_file=str(certificate.file))(delivery())
         with pytest.raises(WebhookRefused, match="certificate"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -96,8 +96,10 @@ class Jobs:
 
 
 @pytest.fixture
-async def jobs() -> Jobs:
-    return Jobs()
+async def jobs() -> AsyncIterator[Jobs]:
+    jobs = Jobs()
+    yield jobs
+    jobs.runner.close()
 
 
 class Hostile(Exception):

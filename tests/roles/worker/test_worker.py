@@ -19,6 +19,8 @@ from tidelog.testing import Harness
 from tidelog_events.identity import partition_of
 from tidelog_events.transitions import Cancelled, Leased, Returned, Succeeded
 
+pytestmark = pytest.mark.real_clock  # leases end by the wall clock, and one test stalls the process
+
 
 async def test_a_busy_worker_writes_a_few_records_for_each_batch_of_jobs(installation: Installation) -> None:
     async def double(number: int) -> int:
@@ -65,7 +67,7 @@ async def test_a_handler_that_blocks_the_event_loop_keeps_its_lease(installation
     async def blocks(ctx: JobContext) -> None:
         """Ends when another job has run and the lease has lasted twice as long as without renewals."""
         first = ctx.lease_expiry
-        while not ran or (ctx.lease_expiry - first).total_seconds() < 0.5:
+        while not ran or (ctx.lease_expiry - first).total_seconds() < 3:
             time.sleep(0.01)  # noqa: ASYNC251  it blocks
 
     def runs() -> None:
@@ -75,7 +77,7 @@ async def test_a_handler_that_blocks_the_event_loop_keeps_its_lease(installation
     installation.job(runs)
     job_id = await installation.client.enqueue("blocks")
     await installation.client.enqueue("runs")
-    async with installation.running_worker(lease_seconds=0.5):
+    async with installation.running_worker(lease_seconds=3.0):
         await installation.until(job_id, Succeeded)
     assert installation.steps(job_id) == ["enqueued", "leased", "succeeded"]
 

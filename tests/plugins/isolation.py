@@ -1,0 +1,91 @@
+"""Keeps a test independent of the developer's environment, and of the tests that ran before it."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import chdir
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+_MEMORY = "/dev/shm"  # noqa: S108
+_MEMORY_BYTES = 6 << 30
+_FOREIGN = re.compile(
+    "TIDELOG_(?!TEST_|RANDOM$).*|DJANGO_SETTINGS_MODULE|(OTEL|SENTRY)_.*"  # of a real installation
+    "|COLUMNS|FORCE_COLOR|NO_COLOR|PY_COLORS|GITHUB_ACTIONS"  # they change what commands print
+    "|PYTEST_ADDOPTS"  # some tests start pytest in a project of their own
+)
+
+# On import, because Typer reads some of these variables when it is imported.
+for _name in filter(_FOREIGN.fullmatch, list(os.environ)):
+    del os.environ[_name]
+_direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+if _direct != "*":
+    os.environ["no_proxy"] = ",".join(filter(None, [_direct, "127.0.0.1,localhost"]))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shuffle", metavar="SEED", help="run the test files in another order")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep temporary files in memory if there is room. A busy disk can stall a server for many seconds.
+
+    They are deleted after the run. To look at those of a failed test, set `TMPDIR`.
+    """
+    if "TMPDIR" in os.environ or not os.access(_MEMORY, os.W_OK):
+        return
+    found = os.statvfs(_MEMORY)
+    if found.f_bavail * found.f_frsize >= _MEMORY_BYTES and not found.f_flag & os.ST_NOEXEC:
+        folder = tempfile.TemporaryDirectory(prefix="tests-", dir=_MEMORY, ignore_cleanup_errors=True)
+        config.add_cleanup(folder.cleanup)
+        Path(folder.name).chmod(0o711)  # under root, servers have accounts of their own
+        os.environ["TMPDIR"] = tempfile.tempdir = folder.name
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if (seed := config.getoption("shuffle")) is not None:
+        items.sort(key=lambda item: sha256(f"{seed} {item.nodeid.partition('::')[0]}".encode()).digest())
+
+
+@pytest.fixture(autouse=True)
+def restore_process() -> Iterator[None]:
+    """Commands and pages that run in this process load files of variables, and extend the import path."""
+    variables, path = dict(os.environ), list(sys.path)
+    with chdir("."):
+        yield
+    sys.path[:] = path
+    for name, _ in variables.items() ^ dict(os.environ).items():
+        if name in variables:
+            os.environ[name] = variables[name]
+        else:
+            del os.environ[name]
+
+
+@pytest.fixture(autouse=True)
+def restore_logging() -> Iterator[None]:
+    """Commands and pages that run in this process configure logging, and later tests would capture less."""
+    for name in ("tidelog", "aiokafka"):
+        logging.getLogger(name)  # it may not exist yet
+    known = [logging.root, *logging.root.manager.loggerDict.values()]
+    loggers = [each for each in known if isinstance(each, logging.Logger)]
+    before = [(each, each.disabled, each.level, each.propagate, list(each.handlers)) for each in loggers]
+    yield
+    for logger, *state in before:
+        logger.disabled, logger.level, logger.propagate, logger.handlers[:] = state
+    logging.disable(logging.NOTSET)  # this also clears the loggers' caches of their levels
+
+
+@pytest.fixture(autouse=True)
+def forget_django_settings() -> Iterator[None]:
+    """While Django is configured, workers look after its connections, in a thread that never ends."""
+    yield
+    if "django.conf" in sys.modules:
+        sys.modules["django.conf"].settings._wrapped = sys.modules["django.utils.functional"].empty  # noqa: SLF001
