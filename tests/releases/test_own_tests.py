@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.releases.checkout import extract
 from tests.releases.own_tests.imports import follow_moves
+from tests.releases.own_tests.repeats import PassedTests, fingerprints
 from tests.releases.own_tests.verdict import problems
 
 LISTED = [{"wrong_result": "It ran twice.", "tests": ["a.py::test"]}]
@@ -45,6 +46,66 @@ def test_only_imports_of_internal_names_follow_a_move(tmp_path):
         "Vanished = __import__('release_plugin').Gone()",
     ]
     assert lines[5] == "last = 6"
+
+
+FILES = {
+    "helpers.py": "LIMIT = 1\nUNUSED = 1\ndef limit(): return LIMIT",
+    "shop/conftest.py": """
+@pytest.fixture
+def card(): return 2
+@pytest.fixture(autouse=True)
+def bank(): return 3
+""",
+    "shop/test_pay.py": """
+from tests.helpers import limit
+from tidelog import App
+app = App()
+@app.job("pay")
+def handler(): return 4
+@pytest.mark.parametrize("amount", [5])
+def test_pay(card, amount): assert limit()
+def test_other(): return 6
+def test_file(): return __file__
+""",
+}
+
+
+def functions_in(folder, old="", new=""):
+    (folder / "tests/shop").mkdir(parents=True)
+    for name, text in FILES.items():
+        (folder / "tests" / name).write_text(text.replace(old, new))
+    return fingerprints(folder, ["tests/shop/test_pay.py"])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "runs_again"),
+    [
+        ("UNUSED = 1", "UNUSED = 0", False),
+        ("return 6", "return 0", False),
+        ("assert", "assert not", True),
+        ("[5]", "['5']", True),
+        ("LIMIT = 1", "LIMIT = 0", True),
+        ("return 2", "return 0", True),
+        ("return 3", "return 0", True),
+        ("return 4", "return 0", True),
+        ("from tidelog ", "from tidelog.app ", True),
+        ("UNUSED = 1", "configure()", True),
+    ],
+)
+def test_a_test_runs_again_unless_the_same_code_has_passed(tmp_path, old, new, runs_again):
+    outcomes = {
+        "test_pay[5]": "passed",
+        "test_pay[6]": "failed",
+        "test_other": "left out",
+        "test_file": "passed",
+    }
+    passed = PassedTests()
+    passed.add(
+        functions_in(tmp_path / "later"),
+        {f"tests/shop/test_pay.py::{name}": outcome for name, outcome in outcomes.items()},
+    )
+    spared = passed.among(functions_in(tmp_path / "earlier", old, new))
+    assert spared == ([] if runs_again else ["tests/shop/test_pay.py::test_pay[5]"])
 
 
 def test_a_missing_commit_is_explained(tmp_path):

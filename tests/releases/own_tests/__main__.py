@@ -1,25 +1,32 @@
 """Runs the tests that each release had for its public interface against this tree, from 0.3.0 on.
 
-A test that fails is a bug, unless `differences.toml` explains it. Other arguments go to pytest.
+A test that fails is a bug, unless `differences.toml` explains it. A test is not repeated if this tree still
+has it, or if it has passed for a later release. Other arguments go to pytest. With any of them, such as `-q`,
+each selected test runs, and assertions show their values.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import os
 import shutil
 import subprocess
 import sys
 import tomllib
+from collections import ChainMap
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
+from threading import Lock
+from zlib import crc32
 
 from tests.releases.checkout import ROOT, extract
 from tests.releases.own_tests.imports import PACKAGES, follow_moves
+from tests.releases.own_tests.repeats import PassedTests, fingerprints
 from tests.releases.own_tests.verdict import problems, summary
 from tests.releases.stored import RELEASES, Release
 
@@ -29,6 +36,12 @@ HERE = Path(__file__).parent
 DIFFERENCES = tomllib.loads((HERE / "differences.toml").read_text(encoding="utf-8"))
 TESTED = {release.version: release for release in RELEASES[2:]}
 _INTERNAL = "left out: whole files, because their subject is internal"
+_HAS_PASSED = "not repeated: the same test has passed for a later release"
+_IN_TREE = "not repeated: this tree has the same test, which `.ci/run` runs"
+_SHARES = 3
+"""The number of processes. Three keep two cores busy, although tests wait and the shares are uneven."""
+_PARSING = Lock()
+"""`ast.parse` of Python 3.11 is not safe in threads."""
 
 
 def _prepare(release: Release, folder: Path) -> None:
@@ -42,35 +55,69 @@ def _prepare(release: Release, folder: Path) -> None:
         follow_moves(file, public)
 
 
-def _internal_files(folder: Path) -> list[str]:
-    files = (file.relative_to(folder / "tests").as_posix() for file in folder.glob("tests/**/test_*.py"))
-    return [f"tests/{file}" for file in files if any(fnmatch(file, each) for each in DIFFERENCES["internal"])]
+def _test_files(folder: Path) -> list[str]:
+    return sorted(file.relative_to(folder).as_posix() for file in folder.glob("tests/**/test_*.py"))
 
 
-def _run(options: list[str], folder: Path) -> dict[str, str]:
-    """The outcome of each test, as `release_plugin.py` has saved it."""
-    outcomes = folder / "outcomes.json"
-    command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--outcomes={outcomes}"]
+def _is_internal(file: str) -> bool:
+    return any(fnmatch(file.removeprefix("tests/"), each) for each in DIFFERENCES["internal"])
+
+
+def _run(folder: Path, options: list[str], files: list[str], spared: dict[str, str]) -> dict[str, str]:
+    """The outcome of each test in the files, as `release_plugin.py` has saved it.
+
+    `spared` has the outcomes of the tests, or whole test functions, that need not run.
+    """
+    exchange = Path(mkdtemp(dir=folder.parent))
+    plan = {"files": [file for file in files if not _is_internal(file)], "spared": spared}
+    (exchange / "plan.json").write_text(json.dumps(plan), encoding="utf-8")
+    outcomes = exchange / "outcomes.json"
+    command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--exchange={exchange}"]
     command += ["--continue-on-collection-errors", "--tb=short", "-W", "ignore::DeprecationWarning"]
-    internal = _internal_files(folder)
-    command += [f"--ignore={file}" for file in internal]
+    command += ["-p", "no:schemathesis", "-p", "no:cacheprovider"]
     environment = os.environ | {"PYTHONPATH": str(HERE / "plugin")}
     done = subprocess.run([*command, *options], cwd=folder, env=environment, capture_output=True, text=True)
     if done.returncode not in (0, 1, 5) or not outcomes.exists():  # 5: the options select no test
         return {"pytest": f"failed\n{done.stdout}{done.stderr}"}
-    return json.loads(outcomes.read_bytes()) | dict.fromkeys(internal, _INTERNAL)
+    return json.loads(outcomes.read_bytes()) | dict.fromkeys(filter(_is_internal, files), _INTERNAL)
+
+
+def _run_share(folders: list[Path], in_tree: set[str], share: int) -> dict[str, dict[str, str]]:
+    """Run one share of each release's files, newest release first. A file that has moved keeps its share."""
+    passed, results = PassedTests(), {}
+    for folder in reversed(folders):
+        files = [file for file in _test_files(folder) if crc32(Path(file).name.encode()) % _SHARES == share]
+        with _PARSING:
+            functions = fingerprints(folder, [file for file in files if not _is_internal(file)])
+        spared = dict.fromkeys(passed.among(functions), _HAS_PASSED)
+        spared |= {name: _IN_TREE for name, fingerprint in functions.items() if fingerprint in in_tree}
+        # To rewrite the assertions would take most of the time of the collection.
+        results[folder.name] = _run(folder, ["--assert=plain"], files, spared)
+        passed.add(functions, results[folder.name])
+    return results
+
+
+def _run_all(folders: list[Path]) -> dict[str, dict[str, str]]:
+    in_tree = set(fingerprints(ROOT, [file for file in _test_files(ROOT) if not _is_internal(file)]).values())
+    with ThreadPoolExecutor(_SHARES) as threads:
+        shares = list(threads.map(partial(_run_share, folders, in_tree), range(_SHARES)))
+    return {folder.name: dict(ChainMap(*(share[folder.name] for share in shares))) for folder in folders}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make compatible", description=__doc__, allow_abbrev=False)
     parser.add_argument("--release", choices=TESTED, help="default: each")
     given, options = parser.parse_known_args()
+    gc.disable()  # it would visit the syntax trees again and again
     versions = [given.release] if given.release else list(TESTED)
-    with TemporaryDirectory(prefix="tidelog-releases-") as temporary, ThreadPoolExecutor(2) as threads:
+    with TemporaryDirectory(prefix="tidelog-releases-") as temporary:
         folders = [Path(temporary, version) for version in versions]
         for folder in folders:
             _prepare(TESTED[folder.name], folder)
-        results = dict(zip(versions, threads.map(partial(_run, options), folders), strict=True))
+        if options:
+            results = {folder.name: _run(folder, options, _test_files(folder), {}) for folder in folders}
+        else:
+            results = _run_all(folders)
     found = []
     for version, outcomes in results.items():
         listed = DIFFERENCES.get(version, [])

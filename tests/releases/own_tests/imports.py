@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import warnings
 from collections import defaultdict
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -57,11 +58,19 @@ def _import(module: str, alias: ast.alias, public: set[str]) -> str:
     return f"from {module} import {name} as {bound}"
 
 
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, but several times as fast, because it leaves out expressions."""
+    yield node
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            yield from _statements(child)
+
+
 def follow_moves(file: Path, public: set[str]) -> None:
     """Rewrite a file in place. Its lines keep their numbers."""
     text = file.read_text(encoding="utf-8")
     lines = text.split("\n")
-    for node in ast.walk(ast.parse(text)):
+    for node in _statements(ast.parse(text)):
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tidelog"):
             line = " " * node.col_offset + "; ".join(
                 _import(node.module, each, public) for each in node.names

@@ -5,6 +5,7 @@ It stands alone in its folder, because in that run `tests` is the package of the
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from pathlib import Path
@@ -17,6 +18,7 @@ IS_LONG = "left out: they are marked as long"
 USES_INTERNALS = "left out: they use an internal name that is gone"
 _SERVERS = {"kafka", "postgres_server"}
 
+_plan: dict = {}
 _outcomes: dict[str, str] = {}
 _reasons: list[str] = []
 """Why the running test is left out. The product may catch the exception of `pytest.skip`."""
@@ -59,23 +61,34 @@ def _patch(monkeypatch, target, *arguments, patch=pytest.MonkeyPatch.setattr, **
 
 
 def pytest_addoption(parser):
-    parser.addoption("--outcomes", type=Path, help="the file for the outcome of each test")
+    parser.addoption("--exchange", type=Path, help="the folder of plan.json and outcomes.json")
 
 
-def pytest_configure():
+def pytest_configure(config):
+    _plan.update(json.loads((config.getoption("exchange") / "plan.json").read_bytes()))
+    gc.set_threshold(50_000)  # imports create many objects, and little garbage
     sys.addaudithook(_refuse_servers)
     pytest.MonkeyPatch.setattr = _patch
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Hundreds of `--ignore` options would take seconds, and still load each folder's `conftest.py`."""
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    return not any(file == path or file.startswith(f"{path}/") for file in _plan["files"])
 
 
 def _reason_not_to_start(item) -> str | None:
     parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
     if _SERVERS & {*item.fixturenames, *(each for each in parameters if isinstance(each, str))}:
         return NEEDS_SERVER
-    return IS_LONG if item.get_closest_marker("long") else None
+    if item.get_closest_marker("long"):
+        return IS_LONG
+    return _plan["spared"].get(item.nodeid) or _plan["spared"].get(item.nodeid.partition("[")[0])
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
+    gc.freeze()
     _outcomes.update({item.nodeid: reason for item in items if (reason := _reason_not_to_start(item))})
     items[:] = [item for item in items if item.nodeid not in _outcomes]
 
@@ -114,4 +127,6 @@ def _note(report, reason):
 
 
 def pytest_sessionfinish(session):
-    session.config.getoption("outcomes").write_text(json.dumps(_outcomes), encoding="utf-8")
+    (session.config.getoption("exchange") / "outcomes.json").write_text(
+        json.dumps(_outcomes), encoding="utf-8"
+    )
