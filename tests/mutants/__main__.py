@@ -1,4 +1,4 @@
-"""Plants a sample of small defects, one at a time, and counts those that the tests without a server find."""
+"""Plants a sample of small defects, one at a time, and counts those that the tests find."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.mutants.plugin import Mutating
-from tests.mutants.sample import sources
+from tests.mutants.subjects import SUBJECTS, sources, tests_of
 
 ROOT = Path(__file__).parents[2]
 CODE = ("events", "projections", "services")
@@ -21,33 +20,39 @@ CODE = ("events", "projections", "services")
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make mutants", description=__doc__)
+    parser.add_argument("--subjects", nargs="+", choices=SUBJECTS, default=list(SUBJECTS))
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--count", type=int, default=200)
+    parser.add_argument("--count", type=int, default=40, help="of mutants for each subject")
     parser.add_argument("--seconds", type=float, default=15, help="of tests for each mutant, at most")
     parser.add_argument("--only", type=int, nargs="+", metavar="N", help="these numbers of the sample")
-    parser.add_argument("--tests", nargs="+", default=["tests"], metavar="PATH")
+    parser.add_argument("--tests", nargs="+", metavar="PATH", help="instead of the tests of the subjects")
     options = parser.parse_args()
-    if not all(1 <= number <= options.count for number in options.only or [1]):
-        parser.error("--count must be at least 1, and the numbers of --only between 1 and --count")
+    options.subjects = list(dict.fromkeys(options.subjects))
+    options.tests = options.tests or tests_of(options.subjects)
+    size = options.count * len(options.subjects)
+    if not all(1 <= number <= size for number in options.only or [1]):
+        parser.error("--count must be at least 1, and the numbers of --only must be in the sample")
 
-    copy = _copy(options.tests)
+    copy = _copy([*options.subjects, *options.tests])
     os.chdir(copy)
     sys.path[:0] = [str(copy / folder) for folder in (*CODE, ".")]
     for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
         del sys.modules[name]  # so that the tests' helpers come from the copy, too
-    for path in sources():  # also those that the product imports late
+    for path in sources(options.subjects):  # also those that the product imports late
         importlib.import_module(".".join(path.with_suffix("").parts[1:]).removesuffix(".__init__"))
+    from tests.mutants.plugin import Mutating  # only now, since it imports the product
+
     os.environ["CI"] = "1"  # Hypothesis then has no deadlines, and remembers no examples.
     arguments = ["-qq", "-s", "-m", "not long", "--timeout=0", "--basetemp=temporary", *options.tests]
     return pytest.main(arguments, plugins=[Mutating(options)])
 
 
-def _copy(tests: list[str]) -> Path:
+def _copy(selection: list[str]) -> Path:
     """A copy of the project. It is named after its content, since it keeps what was recorded about it."""
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     names = subprocess.check_output(listing, cwd=ROOT, text=True).split("\0")
     files = sorted(ROOT / name for name in names if (ROOT / name).is_file())
-    digest = hashlib.sha256(repr(tests).encode())
+    digest = hashlib.sha256(repr(selection).encode())
     for file in files:
         if file.parent != Path(__file__).parent:
             digest.update(bytes(file) + file.read_bytes())

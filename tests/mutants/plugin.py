@@ -8,18 +8,21 @@ from __future__ import annotations
 import gc
 import json
 from collections import Counter
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from types import CodeType, FunctionType
 
 import pytest
 from coverage import Coverage, CoverageData
 from tests.mutants import forks
-from tests.mutants.sample import Mutant, draw, sources
+from tests.mutants.postgres import shared_postgres
+from tests.mutants.sample import Mutant, draw
+from tests.mutants.subjects import WITH_POSTGRES, sources
 
-SERVERS = {"postgres", "postgres_server", "pgbouncer", "kafka"}
-"""Names of fixtures and parameters. `forks` stops the tests that get at a server in another way."""
-PATIENCE = 35
-"""Longer than the tests' own timeouts. A test that a mutant only delays would pass in `make test`."""
+PATIENCE = 3
+"""The seconds that a test may wait beyond its limit. It is then stopped, but has not found the mutant."""
+VERDICTS = ("found", "timed out", "survived", "not covered")
 LINES, SECONDS = Path("lines.coverage"), Path("seconds.json")
 
 
@@ -29,32 +32,44 @@ class Mutating:
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items):
-        items[:] = [item for item in items if not _needs_server(item)]
+        items[:] = [
+            item for item in items if item.nodeid.startswith(WITH_POSTGRES) or not _needs_server(item)
+        ]
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session):
         if session.testsfailed or not session.items:
             return None  # pytest says what is wrong
-        options = self._options
-        mutants, population = draw(options.seed, options.count)
+        with shared_postgres() if any(map(_needs_server, session.items)) else nullcontext() as sockets:
+            self._run = partial(forks.run, idle=PATIENCE, sockets=sockets)
+            self._prepare(session.items)
+            summaries = [self._sample(index, name) for index, name in enumerate(self._options.subjects)]
+        _say("\n".join(summaries))
+        return True
+
+    def _prepare(self, items) -> None:
+        gc.unfreeze()  # `get_objects` omits frozen objects
         gc.collect()
         self._functions = [each for each in gc.get_objects() if type(each) is FunctionType]
         gc.freeze()  # or each fork would copy all memory at its first collection
         if not SECONDS.exists():
-            _record(session.items)
+            _record(self._run, items, sources(self._options.subjects))
         self._seconds = json.loads(SECONDS.read_text())
-        self._items = {item.nodeid: item for item in session.items if item.nodeid in self._seconds}
-        _say(f"{len(self._items)} tests pass without a server, in {sum(self._seconds.values()):.0f} s.")
-        verdicts = Counter()
-        for number, mutant in enumerate(mutants, 1):
+        self._items = {item.nodeid: item for item in items if item.nodeid in self._seconds}
+        _say(f"{len(self._items)} tests pass without a mutant, in {sum(self._seconds.values()):.0f} s.")
+
+    def _sample(self, index: int, subject: str) -> str:
+        """Try the mutants of one subject, and return a summary. Other subjects do not change its sample."""
+        options, verdicts = self._options, Counter()
+        mutants, population = draw(sources([subject]), options.seed, options.count)
+        gc.freeze()
+        for number, mutant in enumerate(mutants, index * options.count + 1):
             if not options.only or number in options.only:
                 verdict, detail = self._try(mutant)
                 verdicts[verdict] += 1
                 _say(f"{number:3} {verdict}: {detail}" + ("" if verdict == "found" else f" {mutant.diff()}"))
-        found, total = verdicts["found"], verdicts.total()
-        _say(f"Seed {options.seed}: {found} of {total} found ({found / total:.1%}), of {population} mutants.")
-        _say(f"{verdicts['survived']} survived, and no test runs the line of {verdicts['not covered']}.")
-        return True
+        counts = ", ".join(f"{verdicts[each]} {each}" for each in VERDICTS)
+        return f"{subject}, seed {options.seed}, {verdicts.total()} of {population} mutants: {counts}."
 
     def _try(self, mutant: Mutant) -> tuple[str, str]:
         seen = self._covering(mutant, mutant.lines)
@@ -65,18 +80,23 @@ class Mutating:
             if not items or self._seconds[item.nodeid] <= left:
                 items.append(item)
                 left -= self._seconds[item.nodeid]
-        passed = 0
-        while items:
-            seconds, fault = forks.run(items, self._limit, lambda: self._plant(mutant), idle=PATIENCE)
+        passed, timeouts = 0, []
+        while items and len(timeouts) < 2:  # each timeout costs seconds
+            seconds, fault = self._run(items, self._limit, lambda: self._plant(mutant))
             passed += len(seconds)
             if fault is None:
                 break
-            tried, items = items[: len(seconds) + 1], items[len(seconds) + 1 :]
-            # Not by chance: the same tests pass without the mutant, and the last does not pass with it again.
-            if forks.run(tried, self._limit)[1] is None and (
-                forks.run(tried[-1:], self._limit, lambda: self._plant(mutant))[1] is not None
-            ):
-                return "found", f"{tried[-1].nodeid[:120]} {fault}"
+            test, *items = items[len(seconds) :]
+            if fault == forks.TIMES_OUT:
+                timeouts.append(test.nodeid[:120])
+                continue
+            # Not by chance: alone, the test passes without the mutant, and fails with it again.
+            without = self._run([test], self._limit, idle=30)[1]
+            again = self._run([test], self._limit, lambda: self._plant(mutant))[1]
+            if without is None and again == fault:
+                return "found", f"{test.nodeid[:120]} {fault}"
+        if timeouts:
+            return "timed out", f"{timeouts[0]} waits with"
         if not seen:
             return "not covered", "no test runs"
         return "survived", f"{passed} of the {len(covering)} tests that run"
@@ -122,15 +142,13 @@ def _codes(code: CodeType, name: str):
 
 
 def _needs_server(item) -> bool:
-    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    names = [*getattr(item, "fixturenames", ()), *(each for each in parameters if isinstance(each, str))]
-    return not SERVERS.isdisjoint(names)
+    return item.get_closest_marker("system") is not None
 
 
-def _record(items) -> None:
+def _record(run, items, files) -> None:
     """Run the unchanged code. Only the tests that pass here are used."""
     LINES.unlink(missing_ok=True)
-    coverage = Coverage(str(LINES), include=[str(path.resolve()) for path in sources()], config_file=False)
+    coverage = Coverage(str(LINES), include=[str(path.resolve()) for path in files], config_file=False)
 
     def start():
         coverage.load()
@@ -138,7 +156,7 @@ def _record(items) -> None:
 
     recorded = {}
     while items:
-        seconds, fault = forks.run(items, lambda _: 30, start, before_each=coverage.switch_context)
+        seconds, fault = run(items, lambda _: 30, start, before_each=coverage.switch_context)
         recorded.update(zip((item.nodeid for item in items), seconds, strict=False))
         if fault not in (None, forks.LEAVES):
             _say(f"Left out, because it {fault}: {items[len(seconds)].nodeid[:120]}")

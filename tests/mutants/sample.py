@@ -11,8 +11,6 @@ import libcst
 from libcst.metadata import MetadataWrapper, PositionProvider
 from mutmut.mutation.mutators import mutation_operators
 
-PACKAGES = ("core", "roles/engine", "roles/worker", "client")
-
 
 @dataclass(frozen=True)
 class Mutant:
@@ -33,14 +31,10 @@ class Mutant:
         return "\n    ".join([f"{self.path}:{line}", *changes])
 
 
-def sources() -> list[Path]:
-    return sorted(file for package in PACKAGES for file in Path("services/tidelog", package).rglob("*.py"))
-
-
-def draw(seed: int, count: int) -> tuple[list[Mutant], int]:
-    """A uniform sample of all mutants, and how many there are."""
+def draw(sources: list[Path], seed: int, count: int) -> tuple[list[Mutant], int]:
+    """A uniform sample of the mutants of these files, and how many there are."""
     changes = []
-    for path in sources():
+    for path in sources:
         module = libcst.parse_module(path.read_text())
         changes += [(path, module, *change) for change in _changes(module)]
     mutants = []

@@ -1,0 +1,62 @@
+"""The parts of the product that can be mutated, and the tests that each one gets."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Subject:
+    code: tuple[str, ...]
+    """Patterns of files, from the root of the project."""
+    tests: tuple[str, ...] = ("tests",)
+
+    def sources(self) -> list[Path]:
+        found = {pattern: list(Path().glob(pattern)) for pattern in self.code}
+        if missing := [pattern for pattern, files in found.items() if not files]:
+            raise LookupError(f"No file matches {missing}. Correct tests/mutants/subjects.py.")
+        return sorted(file for files in found.values() for file in files)
+
+
+_SWEEPER_TESTS = "tests/large_values/test_sweeper.py"
+_DELIVERY_TESTS = "tests/topics/test_delivery.py"
+WITH_POSTGRES = (_SWEEPER_TESTS, _DELIVERY_TESTS)
+"""The only tests that get a server. They run all roles in their own process, where a mutant can act."""
+
+SUBJECTS = {
+    "core": Subject(("services/tidelog/core/**/*.py",)),
+    "engine": Subject(("services/tidelog/roles/engine/**/*.py",)),
+    "worker": Subject(("services/tidelog/roles/worker/**/*.py",)),
+    "client": Subject(("services/tidelog/client/**/*.py",)),
+    "strict": Subject(
+        ("services/tidelog/handler/durable/strict/*.py",),
+        ("tests/handler/strict", "tests/testing/test_retry_on.py"),
+    ),
+    "large-values": Subject(
+        (
+            "services/tidelog/large_values/*.py",
+            "services/tidelog/client/sending/storing.py",
+            "services/tidelog/roles/worker/large_values.py",
+        ),
+        ("tests/large_values",),
+    ),
+    "sweeper": Subject(
+        ("services/tidelog/admin/sweeper.py", "projections/tidelog_projections/tables/large_values.py"),
+        (_SWEEPER_TESTS,),
+    ),
+    "topics": Subject(
+        ("services/tidelog/topics/*.py", "services/tidelog/roles/observer/topics/*.py"),
+        ("tests/testing/test_topics.py", _DELIVERY_TESTS),
+    ),
+}
+
+
+def sources(names: list[str]) -> list[Path]:
+    return sorted({file for name in names for file in SUBJECTS[name].sources()})
+
+
+def tests_of(names: list[str]) -> list[str]:
+    """The tests of these subjects, without the paths that another path includes."""
+    paths = {Path(path) for name in names for path in SUBJECTS[name].tests}
+    return sorted(str(path) for path in paths if paths.isdisjoint(path.parents))
