@@ -98,10 +98,10 @@ queries: $(READY) ## Measure the dashboard's queries at 1,000,000 jobs; ARGS="--
 simulate: $(READY) ## Simulate installations with faults for a minute, on all cores; ARGS="--seeds N --from SEED"
 	@$(BIN)/python -m tests.simulation $(ARGS)
 
-mutants: $(READY) ## Count the planted defects that the tests without a server find; ARGS="--seed N --count 200"
+mutants: $(READY) ## Count the planted defects that the tests find; ARGS="--subjects strict topics --seed N --count 40"
 	@$(BIN)/uv pip install --quiet --python $(BIN)/python --target .cache/mutants/tools --no-deps \
 		mutmut==3.10.0 libcst==1.10.0 coverage==7.18.0
-	@PYTHONPATH=$(CURDIR)/.cache/mutants/tools PYTHONHASHSEED=0 $(BIN)/python -m tests.mutants $(ARGS)
+	@PYTHONPATH="$(CURDIR)/.cache/mutants/tools" PYTHONHASHSEED=0 $(BIN)/python -m tests.mutants $(ARGS)
 
 torture: $(READY) ## Kill and stop everything for ten minutes on Kafka, then audit; ARGS="--seed N --seconds S"
 	@$(BIN)/python -m tests.torture $(ARGS)

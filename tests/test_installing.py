@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.providers.packages import CommandFailed, run
 
 ROOT = Path(__file__).parents[1]
 INSTALL = """
@@ -64,3 +65,9 @@ def test_child_processes_do_not_inherit_options_of_pytest():
     child = subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, check=False)
     assert b"slowest 1 durations" in child.stdout
     assert child.returncode == 0
+
+
+def test_a_failure_shows_its_cause_although_standard_error_has_only_colours():
+    """Maven writes its errors in this way."""
+    with pytest.raises(CommandFailed, match=r"failed: \[ERROR\] offline$"):
+        run(["sh", "-c", r"printf '\033[0m' >&2; echo '[ERROR] offline'; exit 1"], seconds=60)

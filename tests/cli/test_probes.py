@@ -60,7 +60,7 @@ ROLES = {
     "observer": ("observe", "shop:app"),
     "monitor": ("monitor",),
 }
-CLIENT = httpx.Client(timeout=20, trust_env=False)
+CLIENT = httpx.Client(timeout=20, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
 
 
 @dataclass

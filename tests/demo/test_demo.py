@@ -68,6 +68,7 @@ def processes_in(folder: Path) -> list[int]:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 @pytest.mark.long
+@pytest.mark.usefixtures("own_postgres")
 def test_no_process_survives_a_signal(odd_files: Path, temporary: Path, number: signal.Signals) -> None:
     with Process.start(["demo"], odd_files, {"PYTHONUNBUFFERED": "1"}) as process:
         assert process.popen.stdout is not None

@@ -68,7 +68,7 @@ def test_only_new_failures_of_most_attempts_pause_a_running_queue(host: Host) ->
     host.run(services["init"])
     host.start(replace(services["engine"], replicas=1))
     host.start_roles(breaker)
-    assert host.installation.run("resume", "any").exit_code == 0  # the engine has read the topic by now
+    until(lambda: host.installation.run("resume", "any").exit_code == 0)  # the engine has read the topic
 
     def feed(*events) -> list[tuple[str, str]]:
         """Returns the pauses, once the breaker has handled these events."""

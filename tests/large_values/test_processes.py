@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from concurrent.futures import Future
 from contextlib import ExitStack
 from functools import partial
 from uuid import uuid4
@@ -24,6 +25,7 @@ from tidelog.encryption import Undecryptable
 from tidelog.log.address import open_log
 from tidelog.log.port import NewRecord, TopicPartition, TopicSpec
 from tidelog.topics.groups import followed_topics
+from tidelog.util.threads import LoopThread
 
 BIG = "b" * 100_000
 SECONDS = running.PROCESS_SECONDS
@@ -94,6 +96,21 @@ class Site:
                 )
             )
         return len(self.stored())
+
+
+@pytest.fixture
+def fsspec_loop(monkeypatch):
+    """An event loop in place of fsspec's own, whose thread never ends."""
+    thread, started = LoopThread("fsspec"), Future()
+
+    async def run():
+        started.set_result(asyncio.get_running_loop())
+        await asyncio.Event().wait()
+
+    thread.start(run)
+    monkeypatch.setattr("fsspec.asyn.loop", [started.result(SECONDS)])
+    yield
+    thread.cancel()
 
 
 @pytest.fixture
@@ -357,6 +374,7 @@ for line in sys.stdin:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("fsspec_loop")
 def test_jobs_wait_while_an_s3_server_is_away(open_site, monkeypatch):
     with subprocess.Popen(
         [sys.executable, "-c", S3_SERVER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

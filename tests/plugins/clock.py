@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -29,7 +30,7 @@ def _steady_clock() -> Iterator[None]:
     A thread ticks, and a tick that comes late counts as a short one. The thread is also late while another
     thread holds the interpreter lock and waits for a core.
     """
-    real, has_ended = time.monotonic, threading.Event()
+    real, has_ended, pid = time.monotonic, threading.Event(), os.getpid()
     last_tick = real(), real()
 
     def read() -> tuple[float, float]:
@@ -41,10 +42,13 @@ def _steady_clock() -> Iterator[None]:
         while not has_ended.wait(_TICK_SECONDS):
             last_tick = read()
 
+    def monotonic() -> float:
+        """A fork, or a module that is imported meanwhile, may keep this function without the thread."""
+        return real() if has_ended.is_set() or os.getpid() != pid else read()[1]
+
     ticker = threading.Thread(target=tick, name="steady-clock", daemon=True)
     ticker.start()
-    # A module that is imported meanwhile may keep this function.
-    with patch.object(time, "monotonic", lambda: real() if has_ended.is_set() else read()[1]):
+    with patch.object(time, "monotonic", monotonic):
         yield
     has_ended.set()
     ticker.join()

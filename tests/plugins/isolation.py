@@ -34,19 +34,27 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--shuffle", metavar="SEED", help="run the test files in another order")
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep temporary files in memory if there is room. A busy disk can stall a server for many seconds.
+    """Give the run a temporary folder of its own, unless `--basetemp` names one that is to be kept.
 
-    They are deleted after the run. To look at those of a failed test, set `TMPDIR`.
+    Any other run of pytest would make the default folder private again, and lock out a server under root.
     """
-    if "TMPDIR" in os.environ or not os.access(_MEMORY, os.W_OK):
-        return
-    found = os.statvfs(_MEMORY)
-    if found.f_bavail * found.f_frsize >= _MEMORY_BYTES and not found.f_flag & os.ST_NOEXEC:
-        folder = tempfile.TemporaryDirectory(prefix="tests-", dir=_MEMORY, ignore_cleanup_errors=True)
+    if config.option.basetemp is None:
+        folder = tempfile.TemporaryDirectory(prefix="tests-", dir=_in_memory(), ignore_cleanup_errors=True)
         config.add_cleanup(folder.cleanup)
-        Path(folder.name).chmod(0o711)  # under root, servers have accounts of their own
+        Path(folder.name).chmod(0o711)
         os.environ["TMPDIR"] = tempfile.tempdir = folder.name
+        config.option.basetemp = f"{folder.name}/pytest"
+
+
+def _in_memory() -> str | None:
+    """A place for files in memory, if it has room. A busy disk can stall a server for many seconds."""
+    if "TMPDIR" in os.environ or not os.access(_MEMORY, os.W_OK):
+        return None
+    found = os.statvfs(_MEMORY)
+    has_room = found.f_bavail * found.f_frsize >= _MEMORY_BYTES
+    return _MEMORY if has_room and not found.f_flag & os.ST_NOEXEC else None
 
 
 @pytest.hookimpl(trylast=True)

@@ -3,6 +3,9 @@
 Whatever appears while a fixture of a wider scope is set up belongs to that fixture, and must end with it.
 Everything else must end with the running test. Garbage is collected after each test, so the warning about an
 unclosed file or a coroutine that was never awaited reaches the right test, too.
+
+It misses a process that has neither its parent nor its inherited environment, and the warnings of garbage
+that was still in use when its test ended.
 """
 
 from __future__ import annotations
@@ -84,7 +87,10 @@ class _Owner:
     def _has_started(self, pid: int) -> bool:
         try:
             process = psutil.Process(pid)
-            is_ours = process.ppid() == os.getpid() or process.environ().get(_OWNER) == self.tag
+            tag = process.environ().get(_OWNER)
+            if any(tag == fixture.tag for fixture in _fixtures.values()):
+                return False
+            is_ours = tag == self.tag or process.ppid() == os.getpid()
             return is_ours and process.status() != psutil.STATUS_ZOMBIE
         except (psutil.Error, OSError):
             return False

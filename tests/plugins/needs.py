@@ -61,7 +61,7 @@ def refuse_undeclared_needs(request: pytest.FixtureRequest):
     """Keep a test out of `make test` that would pass only on a machine with more programs."""
     yield
     used = _started | SERVICES.intersection(request.fixturenames)
-    if used and not needs_of(request.node) and not request.node.get_closest_marker("long"):
+    if used and not needs_of(request.node):
         pytest.fail(
             f"The test used {', '.join(sorted(used))}, but its fixtures do not show that. "
             "Give it the matching fixture of tests/plugins/services.py.",

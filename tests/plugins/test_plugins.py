@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.cli.running import PROCESS_SECONDS, is_alive
+from tests.cli.running import PROCESS_SECONDS, is_alive, wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -99,7 +99,7 @@ def test_a_leak_fails_the_test_that_caused_it_and_no_other(run, tmp_path):
     assert "PytestUnraisableExceptionWarning" in failed.pop("garbage")
     assert "The fixture `careless` has left behind a socket" in failed.pop("fixture")
     assert failed == {}
-    assert not is_alive(int((tmp_path / "pid").read_text()))
+    wait_until(lambda: not is_alive(int((tmp_path / "pid").read_text())))
 
 
 NEEDS = """

@@ -18,6 +18,7 @@ def find_asyncapi() -> Path:
         stamp = folder / "installed"
         if not stamp.exists() or stamp.read_text() != str(PACKAGES):
             folder.mkdir(parents=True, exist_ok=True)
-            run([npm, "install", "--prefix", str(folder), "--ignore-scripts", "--no-audit", *PACKAGES], 300)
+            places = ["--prefix", str(folder), "--cache", str(CACHE / "npm")]
+            run([npm, "install", *places, "--ignore-scripts", "--no-audit", *PACKAGES], 300)
             stamp.write_text(str(PACKAGES))
     return folder

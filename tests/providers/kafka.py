@@ -35,8 +35,8 @@ def running_kafka(folder: Path) -> Iterator[Broker | GivenBroker]:
 def running_own_kafka(folder: Path) -> Iterator[Broker]:
     """Start a broker that tests can kill, with its files in `folder`."""
     broker = own_broker(folder)
-    broker.start()
     try:
+        broker.start()
         yield broker
     finally:
         broker.stop()

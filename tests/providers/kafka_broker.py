@@ -118,6 +118,7 @@ class JavaBroker(Broker):
     def __init__(self, folder: Path, of_cluster: Mapping[str, str] | None = None) -> None:
         self._java, self._jars = java(), jars()
         self._folder = folder
+        self._variables = dict(os.environ)  # they name its owner, even after a test has restarted it
         self._log_file = folder / "kafka.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._parent = ThreadPoolExecutor(1, thread_name_prefix="kafka")
@@ -174,6 +175,7 @@ class JavaBroker(Broker):
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 cwd=self._folder,
+                env=self._variables,
                 start_new_session=True,  # Ctrl-C interrupts the tests, which then stop the broker
             )
 
@@ -256,6 +258,7 @@ class DockerBroker(Broker):
 
     def stop(self) -> None:
         if self._is_created:
+            self._is_created = False
             self._container.stop()
 
 
@@ -329,4 +332,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except NoBroker as error:
+        sys.exit(str(error))

@@ -19,8 +19,8 @@ _CACHE = CACHE / "kafka"
 _MAVEN_SECONDS = 600
 
 WAYS = (
-    f"For a Kafka broker, install Docker, or Java {JAVA_AT_LEAST} or later with Maven. Tests that run "
-    "Kafka's own tools need the latter. Or set TIDELOG_TEST_KAFKA to the address of a broker (host:port)."
+    f"For a Kafka broker, install Docker, or Java {JAVA_AT_LEAST} or later with Maven (as root on Debian: "
+    'make programs ARGS="java mvn"). The tools of Kafka need Java even with Docker.'
 )
 
 

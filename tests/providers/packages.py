@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -96,5 +97,6 @@ def run(command: list[str], seconds: float, folder: Path | None = None) -> None:
     except subprocess.TimeoutExpired as error:
         raise CommandFailed(f"{command[0]} did not end within {seconds:.0f} s.") from error
     except subprocess.CalledProcessError as error:
-        output = (error.stderr or error.stdout).decode(errors="replace").strip()[-2_000:]
+        streams = (re.sub(rb"\x1b\[[\d;]*m", b"", each).strip() for each in (error.stderr, error.stdout))
+        output = next(filter(None, streams), b"").decode(errors="replace")[-2_000:]
         raise CommandFailed(f"{' '.join(command[:3])} failed: {output}") from error

@@ -12,6 +12,9 @@ from tests.providers.packages import CACHE, CommandFailed, run
 BIN = CACHE / "bin"
 """For programs that `make programs` puts into the checkout."""
 
+# The providers stop their containers. Ryuk would need a second image, and a socket that stays open.
+os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
+
 
 class Missing(Exception):
     """This machine lacks something. The message says what to install.

@@ -13,7 +13,7 @@ from tests.torture.targets import Postgres, running_postgres
 
 
 @pytest.fixture
-def postgres() -> Iterator[Postgres]:
+def postgres(own_postgres) -> Iterator[Postgres]:  # noqa: ARG001
     with running_postgres() as postgres:
         yield postgres
 

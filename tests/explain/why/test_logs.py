@@ -6,6 +6,7 @@ import pytest
 from tests.admin.doctor.local import QUEUES, LocalInstallation
 from tests.explain.why.session import session_of
 from tests.explain.why.story import QUEUE, Story
+from tests.log.conformance.cluster import own_id
 
 from tidelog import App
 from tidelog.admin.check import deploy
@@ -39,7 +40,7 @@ async def ask_about_a_moved_log(session, monkeypatch, story, job_ids):
     monkeypatch.setattr(asking, "LEAD_IN", 1)
     monkeypatch.setattr("tidelog.inspection.spans._PROBE_RECORDS", 20)
     log, topics, projection = session.log, session.local.topics, session.projection
-    writer = await log.writer("story")
+    writer = await log.writer(own_id("story"))
     records = [
         NewRecord(topics.transitions, 0, event.record_key.encode(), encode_transition(event))
         for event in story.events

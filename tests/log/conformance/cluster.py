@@ -39,6 +39,7 @@ ALL_LOGS = (*LOGS, "simulated")
 SECONDS = 60.0
 """The timeout of every wait in these tests. None comes near it."""
 
+_PROCESS = uuid4().hex
 _LONG = 30 * 24 * 3_600.0
 """Longer than any retention in these tests."""
 
@@ -201,6 +202,11 @@ def cluster_for(request: pytest.FixtureRequest) -> Cluster:
             return PostgresCluster(request.getfixturevalue("postgres_server"))
         case _:
             return KafkaCluster(request.getfixturevalue("kafka").address)
+
+
+def own_id(name: str) -> str:
+    """A transactional id or the name of a group, which no other process of the tests uses on the broker."""
+    return f"{name}-{_PROCESS}"
 
 
 def record(topic: str, value: str | None, *, partition: int = 0, key: str | None = "key") -> NewRecord:

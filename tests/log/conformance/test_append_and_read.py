@@ -6,7 +6,16 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, Cluster, append, read_count, read_to_end, record, values
+from tests.log.conformance.cluster import (
+    SECONDS,
+    Cluster,
+    append,
+    own_id,
+    read_count,
+    read_to_end,
+    record,
+    values,
+)
 
 from tidelog.log.port import (
     MAX_RECORD_BYTES,
@@ -67,7 +76,7 @@ async def test_reading_again_at_once_after_an_error_lets_other_tasks_run(cluster
 async def test_an_append_without_records_does_nothing(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic()
     await append(log)
-    await (await log.writer("writer")).append([], timeout=SECONDS)
+    await (await log.writer(own_id("writer"))).append([], timeout=SECONDS)
     assert await log.end_offset(TopicPartition(topic, 0)) == 0
 
 
@@ -173,8 +182,8 @@ async def test_large_records_are_all_read(cluster: Cluster, log: Log) -> None:
 async def test_closed_objects_raise_log_unavailable(cluster: Cluster) -> None:
     topic = await cluster.new_topic()
     log = await cluster.connect()
-    producer, writer = await log.producer(), await log.writer("writer")
-    reader, member = await log.reader({TopicPartition(topic, 0): 0}), await log.join("group", topic)
+    producer, writer = await log.producer(), await log.writer(own_id("writer"))
+    reader, member = await log.reader({TopicPartition(topic, 0): 0}), await log.join(own_id("group"), topic)
     await log.close()
     await log.close()
 

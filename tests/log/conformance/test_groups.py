@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.log.conformance.cluster import SECONDS, Cluster, until
+from tests.log.conformance.cluster import SECONDS, Cluster, own_id, until
 
 from tidelog.log.port import Log, Member
 
@@ -20,12 +20,15 @@ def covers(partitions: int, *members: Member) -> bool:
 
 async def test_partitions_are_shared_by_the_members(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic(5)
-    first = await log.join("group", topic)
+    first = await log.join(own_id("group"), topic)
     assert await first.changed(timeout=SECONDS)
     await until(lambda: covers(5, first), first)
     assert not await first.changed(timeout=0)
     other = await cluster.connect()
-    second, third = await other.join("group", topic), await (await cluster.connect()).join("group", topic)
+    second, third = (
+        await other.join(own_id("group"), topic),
+        await (await cluster.connect()).join(own_id("group"), topic),
+    )
     await until(lambda: covers(5, first, second, third), first, second, third)
 
     await other.close()  # closes its members
@@ -44,7 +47,7 @@ async def test_a_rebalance_moves_only_the_partitions_that_it_must(cluster: Clust
             members.remove(leaving)
         before = {member: member.assignment for member in members}
         if leaving is None:
-            members.append(await (await cluster.connect()).join("sticky", topic))
+            members.append(await (await cluster.connect()).join(own_id("sticky"), topic))
         else:
             await leaving.close()
         await until(lambda: covers(12, *members), *members)
@@ -57,16 +60,20 @@ async def test_a_rebalance_moves_only_the_partitions_that_it_must(cluster: Clust
 
 async def test_a_member_may_have_no_partitions(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic(1)
-    first = await log.join("group", topic)
+    first = await log.join(own_id("group"), topic)
     await until(lambda: covers(1, first), first)
-    second = await (await cluster.connect()).join("group", topic)
+    second = await (await cluster.connect()).join(own_id("group"), topic)
     assert await second.changed(timeout=SECONDS)
     await until(lambda: covers(1, first, second), first, second)
 
 
 async def test_groups_are_independent_for_each_topic(cluster: Cluster, log: Log) -> None:
     one, two = await cluster.new_topic(2), await cluster.new_topic(3)
-    members = [await log.join("a", one), await log.join("b", one), await log.join("a", two)]
+    members = [
+        await log.join(own_id("a"), one),
+        await log.join(own_id("b"), one),
+        await log.join(own_id("a"), two),
+    ]
     for member, partitions in zip(members, (2, 2, 3), strict=True):
         await until(lambda member=member, partitions=partitions: covers(partitions, member), member)  # type: ignore[misc]
         await member.commit({0: partitions}, timeout=SECONDS)
@@ -75,7 +82,7 @@ async def test_groups_are_independent_for_each_topic(cluster: Cluster, log: Log)
 
 async def test_committed_offsets_are_kept_after_members_leave(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic(2)
-    member = await log.join("group", topic)
+    member = await log.join(own_id("group"), topic)
     await until(lambda: covers(2, member), member)
     assert await member.committed(0) is None
     await member.commit({}, timeout=SECONDS)
@@ -83,13 +90,16 @@ async def test_committed_offsets_are_kept_after_members_leave(cluster: Cluster, 
     await member.commit({0: 6}, timeout=SECONDS)
     await log.close()
 
-    follower = await (await cluster.connect()).join("group", topic)
+    follower = await (await cluster.connect()).join(own_id("group"), topic)
     assert [await follower.committed(partition) for partition in (0, 1)] == [6, 7]
 
 
 async def test_a_commit_for_an_unassigned_partition_is_ignored(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic(2)
-    first, second = await log.join("group", topic), await (await cluster.connect()).join("group", topic)
+    first, second = (
+        await log.join(own_id("group"), topic),
+        await (await cluster.connect()).join(own_id("group"), topic),
+    )
     await until(lambda: covers(2, first, second), first, second)
     (mine,), (foreign,) = first.assignment, second.assignment
 

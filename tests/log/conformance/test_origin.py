@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.log.conformance.cluster import SECONDS, Cluster, append, read_to_end, record
+from tests.log.conformance.cluster import SECONDS, Cluster, append, own_id, read_to_end, record
 
 from tidelog.inspection.mismatches import Mismatch, find_mismatches, mark_of
 from tidelog.log.port import Log, TopicPartition
@@ -12,7 +12,7 @@ from tidelog_projections.tables.position import Mark
 async def test_a_record_identifies_its_log(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic(partitions=2)
     one, two = TopicPartition(topic, 0), TopicPartition(topic, 1)
-    writer = await log.writer("origin")
+    writer = await log.writer(own_id("origin"))
     for number in range(3):
         pair = [record(topic, f"{number}a"), record(topic, f"{number}b", partition=1)]
         await writer.append(pair, timeout=SECONDS)

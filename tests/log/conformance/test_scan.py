@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import aclosing
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, Cluster, append, record, values
+from tests.log.conformance.cluster import SECONDS, Cluster, append, own_id, record, values
 
 from tidelog.log.port import Isolation, Log, NewRecord, Reader, TopicPartition
 from tidelog.log.scan import scan, scan_events
@@ -38,7 +38,7 @@ async def test_events_are_found_by_their_sequence(
             return [event.sequence async for events in parts for event in events]
 
     assert await found(range(3)) == []
-    writer = await log.writer("events")
+    writer = await log.writer(own_id("events"))
     sequences = iter(range(300))
     for size in (1, 2, 1, 200, *[1] * 96):
         events = [
@@ -71,7 +71,7 @@ async def test_scan_stops_at_the_end_offset(cluster: Cluster, log: Log) -> None:
     assert await scanned(log, tp, await log.end_offset(tp)) == []
     await append(log, *(record(topic, f"gone {number}") for number in range(3)))
     await cluster.expire(topic)
-    writer = await log.writer("scan")
+    writer = await log.writer(own_id("scan"))
     for number in range(3):
         await writer.append([record(topic, f"{number}a"), record(topic, f"{number}b")], timeout=SECONDS)
     end = await log.end_offset(tp, Isolation.UNCOMMITTED)  # a broker shows a transaction a moment later

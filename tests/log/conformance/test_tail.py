@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.log.conformance.cluster import SECONDS, Cluster, append, record, values
+from tests.log.conformance.cluster import SECONDS, Cluster, append, own_id, record, values
 
 from tidelog.log.port import Cleanup, Log, TopicPartition
 from tidelog.log.tail import newest_records
@@ -23,7 +23,7 @@ async def test_partitions_without_records_are_left_out(cluster: Cluster, log: Lo
 async def test_a_record_before_transaction_markers(cluster: Cluster, log: Log) -> None:
     topic = await cluster.new_topic(1, Cleanup.COMPACT)
     tp = TopicPartition(topic, 0)
-    writer = await log.writer("tail")
+    writer = await log.writer(own_id("tail"))
     for number in range(3):
         await writer.append(
             [record(topic, f"p{number}", key="position"), record(topic, "v", key=f"k{number}")],

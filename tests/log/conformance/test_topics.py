@@ -7,7 +7,7 @@ from dataclasses import replace
 from hashlib import shake_128
 
 import pytest
-from tests.log.conformance.cluster import Cluster, append, record
+from tests.log.conformance.cluster import Cluster, append, own_id, record
 
 from tidelog.log.port import (
     Cleanup,
@@ -61,7 +61,7 @@ async def test_unknown_topics_and_partitions_are_rejected(cluster: Cluster, log:
             with pytest.raises(UnknownTopic, match=missing.topic):
                 await request
     with pytest.raises(UnknownTopic):
-        await log.join("group", "no-such-topic")
+        await log.join(own_id("group"), "no-such-topic")
     assert await log.end_offset(TopicPartition(topic, 0)) == 0
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.log.conformance.cluster import SECONDS, Cluster, read_count, read_to_end, record, values
+from tests.log.conformance.cluster import SECONDS, Cluster, own_id, read_count, read_to_end, record, values
 
 from tidelog.log.port import (
     MAX_RECORD_BYTES,
@@ -51,7 +51,7 @@ async def test_a_reader_never_gets_a_part_of_a_transaction(
 ) -> None:
     events, _ = topics
     first, second = TopicPartition(events, 0), TopicPartition(events, 1)
-    writer = await log.writer("writer")
+    writer = await log.writer(own_id("writer"))
 
     async def write() -> None:
         for number in range(60):
@@ -71,13 +71,13 @@ async def test_a_reader_never_gets_a_part_of_a_transaction(
 
 
 async def test_a_new_writer_fences_all_earlier_ones(cluster: Cluster, log: Log, topics: TopicPair) -> None:
-    first = await log.writer("writer")
+    first = await log.writer(own_id("writer"))
     await first.append(batch(topics, "first"), timeout=SECONDS)
-    second = await (await cluster.connect()).writer("writer", transaction_seconds=SECONDS + 0.5)
+    second = await (await cluster.connect()).writer(own_id("writer"), transaction_seconds=SECONDS + 0.5)
     with pytest.raises(Fenced, match="writer"):
         await first.append(batch(topics, "fenced"), timeout=SECONDS)
     await second.append(batch(topics, "second"), timeout=SECONDS)
-    third = await log.writer("writer")
+    third = await log.writer(own_id("writer"))
     for writer in (first, second):
         with pytest.raises(Fenced):
             await writer.append(batch(topics, "fenced"), timeout=SECONDS)
@@ -92,9 +92,9 @@ async def test_a_new_writer_fences_all_earlier_ones(cluster: Cluster, log: Log, 
 async def test_a_fenced_append_does_not_affect_other_writers(
     cluster: Cluster, log: Log, topics: TopicPair
 ) -> None:
-    old = await log.writer("fenced")
-    await (await cluster.connect()).writer("fenced")
-    alive = [await log.writer(f"alive-{number}") for number in range(4)]
+    old = await log.writer(own_id("fenced"))
+    await (await cluster.connect()).writer(own_id("fenced"))
+    alive = [await log.writer(own_id(f"alive-{number}")) for number in range(4)]
     appends = [
         writer.append(batch(topics, f"a{number}"), timeout=SECONDS) for number, writer in enumerate(alive)
     ]
@@ -110,7 +110,7 @@ async def test_a_fenced_append_does_not_affect_other_writers(
 
 async def test_an_invalid_record_aborts_the_transaction(log: Log, topics: TopicPair) -> None:
     events, state = topics
-    writer = await log.writer("writer")
+    writer = await log.writer(own_id("writer"))
     invalid = {
         NewRecord(events, 1, b"key", b"x" * MAX_RECORD_BYTES): RecordTooLarge,
         record("no-such-topic", "x"): UnknownTopic,
@@ -131,7 +131,7 @@ async def test_a_cancelled_transaction_is_written_completely_or_not_at_all(
     sent: list[str] = []
     turns, is_confirmed = 0, False
     while not is_confirmed:
-        writer = await log.writer("writer")
+        writer = await log.writer(own_id("writer"))
         sent += [f"confirmed {turns}", f"cancelled after {turns} turns of the event loop"]
         # This one connects, so that the next one is cancelled while it writes.
         await writer.append(batch(topics, sent[-2]), timeout=SECONDS)
@@ -145,7 +145,7 @@ async def test_a_cancelled_transaction_is_written_completely_or_not_at_all(
         turns += 1 + turns // 3
     appending.result()
     # The next writer fences the last one, so nothing can be written any more.
-    await (await cluster.connect()).writer("writer")
+    await (await cluster.connect()).writer(own_id("writer"))
 
     one, twice, state = await contents(log, topics)
     assert one == state
@@ -177,7 +177,7 @@ async def test_a_new_writer_reads_all_confirmed_transactions_of_the_old_one(
     cluster: Cluster, log: Log, topics: TopicPair
 ) -> None:
     """One writer appends without a pause. Another one takes over at a random moment."""
-    first = await log.writer("engine-0")
+    first = await log.writer(own_id("engine-0"))
     acknowledged: list[str] = []
     enough = asyncio.Event()
 
@@ -192,7 +192,7 @@ async def test_a_new_writer_reads_all_confirmed_transactions_of_the_old_one(
     writing = asyncio.create_task(write_until_fenced())
     await asyncio.wait_for(enough.wait(), SECONDS)
     successor = await cluster.connect()
-    second = await successor.writer("engine-0")
+    second = await successor.writer(own_id("engine-0"))
 
     one, twice, state = await contents(successor, topics)
     # The outcome of the append in flight may be unknown.

@@ -134,7 +134,7 @@ def test_the_script_names_the_roles(arguments: list[str]) -> None:
 
 
 @pytest.fixture(scope="module")
-def authorizer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:
+def authorizer(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:  # noqa: ARG001
     """A broker with a user for each role."""
     with running_authorizer(
         tmp_path_factory.mktemp("acls"), [*kafka_acls.ROLES, "up", "earlier", "member", "TOPICS", "OPERATOR"]

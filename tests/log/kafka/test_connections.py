@@ -14,7 +14,7 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import TopicAuthorizationFailedError
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.metadata import MetadataRequest
-from tests.log.conformance.cluster import SECONDS, KafkaCluster, until
+from tests.log.conformance.cluster import SECONDS, KafkaCluster, own_id, until
 
 from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.kafka.connection import Connection
@@ -100,7 +100,7 @@ async def test_a_cluster_without_brokers_is_unavailable() -> None:
         await KafkaLog.open(broker.address) as log,
     ):
         with pytest.raises(LogUnavailable, match="Check that the brokers are running"):
-            await log.writer("writer")
+            await log.writer(own_id("writer"))
 
 
 @pytest.mark.parametrize("interruption", ["cancel", "close"])
@@ -147,12 +147,13 @@ async def test_an_interruption_at_any_request_leaves_no_connection(
             break
 
 
-async def test_closing_ends_a_request(kafka_address: str) -> None:
+async def test_closing_ends_a_request(kafka_address: str, monkeypatch) -> None:
+    monkeypatch.setattr("tidelog.log.kafka.admin.REQUEST_SECONDS", 2 * SECONDS)
     log = await KafkaLog.open(kafka_address)
     request = asyncio.create_task(log.groups("none"))
     await asyncio.sleep(0)  # it starts to connect
     await log.close()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS):
         with pytest.raises(LogUnavailable, match="closed"):
             await request
 

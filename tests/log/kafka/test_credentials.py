@@ -26,7 +26,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory):
+def broker(java, tmp_path_factory):  # noqa: ARG001
     """A broker that demands a client certificate, and advertises the port of a load balancer."""
     folder = tmp_path_factory.mktemp("mutual-tls")
     authority = make_certificate(folder)

@@ -260,7 +260,7 @@ async def test_a_kill_misses_no_event_in_progress(log: Log, topics: Topics, tmp_
 
 
 @pytest.fixture
-def three_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def three_brokers(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:  # noqa: ARG001
     with running_cluster(tmp_path_factory.mktemp("brokers")) as cluster:
         yield cluster.address
 

@@ -7,7 +7,7 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.consumer.fetcher import Fetcher
 from aiokafka.protocol.fetch import FetchRequest
 from tests.client.core_engine import until
-from tests.log.conformance.cluster import record, values
+from tests.log.conformance.cluster import SECONDS, record, values
 
 from tidelog.log.kafka import client
 from tidelog.log.port import TopicPartition
@@ -29,12 +29,13 @@ def waits(monkeypatch):
     monkeypatch.setattr(AIOKafkaConnection, "send", sending)
     monkeypatch.setattr(client, "_LONG_FETCH_MS", _LONG_MS)
     monkeypatch.setattr("tidelog.log.kafka.connection._REQUEST_TIMEOUT_MS", 2 * _LONG_MS)
+    monkeypatch.setattr("tidelog.log.kafka.reader._SILENT_SECONDS", 2 * SECONDS)
     return found
 
 
 async def next_values(reader):
-    async with asyncio.timeout(60):
-        while not (records := await reader.read(max_records=10, timeout=10)):
+    async with asyncio.timeout(SECONDS):
+        while not (records := await reader.read(max_records=10, timeout=SECONDS)):
             pass
     return values(records)
 
@@ -43,21 +44,21 @@ async def test_a_record_a_seek_and_a_resumed_partition_do_not_wait_for_it(cluste
     topic = await cluster.new_topic(2)
     first, second = TopicPartition(topic, 0), TopicPartition(topic, 1)
     producer, reader = await log.producer(), await log.reader({first: 0, second: 0})
-    await until(lambda: waits[-1:] == [_LONG_MS])
+    await until(lambda: waits[-1:] == [_LONG_MS], SECONDS)
     assert len(waits) == 2
 
-    await producer.append([record(topic, "a")], timeout=10)
+    await producer.append([record(topic, "a")], timeout=SECONDS)
     assert await next_values(reader) == ["a"]
-    await until(lambda: waits[2:] and waits[-1] == _LONG_MS)
+    await until(lambda: waits[2:] and waits[-1] == _LONG_MS, SECONDS)
     reader.seek(first, 0)
     assert await next_values(reader) == ["a"]
 
     reader.pause(second)
-    await producer.append([record(topic, "b")], timeout=10)
+    await producer.append([record(topic, "b")], timeout=SECONDS)
     assert await next_values(reader) == ["b"]
-    await until(lambda: waits[-1] == 500)
+    await until(lambda: waits[-1] == 500, SECONDS)
     reader.resume(second)
-    await producer.append([record(topic, "c", partition=1)], timeout=10)
+    await producer.append([record(topic, "c", partition=1)], timeout=SECONDS)
     assert await next_values(reader) == ["c"]
     assert [each for each in caplog.records if each.name.startswith("aiokafka")] == []
 
@@ -65,11 +66,11 @@ async def test_a_record_a_seek_and_a_resumed_partition_do_not_wait_for_it(cluste
 async def test_a_partition_whose_records_were_taken_late_does_not_wait_for_it(cluster, log, waits):
     topic = await cluster.new_topic(2)
     producer = await log.producer()
-    await producer.append([record(topic, "a")], timeout=10)
+    await producer.append([record(topic, "a")], timeout=SECONDS)
     reader = await log.reader({TopicPartition(topic, 0): 0, TopicPartition(topic, 1): 0})
-    await until(lambda: len(waits) == 2)  # for the other partition alone
+    await until(lambda: len(waits) == 2, SECONDS)  # for the other partition alone
     assert await next_values(reader) == ["a"]
-    await producer.append([record(topic, "b")], timeout=10)
+    await producer.append([record(topic, "b")], timeout=SECONDS)
     assert await next_values(reader) == ["b"]
 
 
@@ -78,11 +79,11 @@ async def test_a_partition_that_moves_to_its_broker_does_not_wait_for_it(cluster
     second_broker.is_listed, second_broker.leads = True, {1}
     moved = await cluster.connect()
     reader = await moved.reader({TopicPartition(topic, 0): 0, TopicPartition(topic, 1): 0})
-    await until(lambda: waits.count(_LONG_MS) == 2)
+    await until(lambda: waits.count(_LONG_MS) == 2, SECONDS)
     second_broker.is_listed = False
     producer = await log.producer()
     await second_broker.disconnect()
-    await producer.append([record(topic, "a", partition=1)], timeout=10)
+    await producer.append([record(topic, "a", partition=1)], timeout=SECONDS)
     assert await next_values(reader) == ["a"]
     await asyncio.gather(moved.close(), log.close())
 
@@ -108,18 +109,18 @@ async def test_fetches_that_end_almost_at_once_are_both_repeated(cluster, waits,
     async with await cluster.connect() as log:
         await log.reader({TopicPartition(topic, 0): 0, TopicPartition(topic, 1): 0})
         try:
-            await until(lambda: waits.count(_LONG_MS) == 2, timeout=15)
+            await until(lambda: waits.count(_LONG_MS) == 2, SECONDS)
         finally:
             await second_broker.disconnect()
 
 
 async def test_a_marker_that_was_fetched_long_ago_is_no_sign_of_a_silent_broker(cluster, log, monkeypatch):
     tp = TopicPartition(await cluster.new_topic(1), 0)
-    await (await log.writer(tp.topic)).append([record(tp.topic, "a")], timeout=10)
+    await (await log.writer(tp.topic)).append([record(tp.topic, "a")], timeout=SECONDS)
     while await log.end_offset(tp) < 2:
         pass
     reader = await log.reader({tp: 0})
-    assert values(await reader.read(max_records=1, timeout=10)) == ["a"]
+    assert values(await reader.read(max_records=1, timeout=SECONDS)) == ["a"]
     monkeypatch.setattr("tidelog.log.kafka.reader._SILENT_SECONDS", 0.0)  # as if its owner was busy for long
     assert await reader.read(max_records=1, timeout=0) == []
     assert reader.position(tp) == 2

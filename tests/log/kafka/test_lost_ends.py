@@ -125,7 +125,7 @@ async def continued(name: str, site: Site, *, is_running: bool) -> None:
 
 
 @pytest.fixture
-def broker(tmp_path: Path):
+def broker(java, tmp_path: Path):  # noqa: ARG001
     broker = JavaBroker(tmp_path)
     broker.start()
     yield broker

@@ -19,7 +19,7 @@ from tidelog.settings import Settings, SettingsError
 
 
 @pytest.fixture
-def with_defaults(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def with_defaults(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:  # noqa: ARG001
     """A single broker that wants three replicas of its internal topics, as Kafka does by default."""
     properties = single_broker(*free_ports(2))
     for name in ("offsets.topic", "transaction.state.log"):
@@ -79,7 +79,7 @@ def test_a_wrong_session_timeout(timeout: str) -> None:
 
 
 @pytest.fixture
-def three_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def three_brokers(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:  # noqa: ARG001
     with running_cluster(tmp_path_factory.mktemp("brokers")) as cluster:
         yield cluster
 

@@ -7,7 +7,7 @@ import asyncio
 import orjson
 import pytest
 from tests.at_work import at_work
-from tests.log.conformance.cluster import SECONDS, KafkaCluster, read_to_end
+from tests.log.conformance.cluster import SECONDS, KafkaCluster, own_id, read_to_end
 from tests.roles.engine.house import House
 
 from tidelog.log.port import Isolation, TopicPartition
@@ -75,7 +75,7 @@ async def test_the_lag_of_engines_and_projectors_reaches_zero(
         at_work(Projector(log, topics, projection)),
         asyncio.timeout(SECONDS),
     ):
-        writer = await log.writer("client")  # its marker comes after the last command
+        writer = await log.writer(own_id("client"))  # its marker comes after the last command
         await writer.append([house.record_of(enqueue("first"))], timeout=SECONDS)
         await house.reply("first")
         for name in sources:

@@ -108,7 +108,7 @@ async def test_a_handler_that_does_not_end_after_its_timeout_is_abandoned(stage:
         seen.contexts.append(context)
         while context.sequence == 1 and not seen.release.is_set():
             try:
-                await asyncio.Event().wait()
+                await asyncio.sleep(0.01)
             except asyncio.CancelledError:
                 if context.try_number == 1:
                     raise
