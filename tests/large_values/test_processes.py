@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from functools import partial
 from uuid import uuid4
 
+import aiohttp
 import asyncpg
 import httpx
 import psycopg
@@ -102,6 +103,11 @@ class Site:
 def fsspec_loop(monkeypatch):
     """An event loop in place of fsspec's own, whose thread never ends."""
     thread, started = LoopThread("fsspec"), Future()
+    sessions, init = [], aiohttp.ClientSession.__init__
+
+    def remember(session, *arguments, **options):
+        init(session, *arguments, **options)
+        sessions.append(session)
 
     async def run():
         started.set_result(asyncio.get_running_loop())
@@ -109,7 +115,10 @@ def fsspec_loop(monkeypatch):
 
     thread.start(run)
     monkeypatch.setattr("fsspec.asyn.loop", [started.result(SECONDS)])
+    monkeypatch.setattr(aiohttp.ClientSession, "__init__", remember)
     yield
+    for session in sessions:  # s3fs would close them only when it is collected, after the end of the loop
+        asyncio.run_coroutine_threadsafe(session.close(), started.result()).result(SECONDS)
     thread.cancel()
 
 
