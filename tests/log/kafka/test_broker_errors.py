@@ -21,12 +21,23 @@ from tidelog.log.port import Isolation, Log, OutcomeUnknown, RecordTooLarge, Top
 _TOO_LARGE = secrets.token_hex(2_500)  # also when it is compressed
 
 
+async def until_applied(cluster: KafkaCluster) -> None:
+    """Wait until the broker has applied the changes of topics that the controller has confirmed.
+
+    It applies them in batches, in order. The first new topic may share their batch, but the second cannot.
+    """
+    log = await cluster.connect()
+    for _ in range(2):
+        await append(log, record(await cluster.new_topic(), "probe"))
+
+
 @pytest.fixture
 async def narrow_topic(cluster: KafkaCluster, kafka_admin: AIOKafkaAdminClient) -> str:
     """A topic that accepts at most 2,000 bytes."""
     topic = await cluster.new_topic()
     narrow = ConfigResource(ConfigResourceType.TOPIC, topic, {"max.message.bytes": "2000"})
     await kafka_admin.alter_configs([narrow])
+    await until_applied(cluster)
     return topic
 
 
@@ -77,6 +88,7 @@ async def test_a_deleted_topic_is_not_created_again(
     topic = await cluster.new_topic()
     await append(log, record(topic, "gone"))
     await kafka_admin.delete_topics([topic])
+    await until_applied(cluster)
     with pytest.raises(OutcomeUnknown, match="did not confirm"):
         await (await log.producer()).append([record(topic, "late")], timeout=1)
     with pytest.raises(UnknownTopic, match=topic):
