@@ -79,6 +79,27 @@ async def test_a_quick_step_never_loses_to_a_timer(timer: str) -> None:
         assert (h.job(JOB).output_value, till.paid, h.failures) == ("card", ["card"], [])
 
 
+@pytest.mark.parametrize("query_seconds", [0.015, 0.05])
+async def test_a_race_with_a_query_after_each_step_has_one_winner(query_seconds: float) -> None:
+    till = Till()
+
+    async def handler(ctx: JobContext) -> str:
+        async def offer(courier: str, request: float, query: float) -> str:
+            await ctx.step(f"ask-{courier}", asyncio.sleep, request)
+            await asyncio.sleep(query)
+            return courier
+
+        offers = offer("bike", 0.2, query_seconds), offer("van", 0.21, 0.01)
+        first = await next(iter(asyncio.as_completed([asyncio.create_task(each) for each in offers])))
+        await ctx.step(f"pay-{first}", till.pay, first)
+        await ctx.sleep("pickup", 600)
+        return first
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).output_value, till.paid, h.failures) == ("bike", ["bike"], [])
+
+
 async def test_a_timeout_does_not_expire_for_a_recorded_step_because_of_other_work() -> None:
     till = Till()
 
@@ -162,6 +183,56 @@ async def test_the_timeout_that_expires_again_is_the_same_after_a_deploy(culprit
         assert caught == [culprit] * (1 if is_gone else 2)
         await h.run_until_idle()
         assert (h.job(JOB).state, till.paid, h.failures) == ("Succeeded", [], [])
+
+
+@pytest.mark.parametrize("raised_to", [30, 3_000])
+@pytest.mark.parametrize("kind", ["timeout", "wait_for"])
+async def test_a_timeout_that_a_deploy_has_raised_expires_again(kind: str, raised_to: int) -> None:
+    till = Till()
+
+    async def pay_online(ctx: JobContext) -> None:
+        try:
+            await ctx.step("card", till.pay, "card", DAY)
+        except TimeoutError:
+            await ctx.step("wallet", till.pay, "wallet")
+
+    async def handler(ctx: JobContext) -> None:
+        seconds = 10 if ctx.attempt == 1 else raised_to
+        try:
+            async with asyncio.timeout(seconds) if kind == "timeout" else nullcontext():
+                await (pay_online(ctx) if kind == "timeout" else asyncio.wait_for(pay_online(ctx), seconds))
+        except TimeoutError:
+            await ctx.step("invoice", till.pay, "invoice")
+        await ctx.sleep("delivery", 60)
+        if ctx.attempt == 2:
+            raise TimeoutError("a later request has timed out")
+
+    async with await started(handler) as h:
+        await h.advance(81)
+        assert (h.job(JOB).state, till.paid, len(h.failures)) == ("Succeeded", ["invoice"], 1)
+
+
+async def test_a_new_outer_timeout_that_is_taken_for_a_raised_one_costs_no_attempt_and_no_step() -> None:
+    till = Till()
+
+    async def handler(ctx: JobContext) -> None:
+        async def pay() -> None:
+            try:
+                async with asyncio.timeout(10) if ctx.attempt == 1 else budget(10):
+                    await ctx.step("card", till.pay, "card", DAY if ctx.attempt == 1 else 0)
+            except TimeoutError:
+                await ctx.step("invoice", till.pay, "invoice")
+            await ctx.sleep("delivery", 60)
+
+        if ctx.attempt == 1:
+            await pay()
+        else:
+            async with asyncio.timeout(3_000):
+                await asyncio.gather(pay(), ctx.step("tip", till.pay, "tip", 20))
+
+    async with await started(handler) as h:
+        await h.run_until_idle()
+        assert (h.job(JOB).state, till.paid, h.failures) == ("Succeeded", ["invoice", "tip"], [])
 
 
 async def test_an_inner_timeout_over_two_steps_expires_again_although_the_outer_one_could_have() -> None:
@@ -309,6 +380,28 @@ async def test_a_suspension_leaves_a_task_alone_that_other_jobs_may_share() -> N
     async with await started(handler) as h:
         await h.run_until_idle()
         assert (h.job(JOB).output_value, h.failures) == ("model", [])
+
+
+@pytest.mark.parametrize("timeout", [None, 30])
+@pytest.mark.parametrize("how", ["shield", "own work"])
+async def test_a_suspension_is_no_cancellation_for_a_busy_handler(how: str, timeout: int | None) -> None:
+    app, cancelled = App(), []
+    child = app.job("child")(Till().pay)
+
+    async def handler(ctx: JobContext) -> str:
+        payment = asyncio.create_task(ctx.call("pay", child.job("card", 100)))
+        try:
+            if how == "shield":
+                return await asyncio.shield(payment)
+            await asyncio.sleep(20)
+            return await payment
+        except asyncio.CancelledError:
+            cancelled.append(ctx.attempt)
+            raise
+
+    async with await started(handler, app=app, timeout=timeout, patience=0.01) as h:
+        await h.advance(600)
+        assert (h.job(JOB).output_value, cancelled, h.failures) == ("card", [], [])
 
 
 async def test_a_handler_that_returns_during_a_hold_has_succeeded() -> None:

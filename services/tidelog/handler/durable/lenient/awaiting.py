@@ -174,6 +174,11 @@ def is_timer(task: AnyFuture) -> bool:
     return any(each.cr_code is asyncio.sleep.__code__ for each in islice(_coroutines(task), 1))
 
 
+def sleep_seconds(task: AnyFuture) -> float:
+    """The delay of the `asyncio.sleep` in which a task is suspended, or 0."""
+    return next((each["delay"] for function, each in _asyncio_frames(task) if function == "sleep"), 0)
+
+
 def is_in_generator(task: AnyFuture) -> bool:
     """Whether an async generator hides what a task awaits."""
     kinds = (type(each.cr_await).__name__ for each in _coroutines(task))

@@ -23,7 +23,7 @@ from tidelog.handler.durable.lenient.step_gate import StepGate
 from tidelog.handler.durable.lenient.stored_errors import MissingClass, Restorer, describe
 from tidelog.handler.durable.step_port import StepHost
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog.handler.durable.waits import Waiting
+from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog.handler.failure import TryAgain, message_of
 from tidelog_events.bounds import MAX_STEP_NAME_CHARS
 from tidelog_events.jsontext import JsonBytes, from_python, loads
@@ -58,6 +58,7 @@ class StepFailure:
         batch: the number of the first failure that was recorded together with it.
         stored: the description of `error` in the record.
         unloaded: as in `Restorer`.
+        is_guessed: this attempt has expired a timeout that may not be the one that had cancelled the step.
     """
 
     step: str
@@ -70,6 +71,7 @@ class StepFailure:
     batch: int = 0
     stored: dict[str, Any] | None = None
     unloaded: str | None = None
+    is_guessed: bool = False
     lineage: Lineage = field(default_factory=list)
 
     @property
@@ -209,11 +211,11 @@ class StepFailures:
             self._keep([each for each in self._new if each.step == name])
 
     def may_hold(self, name: str) -> bool:
-        """Whether the result with this name may be held for a busy task."""
+        """Whether the result with this name may be held for a busy task, and its timeout may be guessed."""
         return name[:_NAME_CHARS] not in self._unheld
 
     def never_hold(self, name: str) -> None:
-        """Tell later attempts never to hold back this result. The record is a withdrawal of no failures."""
+        """Make `may_hold` false in later attempts. The record is a withdrawal of no failures."""
         with self._lock:
             self._unsent[_name("retry", self._next_number("retry", name), name)] = (
                 from_python([]),
@@ -258,6 +260,10 @@ class StepFailures:
                 # It was caught before. If its class has moved, a retry would change the branch.
                 cause = f"{failure.step!r} has failed with {failure.unloaded}, which is not imported"
                 self._gate.end_with(StepChanged(cause))
+            if failure.is_guessed and self._gate.ending is None and self._is_uncaught_timeout(failure, error):
+                self.never_hold(failure.step)
+                self._gate.ending = Snooze(0)
+                return True  # without the cancellations that the wrong timeout has caused
         if isinstance(self._gate.ending, Waiting):
             self._keep([each for each in self._new if not _is_unseen_call(each, self._gate.ending)])
             self._withdraw([], list(filter(self._was_elsewhere, self._recorded)))
@@ -290,6 +296,10 @@ class StepFailures:
                 "the payload and the values of steps choose a branch",
             )
         return self.has_records and (self._gate.ending or error) is not None
+
+    def _is_uncaught_timeout(self, failure: StepFailure, error: BaseException | None) -> bool:
+        """Whether a timeout has ended the handler before the step that had followed this cancellation."""
+        return isinstance(error, TimeoutError) and not self._uses[(failure.cancelled or {}).get("next", "")]
 
     def _was_elsewhere(self, failure: StepFailure) -> bool:
         """Whether a cancellation has kept a value from the handler, which then went on to another step."""

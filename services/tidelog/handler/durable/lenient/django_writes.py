@@ -11,6 +11,19 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from typing import Any, Final, Self
 
+_NOT_CODE: Final = re.compile(
+    r"""(?P<string>(?<!q)'(?:[^'\\]|\\[^'])*+')
+    | (?P<name>"(?:[^"\\]|\\[^"])*+" | `[^`]*+`)
+    | (?P<comment>--++(?!\S)[^\r\n]*+(?=\r?\n|\Z) | /\*(?!M?!)(?:(?!/\*|\*/).)*+\*/)
+    | (?:['"`$\#\[] | -- | /\*).*""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+"""Matches quoted text and comments that end at the same place in every dialect.
+
+The last branch takes the rest of a statement in which the dialects differ, as after a backslash before a
+quote, a dollar quote or a nested comment. That rest counts as code, so it cannot hide a write.
+"""
+_STAND_INS: Final[dict[str | None, str]] = {"string": "''", "name": '"name"', "comment": " "}
 _READ: Final = re.compile(
     r"""(?!.*(?:;\s*+\S | \bINTO\s | \w"?\."?\w++"?\s*+\())[\s(]*+(?:
         (?:SAVEPOINT|RELEASE|ROLLBACK|SET|SHOW)\b
@@ -58,6 +71,11 @@ def watch_writes(connections: list[Any]) -> Iterator[list[Any]]:
     written += [each.connection for each in watches if each.has_written]
 
 
+def _is_read(sql: str) -> bool:
+    code = _NOT_CODE.sub(lambda found: _STAND_INS.get(found.lastgroup, found[0]), sql)
+    return _READ.match(code) is not None
+
+
 class _Watch:
     def __init__(self, connection: Any) -> None:
         self.connection = connection
@@ -69,7 +87,7 @@ class _Watch:
         return self._is_used or len(self.connection.run_on_commit) > self._callbacks
 
     def classify(self, execute: Callable[..., object], sql: object, *arguments: object) -> object:
-        self._is_used |= not (isinstance(sql, str) and _READ.match(sql))
+        self._is_used |= not (isinstance(sql, str) and _is_read(sql))
         return execute(sql, *arguments)
 
     def note_use(self) -> None:
