@@ -113,6 +113,14 @@ def test_a_record_is_printed_once_beside_a_console_from_before_the_start(handler
     assert (said.count(FAILED), said.count(HIDDEN)) == (1, 0)
 
 
+@pytest.mark.parametrize("handler", [{}, {"stream": "ext://sys.stdout"}])
+def test_a_failure_is_logged_as_json_beside_a_console_from_before_the_start(handler, capsys):
+    configure(handler)  # as by Django's LOGGING, under manage.py
+    fail_a_job(lambda: None, LogFormat.JSON)
+    lines = [json.loads(line) for line in capsys.readouterr().err.splitlines() if line.startswith("{")]
+    assert ["job_id" in line for line in lines if FAILED in line["message"]] == [True]
+
+
 def test_it_says_so_in_json(capsys):
     fail_a_job(logging.disable, LogFormat.JSON)
     lines = [json.loads(line) for line in capsys.readouterr().err.splitlines()]

@@ -176,9 +176,9 @@ def set_up_logging(
     for earlier in list(root.handlers):
         if isinstance(earlier.formatter, _TextFormatter):
             root.removeHandler(earlier)
-    # Under manage.py, Django's LOGGING comes first. Text on standard output is no substitute for JSON.
-    streams = (sys.stderr,) if log_format is LogFormat.JSON else (sys.stderr, sys.stdout)
-    if consoles := [each for each in root.handlers if getattr(each, "stream", None) in streams]:
+    # Under manage.py, Django's LOGGING comes first. Its text is no substitute for JSON.
+    consoles = [each for each in root.handlers if getattr(each, "stream", None) in (sys.stderr, sys.stdout)]
+    if consoles and log_format is LogFormat.TEXT:
         handler.addFilter(lambda record: not any(_prints(each, record) for each in consoles))
     root.addHandler(handler)
     root.setLevel(level.upper())
