@@ -215,6 +215,33 @@ async def test_an_observer_of_an_application_without_encryption_gets_envelopes()
     assert seen == [envelope, envelope]
 
 
+async def test_each_observer_without_encryption_warns_once_when_it_gets_an_envelope(caplog):
+    app = App()
+
+    @app.observer("reads-events", states=["Scheduled"])
+    async def read_event(ctx: ObserverContext) -> None: ...
+
+    @app.observer("reads-jobs", states=["Cancelled"])
+    async def read_job(ctx: ObserverContext) -> None:
+        await ctx.job()
+
+    @app.observer("reads-nothing", states=["Cancelled"])
+    async def count(ctx: ObserverContext) -> None: ...
+
+    async def enqueue_and_cancel(payload):
+        await h.client.cancel(await h.client.enqueue("export", payload, queue="other", delay=3_600))
+        await h.advance(60)
+
+    async with Harness(app) as h:
+        await enqueue_and_cancel({"name": NAME})
+        assert not caplog.messages
+        for _ in range(2):
+            await enqueue_and_cancel(contract.encrypt(NEW, "new", b"{}", "payload", "other", "export"))
+        assert not h.observer_failures
+    assert sorted(each.split()[1] for each in caplog.messages) == ["reads-events", "reads-jobs"]
+    assert all("encrypted with key new" in each and "encryption=" in each for each in caplog.messages)
+
+
 async def test_only_the_mark_of_a_key_makes_it_erased(monkeypatch):
     async with Harness(shop()) as h:
         erased = await h.enqueue("greet", {"name": NAME}, data_key="user-1", delay=1)

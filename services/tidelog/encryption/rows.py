@@ -7,6 +7,7 @@ A large value that cannot be loaded is guarded for every reader, since its refer
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from copy import copy
@@ -41,6 +42,7 @@ Refuse: TypeAlias = Callable[[ValueUnreadable | StoreUnavailable], NoReturn]
 
 attempt_refusal: Final[ContextVar[Refuse | None]] = ContextVar("tidelog_refusal", default=None)
 """Set while a handler runs, so that the reads of every client are guarded there."""
+_warned_observers: Final[set[str]] = set()
 
 
 class JobResult(Message):
@@ -150,14 +152,25 @@ async def readable(cipher: Cipher | None, row: T, job: object = None) -> T:
     return row if cipher is None or row is None else (await decrypt(cipher, row, job))[0]
 
 
-async def for_observer(cipher: Cipher | None, row: StructT, values: LargeValues | None = None) -> StructT:
+async def for_observer(
+    cipher: Cipher | None, row: StructT, values: LargeValues | None = None, observer_id: str | None = None
+) -> StructT:
     """Load and decrypt the values of a record or an event for an observer.
 
-    An observer without encryption gets the envelopes, so that it can archive them.
+    An observer without encryption gets the envelopes, so that it can archive them. It may also mistake
+    them for values, so the first envelope causes a warning that names `observer_id`.
     """
     if cipher is not None:
         return await decrypted_or_guarded(cipher, row, values)
     row, errors = await load(values, row)
+    if observer_id and observer_id not in _warned_observers and (envelopes := (await decrypt(None, row))[1]):
+        _warned_observers.add(observer_id)
+        logging.getLogger("tidelog.observer").warning(
+            "Observer %s gets envelopes instead of values. %s. If the observer reads values, pass "
+            "encryption= to its App.",
+            observer_id,
+            next(iter(envelopes.values())),
+        )
     return guarded(plain(row), errors, raise_error) if errors else row
 
 

@@ -25,12 +25,17 @@ async def _no_job() -> JobRecord | None:
     return None
 
 
-def decrypting(find_job: FindJob, cipher: Cipher | None, values: LargeValues | None = None) -> FindJob:
+def decrypting(
+    find_job: FindJob,
+    cipher: Cipher | None,
+    values: LargeValues | None = None,
+    observer_id: str | None = None,
+) -> FindJob:
     """Wrap `find_job`, so that the job's values are loaded and decrypted, or guarded."""
 
     async def find_and_decrypt() -> JobRecord | None:
         record = await find_job()
-        return None if record is None else await for_observer(cipher, record, values)
+        return None if record is None else await for_observer(cipher, record, values, observer_id)
 
     return find_and_decrypt
 

@@ -106,10 +106,10 @@ class VirtualObservers:
             return self._ledger.job_after(event)
 
         context = ObserverContext(
-            without_waiting(for_observer(self._cipher, event, self._values)),
+            without_waiting(for_observer(self._cipher, event, self._values, definition.observer_id)),
             observer_id=definition.observer_id,
             try_number=queue.tries,
-            find_job=decrypting(find_job, self._cipher, self._values),
+            find_job=decrypting(find_job, self._cipher, self._values, definition.observer_id),
             loop=self._loop,
         )
         attempt = self._executor.begin(

@@ -98,7 +98,7 @@ class Deliveries:
                 observer_id=definition.observer_id,
                 try_number=tries,
                 is_redrive=redrives > 0,
-                find_job=decrypting(find_job, self.cipher, self.values),
+                find_job=decrypting(find_job, self.cipher, self.values, definition.observer_id),
                 loop=loop,
             )
             failure = await self.handlers.run(context)
@@ -157,7 +157,7 @@ class Deliveries:
         backoff = Backoff()
         while not stop.is_set():
             try:
-                return await for_observer(self.cipher, event, self.values)
+                return await for_observer(self.cipher, event, self.values, self.definition.observer_id)
             except StoreUnavailable as error:
                 self.counters.retries += 1
                 _logger.log(
