@@ -53,6 +53,7 @@ REPLIES: Final[dict[str, type[Reply]]] = {
     "signal": SignalReply,
     "requeue": RequeueReply,
     "record_step": StepReply,
+    "poll_steps": StepReply,
     "signal_job": StepReply,
     "watch_job": WatchReply,
 }

@@ -33,6 +33,7 @@ from tidelog_events.fields import (
     TimeField,
     TruncatedText,
     WorkerIdField,
+    choice,
     json_within,
     list_of,
     map_of,
@@ -54,6 +55,7 @@ from tidelog_events.steps import (
     CursorField,
     RecordedKindField,
     StepKind,
+    StepMark,
     StepNameField,
     StepValueField,
     WaitField,
@@ -338,13 +340,17 @@ class Unroutable(UnfinishedOutcome):
     reason: TruncatedText
 
 
+_VersionField: TypeAlias = Annotated[int, whole_number(1, MAX_HANDLER_VERSION)]
+_StepNamesField: TypeAlias = Annotated[tuple[str, ...], list_of(STEP_NAME, max_items=MAX_STEPS)]
+
+
 class NextCall(Message):
     """A call that the handler would begin next. The other fields are as in `record_step`."""
 
     name: StepNameField
     value: StepValueField
     digest: Annotated[str, text(1, 12)] | None = None
-    handler_version: Annotated[int, whole_number(1, MAX_HANDLER_VERSION)] | None = None
+    handler_version: _VersionField | None = None
 
 
 class ReturnedOutcome(UnfinishedOutcome):
@@ -352,7 +358,8 @@ class ReturnedOutcome(UnfinishedOutcome):
 
     The worker is shutting down or cannot run the job now, or the handler has begun a `wait` that ends at
     `next_due`. With `pause_queue`, the job's queue is paused until then. Each time an awaited call returns
-    its output, the engine may begin one of the `next_calls` instead of waking the job.
+    its output, the engine may begin one of the `next_calls` instead of waking the job. A strict handler
+    sends its `handler_version` with each wait.
     """
 
     TYPE = "Returned"
@@ -362,6 +369,7 @@ class ReturnedOutcome(UnfinishedOutcome):
     wait: WaitField | None = None
     pause_queue: bool = False
     next_calls: Annotated[tuple[NextCall, ...], list_of(object_of(NextCall), max_items=MAX_STEPS)] = ()
+    handler_version: _VersionField | None = None
 
 
 Outcome: TypeAlias = Success | Failure | CancelledOutcome | Unroutable | ReturnedOutcome
@@ -398,31 +406,47 @@ class Report(Command):
         return {queue_of(row.job_id) for row in self.outcomes}
 
 
-class RecordStep(JobCommand):
+class StepCommand(JobCommand):
+    """A command about the steps of a running job, from the worker that holds its lease."""
+
+    worker_id: WorkerIdField
+    attempt: Annotated[int, whole_number()]
+    lease: Annotated[int, whole_number()] | None = None
+    drops: _StepNamesField = ()
+
+
+class PollSteps(StepCommand):
+    """Ask for the signals and the ends of waits and calls that a running job has recorded last.
+
+    The steps in `drops` are deleted first, if they have the kind Step or Sleep.
+    """
+
+    TYPE = "poll_steps"
+
+
+class RecordStep(StepCommand):
     """Record the value of a step of a running job. The first value of a name stays.
 
     With the `kind` Sleep or Timeout, it records that a wait has ended while the attempt was running. With
     Call, it begins a call, and `value` is the child as in `follow_ups`. The call keeps `digest`, by which a
     worker can tell in later attempts whether the handler passes the same arguments.
 
-    The step keeps `handler_version`. The children of the open calls in `cancels` are cancelled if the step
-    is recorded, or was before.
+    The step keeps `handler_version` and `marks`. The children of the open calls in `cancels` are cancelled if
+    the step is recorded, or was before. `drops` is as in `poll_steps`.
 
-    A Call with a `handler_version` and no `value` is a poll, and records nothing. If it has the `name` with
-    which a call began, the result is `Duplicate`, and the reply's `missed` ends with the job's newest step.
+    A Call with a `handler_version` and no `value` records nothing. If it has the `name` with which a call
+    began, the result is `Duplicate`, and the reply's `missed` ends with the job's newest step.
     """
 
     TYPE = "record_step"
 
-    worker_id: WorkerIdField
-    attempt: Annotated[int, whole_number()]
-    lease: Annotated[int, whole_number()] | None = None
     name: StepNameField
     value: StepValueField = NULL
     kind: RecordedKindField = StepKind.STEP
     digest: Annotated[str, text(1, 12)] | None = None
-    handler_version: Annotated[int, whole_number(1, MAX_HANDLER_VERSION)] | None = None
-    cancels: Annotated[tuple[str, ...], list_of(STEP_NAME, max_items=MAX_STEPS)] = ()
+    handler_version: _VersionField | None = None
+    cancels: _StepNamesField = ()
+    marks: Annotated[tuple[StepMark, ...], list_of(choice(StepMark), max_items=len(StepMark))] = ()
 
 
 class VersionGuard(Message):

@@ -49,6 +49,7 @@ from tidelog_events.transitions import (
     Revived,
     Signalled,
     StepRecorded,
+    StepsDropped,
     Succeeded,
 )
 from tidelog_events.wire import NO_TAGS, Tags, derive
@@ -312,7 +313,7 @@ def _rescheduled(record: JobRecord, event: Rescheduled) -> None:
     record.due_time = event.due_time
 
 
-def _unchanged(record: JobRecord, event: PurgeRequested | StepRecorded | CursorSaved) -> None:
+def _unchanged(record: JobRecord, event: PurgeRequested | StepRecorded | StepsDropped | CursorSaved) -> None:
     """Change nothing: the record has no field for what the event says."""
 
 
@@ -360,6 +361,7 @@ _FOLDS: dict[type[JobEvent], Callable[[JobRecord, Any], None]] = {
     Rescheduled: _rescheduled,
     PurgeRequested: _unchanged,
     StepRecorded: _unchanged,
+    StepsDropped: _unchanged,
     CursorSaved: _unchanged,
     JobSignalled: _job_signalled,
     Signalled: _signalled,

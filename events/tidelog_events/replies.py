@@ -119,8 +119,8 @@ class StepReply(Reply):
     """A refusal has a `message`, and a `Duplicate` of `record_step` has the stored `step`.
 
     `missed` are the signals and ends of waits that were recorded during the attempt, just before the step.
-    In the reply to a poll, they are those just before the job's newest step, followed by that step itself.
-    The worker may already know some of them.
+    In the reply to `poll_steps`, they are those at the end of the job's steps. The worker may already know
+    some of them.
     """
 
     step: StepValue | None = None
@@ -160,6 +160,10 @@ class Grant(JobHeader, JobSpec):
 
     A requeue with `retry_failed` has dropped failures from the job's first `unordered_steps` steps, so a
     strict handler may take another path through these steps.
+
+    `first_version` is the `handler_version` with which the job first recorded a step or waited, or 0 for
+    none. `open_waits` has the same for each sleep and timeout whose end is stored and has not come.
+    `earlier_returns` is the number of returns without a wait before the job's last step or wait.
     """
 
     attempt: int
@@ -182,6 +186,9 @@ class Grant(JobHeader, JobSpec):
     steps_at_requeue: int | UnsetType = UNSET
     stopping_call: str | UnsetType = UNSET
     unordered_steps: int | UnsetType = UNSET
+    first_version: int | UnsetType = UNSET
+    open_waits: dict[str, int] | UnsetType = UNSET
+    earlier_returns: int | UnsetType = UNSET
 
     @property
     def charged(self) -> int:

@@ -63,6 +63,19 @@ class StepKind(StrEnum):
     """The child of a call gave no output. The value has its `state` and the `cause`."""
 
 
+class StepMark(StrEnum):
+    """What a strict handler notes with a step, for its later attempts and versions."""
+
+    UNDO = "undo"
+    """The handler began the step while it was handling an exception of its own code."""
+    FALLBACK = "fallback"
+    """The handler began the step while it was handling a recorded failure or timeout."""
+    CURSOR = "cursor"
+    """The step has left a value in the job's cursor."""
+    RAISED = "raised"
+    """The step records a race whose winner has raised."""
+
+
 def is_failure_record(name: str, kind: str) -> bool:
     """Whether a step is a record of the worker about a failure or a cancellation.
 
@@ -76,7 +89,8 @@ def is_failure_record(name: str, kind: str) -> bool:
 class StepValue(Message):
     """A recorded step, as a worker receives it. `child` is set if the step belongs to a call.
 
-    `handler_version` is the version of the job type, if a strict handler has recorded the step.
+    `handler_version` is the version of the job type, if a strict handler has recorded the step or has begun
+    the wait that it ends. `marks` are those of `record_step`.
     """
 
     name: str
@@ -84,6 +98,7 @@ class StepValue(Message):
     value: JsonBytes
     child: Child | UnsetType = UNSET
     handler_version: int | UnsetType = UNSET
+    marks: tuple[str, ...] | UnsetType = UNSET
 
     @property
     def origin(self) -> tuple[str, int | None]:

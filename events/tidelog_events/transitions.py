@@ -226,6 +226,7 @@ class Returned(JobTransition):
     reason: str | None = None
     wait: JobWait | None = None
     started_at: Instant | None = None
+    handler_version: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class DeadLettered(JobTransition):
@@ -331,6 +332,7 @@ class StepRecorded(JobEvent):
     value: JsonBytes
     child: Child | msgspec.UnsetType = msgspec.UNSET
     handler_version: int | msgspec.UnsetType = msgspec.UNSET
+    marks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class JobSignalled(StepRecorded):
@@ -341,6 +343,16 @@ class JobSignalled(StepRecorded):
     AUDIT = AuditSpec("signal_job", detail=("name",))
 
     due_time: Instant | None = None
+
+
+class StepsDropped(JobEvent):
+    """A running job has lost the steps at these positions, such as earlier tries. The later steps move up."""
+
+    TYPE = "steps_dropped"
+    CHANGES = ()
+
+    worker_id: WorkerId
+    dropped_steps: tuple[int, ...]
 
 
 class CursorSaved(JobEvent):

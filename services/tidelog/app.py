@@ -83,6 +83,8 @@ class App:
             `str` to `str` replaces it; if it raises, only the exception's class is stored. None turns
             redaction off.
         encryption: encrypts the values of jobs. Clients, workers and observers of the application use it.
+        stop_on_doubt: dead-letter a job whose strict handler has probably made a mistake, such as a missing
+            `await`, instead of logging a warning. Later releases may recognize more such mistakes.
 
     Attributes:
         name: the name, or None.
@@ -107,6 +109,7 @@ class App:
         thread_hooks: Iterable[ThreadHook | Callable[[], Iterator[object]]] = (),
         redact: Callable[[str], str] | None = DEFAULT_REDACTOR,
         encryption: Encryption | None = None,
+        stop_on_doubt: bool = False,
     ) -> None:
         if not isinstance(encryption, Encryption | None):
             raise DefinitionError(f"encryption is a {type(encryption).__name__}; pass Encryption(Keys(...)).")
@@ -128,6 +131,7 @@ class App:
             middleware=middleware,
             thread_hooks=check_hooks(thread_hooks),
             redact=str if redact is None else redact,
+            stop_on_doubt=stop_on_doubt,
         )
         self.observers = ObserverRegistry()
         self.schedules = ScheduleRegistry()
@@ -150,6 +154,7 @@ class App:
         sink: Sink | str | None = None,
         record_failures: bool = True,
         version: int | None = None,
+        removed_steps: Iterable[str] = (),
     ) -> JobDecorator:
         """Declare a function as the handler of a job type.
 
@@ -178,6 +183,8 @@ class App:
                 `StrictContext` cannot use this option.
             version: for a handler with a `StrictContext`, 1 by default. Raise it when you add, remove or
                 reorder steps. What earlier versions have recorded is then matched by name alone.
+            removed_steps: the names of steps, calls and races that waiting jobs may have recorded, but that
+                a strict handler need not reach any more. A `*` in a name stands for any text.
 
         Raises:
             DefinitionError: an argument is wrong, the wire name is taken, or the type hints of the function
@@ -195,6 +202,7 @@ class App:
             store_settings=lambda: settings_with_store(self._settings),
             record_failures=record_failures,
             version=version,
+            removed_steps=removed_steps,
             enqueue_hooks=self.registry.enqueue_hooks,
             register=self.registry.add,
         )

@@ -19,6 +19,7 @@ from tidelog_events.transitions import (
     Rescheduled,
     Returned,
     StepRecorded,
+    StepsDropped,
 )
 
 
@@ -71,6 +72,8 @@ class LoggedSteps:
                 assert event.name not in names, "the first value wins"
                 assert event.position == len(names)
                 self._see_step(event, before)
+            case StepsDropped():
+                self._see_drop(event, before)
             case CursorSaved():
                 assert event.worker_id == before.lease_owner
                 self.cursor = event.cursor
@@ -82,17 +85,7 @@ class LoggedSteps:
                 unbegun = (each for each in wait.named if each.kind == "Call" and each.name not in self.tries)
                 self.next_calls = [each.name for each in unbegun if each.until == LAST_INSTANT]
                 assert not self.next_calls or any(each.name in self.open_calls for each in wait.named)
-                for each in wait.named:
-                    if each.kind == "Call":
-                        assert each.until == (event.at if self._is_over(each.name, wait) else LAST_INSTANT)
-                    elif each.kind == "Sleep" and not wait.others:
-                        assert each.name in names
-                    elif each.name in names:
-                        assert event.due_time <= event.at, "no signal is lost"
-                    else:
-                        known = self.timeouts.pop(each.name, self.sleeps.pop(each.name, each.until))
-                        assert known == each.until
-                        (self.sleeps if each.kind == "Sleep" else self.timeouts)[each.name] = each.until
+                self._see_waits(event, wait, names)
             case Rescheduled() if before.wait is not None:
                 for name in [each.name for each in before.wait.named if each.name in self.sleeps][:1]:
                     self.sleeps[name] = event.due_time
@@ -110,6 +103,27 @@ class LoggedSteps:
         if event.state.is_terminal:
             self.timeouts.clear()
             self.sleeps.clear()
+
+    def _see_waits(self, event: Returned, wait: JobWait, names: list[str]) -> None:
+        for each in wait.named:
+            if each.kind == "Call":
+                assert each.until == (event.at if self._is_over(each.name, wait) else LAST_INSTANT)
+            elif each.kind == "Sleep" and not wait.others:
+                assert each.name in names
+            elif each.name in names:
+                assert event.due_time <= event.at, "no signal is lost"
+            else:
+                known = self.timeouts.pop(each.name, self.sleeps.pop(each.name, each.until))
+                assert known == each.until
+                (self.sleeps if each.kind == "Sleep" else self.timeouts)[each.name] = each.until
+
+    def _see_drop(self, event: StepsDropped, before: Folded) -> None:
+        assert (before.state, before.lease_owner) == (JobState.LEASED, event.worker_id)
+        tries = self.tries
+        for position in reversed(event.dropped_steps):
+            assert self.steps.pop(position).kind in ("Step", "Sleep")
+            self.steps_at_requeue -= position < self.steps_at_requeue
+        assert self.tries == tries
 
     def _see_stopping(self, event: JobEvent, before: Folded) -> None:
         stopping, self.stopping = self.stopping, [name for name in self.stopping if name in self.open_calls]

@@ -66,6 +66,8 @@ class CallMachine(TwinMachine):
             self.command(step | {"kind": "Call", "name": f"call#{number + 1}:{name}", "value": child})
         for name in data.draw(st.lists(STEP_NAMES, max_size=1)):
             self.command(step | {"name": name})
+        if drops := data.draw(st.lists(STEP_NAMES, max_size=2)):
+            self.command(step | {"type": "poll_steps", "drops": drops})
         if names and data.draw(st.booleans()):
             until = format_instant(Instant(self.now + 4 * SECOND))
             first, *others = ({"kind": "Call", "name": name} for name in names)

@@ -38,7 +38,8 @@ from tidelog_projections.tables.fold import Changes
 
 EVENTS = {name: decode_transition(json.dumps(event).encode()) for name, event in TRANSITIONS.items()}
 OF_OPERATORS = sorted(
-    COMMANDS_BY_TYPE.keys() - {"enqueue", "claim", "heartbeat", "report", "record_step", "watch_job"}
+    COMMANDS_BY_TYPE.keys()
+    - {"enqueue", "claim", "heartbeat", "report", "record_step", "poll_steps", "watch_job"}
 )
 JOB_FIELDS = {
     "payload": {"order": 17},

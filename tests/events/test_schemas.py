@@ -52,9 +52,12 @@ def test_events_match(name: str) -> None:
         "retry_steps",
         "cleaned_up_after",
         "handler_version",
+        "marks",
     }
     optional |= {"unique_key", "cancel_at_deadline", "replaces_half_done"}
-    if event["type"] not in ("leased", "lease_renewed", "lease_expired"):
+    if event["type"] == "steps_dropped":
+        optional.remove("dropped_steps")
+    elif event["type"] not in ("leased", "lease_renewed", "lease_expired"):
         optional.add("worker_id")
     if event["type"] in {"enqueued", "revived"}:
         optional.add("batch")

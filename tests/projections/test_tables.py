@@ -346,7 +346,15 @@ async def test_the_audit_has_every_command_of_an_operator(projection: Projection
         story.do(action, actor="gus", **{field: target}, **fields)
     await projection.apply(batch_of(story.events))
     audit = await tables.tuples("SELECT actor, action, target FROM audit ORDER BY sequence")
-    of_clients_and_workers = {"enqueue", "claim", "heartbeat", "report", "record_step", "watch_job"}
+    of_clients_and_workers = {
+        "enqueue",
+        "claim",
+        "heartbeat",
+        "report",
+        "record_step",
+        "poll_steps",
+        "watch_job",
+    }
     assert {action for _, action, _ in audit} == COMMANDS_BY_TYPE.keys() - of_clients_and_workers
     assert audit == [
         ("ann", "cancel", "default/waiting"),
@@ -375,7 +383,7 @@ async def test_a_job_that_leaves_its_line_by_itself_is_not_in_the_audit(
     assert await tables.rows("SELECT * FROM audit") == []
 
 
-async def test_steps_move_up_as_in_the_engine_however_the_requeues_are_batched(
+async def test_steps_move_up_as_in_the_engine_however_requeues_and_drops_are_batched(
     projection: Projection, tables: Tables
 ) -> None:
     story, choose, numbers = Story(), random.Random(1), count()  # noqa: S311
@@ -385,7 +393,9 @@ async def test_steps_move_up_as_in_the_engine_however_the_requeues_are_batched(
             story.claim()
             for number in islice(numbers, choose.randint(1, 6)):
                 name = choose.choice([f"step-{number}", f"failed#{number}:step"])
-                story.do("record_step", **LEASE, worker_id="worker-1", name=name, value=number)
+                drops = [f"failed#{choose.randint(max(number - 9, 0), number)}:step" for _ in range(3)]
+                options = choose.choice([{}, {"marks": ["undo"]}, {"drops": drops}])
+                story.do("record_step", **LEASE, worker_id="worker-1", name=name, value=number, **options)
             story.report(outcome="Failure", error="no", next_due=None)
             journal = story.state.jobs[JOB].journal
             from_step = {"from_step": choose.choice(list(journal.steps)[-5:])}

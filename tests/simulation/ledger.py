@@ -232,7 +232,7 @@ class Ledger:
         for command in map(orjson.loads, values_in(record.value)):
             self.occurred["commands"].add(command["type"])
             self.folds[record.partition].backlog.sent(command)
-            if command.get("kind") == "Call" and command.get("value") is None:
+            if command["type"] == "poll_steps":
                 self.replays.occurred.add("lingering")
             is_enqueue = command["type"] == "enqueue"
             if is_enqueue and partition_of(queue_of(command["job_id"]), len(self.folds)) != record.partition:

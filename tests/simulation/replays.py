@@ -14,7 +14,7 @@ import orjson
 from tests.torture.history import check_steps
 
 from tidelog import StepFailed
-from tidelog_events.transitions import Leased, LeaseExpired, Requeued, StepRecorded
+from tidelog_events.transitions import Leased, LeaseExpired, Requeued, StepRecorded, StepsDropped
 
 WIRE_NAME = "programmed"
 FEATURES = ("replay", "expiry after a result", "requeue after a result", "second try", "race", "lingering")
@@ -54,7 +54,7 @@ class Replays:
             self.occurred.add(f"{'requeue' if isinstance(event, Requeued) else 'expiry'} after a result")
         if isinstance(event, Leased):
             self.attempts[event.job_id, event.sequence] = AttemptChecks(self, event, job, path)
-        elif isinstance(event, Requeued):
+        elif isinstance(event, Requeued | StepsDropped):
             kept = {step.sequence for step in job.steps.steps}
             self._paths[job.key] = list(takewhile(lambda result: result[-1] in kept, path))
         elif isinstance(event, StepRecorded) and event.state == "Leased":

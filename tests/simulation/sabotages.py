@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from msgspec import structs
 from tests.log.memory import MemoryStore
 from tests.simulation.ledger import Invariant
 from tests.simulation.machine import replaced
@@ -231,9 +232,9 @@ def recorded_step_runs_again(real, step, *args):
     step.records.positions.pop(step.name, None)
 
 
-@_sabotage(StepOperation, "_verdict", {Invariant.REPLAY})
-def failed_tries_are_not_counted(real, step, error, _number):
-    return real(step, error, 1)
+@_sabotage(StepOperation, "_as_attempt", {Invariant.REPLAY})
+def failed_tries_are_not_counted(real, step):
+    return structs.replace(real(step), attempt=1)
 
 
 @_sabotage(StepOperation, "_encode", {Invariant.REPLAY})
@@ -242,21 +243,22 @@ def step_records_the_value_of_another(real, step, value):
 
 
 @_sabotage(StrictAttempt, "record", {Invariant.REPLAY})
-async def step_returns_before_its_commit(real, attempt, name, text, kind=StepKind.STEP, cancels=()):
-    asyncio.create_task(real(attempt, name, text, kind, cancels))  # noqa: RUF006  the scheduler keeps all tasks
+async def step_returns_before_its_commit(real, attempt, name, text, kind=StepKind.STEP, **options):
+    asyncio.create_task(real(attempt, name, text, kind, **options))  # noqa: RUF006  the scheduler keeps all tasks
     attempt.records._add(StepValue(name=name, kind=kind, value=text))  # noqa: SLF001
 
 
 @_sabotage(StrictAttempt, "record", {Invariant.REPLAY})
 async def records_overtake_each_other(_real, attempt, *args, **options):
+    options.pop("step", None)
     await attempt.records.record(*args, **options)
 
 
 @_sabotage(StepRecords, "poll", {Invariant.REPLAY})
-async def poll_reverses_the_new_records(real, records, start):
+async def poll_reverses_the_new_records(real, records, drops):
     add = records._add_stored  # noqa: SLF001
     with replaced(records, _add_stored=lambda steps: add(steps[::-1])):
-        return await real(records, start)
+        return await real(records, drops)
 
 
 @_sabotage(StrictSteps, "gather", {Invariant.REPLAY})
@@ -271,10 +273,10 @@ async def race_records_a_loser(real, race):
 
 
 @_sabotage(StrictAttempt, "record", {Invariant.CALLS})
-async def children_of_losers_are_not_cancelled(real, attempt, name, *args, cancels=()):
-    await real(attempt, name, *args, cancels=() if name.startswith("race-") else cancels)
+async def children_of_losers_are_not_cancelled(real, attempt, name, *args, cancels=(), **options):
+    await real(attempt, name, *args, cancels=() if name.startswith("race-") else cancels, **options)
 
 
 @_sabotage(StrictAttempt, "record", {Invariant.CALLS})
-async def timeout_of_a_call_does_not_cancel_its_child(real, attempt, name, *args, cancels=()):
-    await real(attempt, name, *args, cancels=() if name.startswith("retry#") else cancels)
+async def timeout_of_a_call_does_not_cancel_its_child(real, attempt, name, *args, cancels=(), **options):
+    await real(attempt, name, *args, cancels=() if name.startswith("retry#") else cancels, **options)

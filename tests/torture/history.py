@@ -32,6 +32,7 @@ from tidelog_events.transitions import (
     Returned,
     Revived,
     StepRecorded,
+    StepsDropped,
     Succeeded,
 )
 
@@ -109,7 +110,9 @@ class History:
         is_end = isinstance(event, JobTransition) and (
             state is JobState.LEASED or (isinstance(event, _ENDS_LEASE) and event.worker_id is not None)
         )
-        is_fenced = isinstance(event, LeaseRenewed | StepRecorded | CursorSaved) and event.worker_id
+        is_fenced = (
+            isinstance(event, LeaseRenewed | StepRecorded | StepsDropped | CursorSaved) and event.worker_id
+        )
         if not is_end and not is_fenced:
             return
         if lease is None:

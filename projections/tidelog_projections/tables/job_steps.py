@@ -5,11 +5,12 @@ from __future__ import annotations
 from bisect import bisect
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from msgspec import UNSET
 
 from tidelog_events.calls import Child
 from tidelog_events.steps import StepKind, StepRecord
-from tidelog_events.transitions import JobEvent, JobSignalled, Requeued, StepRecorded
+from tidelog_events.transitions import JobEvent, JobSignalled, Requeued, StepRecorded, StepsDropped
 from tidelog_events.wire import decode, derive, encode
 from tidelog_projections.postgres.statements import execute_rows, insert, storable, unnest
 
@@ -33,6 +34,7 @@ _COLUMNS: Final = (
     ("at", "timestamptz"),
     ("child", "json"),
     ("handler_version", "integer"),
+    ("marks", "json"),
 )
 # A projector of an earlier release does not delete the steps of a job that it purges. Their id may be reused.
 _INSERT: Final = insert(
@@ -58,14 +60,14 @@ _MOVE_ASIDE: Final = (
 _MOVE_BACK: Final = (
     "UPDATE job_steps SET position = -position - 1 WHERE job_id = ANY($1::text[]) AND position < 0"
 )
-STEP_FIELDS: Final = "name, kind, value, attempt, at, child, handler_version"
+STEP_FIELDS: Final = "name, kind, value, attempt, at, child, handler_version, marks"
 _READ: Final = f"SELECT {STEP_FIELDS} FROM tidelog.job_steps WHERE job_id = $1 ORDER BY position"
 
 
 class JobStepChanges:
     """What consecutive events add to the recorded steps of jobs, and drop from them."""
 
-    EVENTS: Final = frozenset({StepRecorded, JobSignalled, Requeued})
+    EVENTS: Final = frozenset({StepRecorded, JobSignalled, Requeued, StepsDropped})
 
     def __init__(self) -> None:
         self._added: dict[JobId, dict[int, StepRecord]] = {}
@@ -82,7 +84,7 @@ class JobStepChanges:
             self._added[event.job_id] = {position: added[position] for position in added if position < kept}
             kept = self._stored_position(event.job_id, kept)
             self._kept[event.job_id] = min(kept, self._kept.get(event.job_id, kept))
-        elif isinstance(event, Requeued) and (dropped := event.dropped_steps):
+        elif isinstance(event, Requeued | StepsDropped) and (dropped := event.dropped_steps):
             self._added[event.job_id] = {
                 position - bisect(dropped, position): step
                 for position, step in self._added.get(event.job_id, {}).items()
@@ -124,6 +126,7 @@ class JobStepChanges:
                 step.at,
                 _child_text(step),
                 step.handler_version or None,
+                encode(step.marks) if step.marks else None,
             )
             for job_id, steps in self._added.items()
             for position, step in steps.items()
@@ -138,7 +141,7 @@ async def job_steps(connection: Connection, job_id: JobId) -> list[StepRecord]:
 
 def read_step(row: asyncpg.Record) -> StepRecord:
     """A step from a row that begins with `STEP_FIELDS`."""
-    name, kind, value, attempt, at, text, version, *_ = row
+    name, kind, value, attempt, at, text, version, marks, *_ = row
     child = UNSET if text is None else decode(Child, text)
     return StepRecord(
         name=name,
@@ -148,6 +151,7 @@ def read_step(row: asyncpg.Record) -> StepRecord:
         at=at,
         child=child,
         handler_version=version or UNSET,
+        marks=UNSET if marks is None else msgspec.json.decode(marks, type=tuple[str, ...]),
     )
 
 

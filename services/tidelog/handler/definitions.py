@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import update_wrapper
 from inspect import Signature
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
@@ -45,6 +45,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         timeout: seconds for one attempt. None for no limit.
         record_failures: whether later attempts meet the caught failures of steps again.
         version: the version of a strict handler. None for other handlers.
+        removed_steps: the recorded names that a strict handler need not reach.
         source, sink: the Kafka topics that it reads and writes, if any.
         function: the handler function.
         signature: converts arguments and result to JSON.
@@ -65,6 +66,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         store_settings: StoreSettings = settings_of_process,
         record_failures: bool = True,
         version: int | None = None,
+        removed_steps: Iterable[str] = (),
         enqueue_hooks: Sequence[EnqueueHook] = (),
     ) -> None:
         self.wire_name = wire_name
@@ -81,6 +83,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.version = _version(what, version, is_strict=self.signature.is_strict)
         if self.version is not None and not record_failures:
             raise DefinitionError(f"{what} takes a StrictContext, which always records failures.")
+        self.removed_steps = _removed_steps(what, removed_steps, is_strict=self.signature.is_strict)
         check_topics(what, self.signature, source, sink)
         self.source = source
         self.sink = sink
@@ -133,6 +136,15 @@ def _version(what: str, version: int | None, *, is_strict: bool) -> int | None:
     return version
 
 
+def _removed_steps(what: str, given: object, *, is_strict: bool) -> tuple[str, ...]:
+    names = tuple(given) if isinstance(given, Iterable) and not isinstance(given, str) else (given,)
+    if names and not is_strict:
+        raise DefinitionError(f"{what} has removed_steps, so its first parameter must be a StrictContext.")
+    if not all(isinstance(name, str) and name for name in names):
+        raise DefinitionError(f'The removed_steps of {what} must be names, such as ["audit", "mail-*"].')
+    return tuple(map(str, names))
+
+
 AnyJobDefinition: TypeAlias = JobDefinition[Any, Any, object]
 """A definition with any signature."""
 
@@ -166,6 +178,7 @@ def declare(
     store_settings: StoreSettings = settings_of_process,
     record_failures: bool = True,
     version: int | None = None,
+    removed_steps: Iterable[str] = (),
     enqueue_hooks: Sequence[EnqueueHook] = (),
     register: Callable[[AnyJobDefinition], None],
 ) -> JobDecorator:
@@ -208,6 +221,7 @@ def declare(
             store_settings=store_settings,
             record_failures=record_failures,
             version=version,
+            removed_steps=removed_steps,
             enqueue_hooks=enqueue_hooks,
         )
         register(definition)

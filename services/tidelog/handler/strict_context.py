@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, Unpack, cast, overload
 
 from tidelog.handler.context import JobContext, StateT_co, bound_call
@@ -20,6 +22,15 @@ T2 = TypeVar("T2")
 T3 = TypeVar("T3")
 _Seconds: TypeAlias = float | timedelta | None
 _Branch: TypeAlias = Coroutine[Any, Any, T]
+
+
+class _Tracked(partial[Any]):
+    """An async method of a context. Unlike its body, this runs even if the handler forgets the `await`."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        steps: StrictSteps = self.args[0]._strict  # noqa: SLF001
+        begin = partial(self.func, *self.args, *args, **kwargs)
+        return steps.coroutine(self.func.__name__, args[0] if args else kwargs.get("name"), begin)
 
 
 class StrictContext(JobContext[StateT_co]):
@@ -46,6 +57,26 @@ class StrictContext(JobContext[StateT_co]):
             assert h.call(two_sums.job()) == 10
         ```
     """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        for name in ("step", "sleep", "wait_for", "gather", "race"):  # the class keeps them async, for mocks
+            setattr(self, name, _Tracked(getattr(type(self), name), self))
+
+    @property
+    def first_version(self) -> int:
+        """The `version` of the job type with which this job first recorded a step or waited.
+
+        It stays the same in every attempt, so `if ctx.first_version >= 2:` lets older jobs skip a new step.
+        It is 0 if the job began in a handler with a `JobContext`.
+        """
+        return self._strict.first_version
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether a failure now would be final. Within a step, that is about the tries of this step."""
+        step = self._strict.running_step
+        return super().is_last_attempt if step is None else step.is_last_try
 
     @overload
     async def step(
@@ -79,7 +110,7 @@ class StrictContext(JobContext[StateT_co]):
             ```
 
         Args:
-            name: unique within the job. A `Step` adds a retry policy or a timeout.
+            name: unique within the job. A `Step` adds a retry policy, a timeout or a cursor.
             function: an async function, or a plain one, which runs in a thread. Its value is stored as JSON
                 of up to 64 KiB, and converted back to the function's return type.
             args, kwargs: passed to the function. They are not stored.
@@ -87,7 +118,7 @@ class StrictContext(JobContext[StateT_co]):
         Raises:
             StepFailed: the last try has failed.
         """
-        return await self._strict.step(name, function, bound_call(name, function, *args, **kwargs))
+        return await self._strict.step(name, function, self._bound(name, function, args, kwargs))
 
     @overload
     def step_blocking(
@@ -101,7 +132,7 @@ class StrictContext(JobContext[StateT_co]):
         self, name: str | Step, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         """As `step`, for handlers in threads."""
-        return self._strict.step_blocking(name, function, bound_call(name, function, *args, **kwargs))
+        return self._strict.step_blocking(name, function, self._bound(name, function, args, kwargs))
 
     @overload
     def call(
@@ -225,6 +256,17 @@ class StrictContext(JobContext[StateT_co]):
             branches: as for `gather`.
         """
         return await self._strict.race(name, branches)
+
+    def _bound(
+        self, name: object, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Callable[[], T]:
+        """As `bound_call`, but a function that was called already stops the job, as it has had its effect."""
+        try:
+            return bound_call(name, function, *args, **kwargs)
+        except TypeError as error:
+            if inspect.iscoroutine(called := cast("object", function)):
+                called.close()
+            self._strict.refuse(str(error))
 
     @property
     def _strict(self) -> StrictSteps:

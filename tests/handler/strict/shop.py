@@ -42,8 +42,8 @@ class StrictShop(ExitStack):
         self.effects.append(what)
         return what
 
-    async def start(self, handler, *, version=None, timeout=None, **options):
-        retry = Retry(2, delays=[10])
+    async def start(self, handler, *, version=None, timeout=None, retry=None, **options):
+        retry = retry or Retry(2, delays=[10])
         self.definition = self.app.job("work", retry=retry, version=version, timeout=timeout)(handler)
         self.h = Harness(self.app, **options)
         self.callback(self.h.close)
@@ -63,8 +63,8 @@ class StrictShop(ExitStack):
         await self.h.requeue(JOB, **options)
         return await self.finish()
 
-    def deploy(self, handler, version=None):
-        vars(self.definition).update(vars(App().job("work", version=version)(handler)))
+    def deploy(self, handler, version=None, **options):
+        vars(self.definition).update(vars(App().job("work", version=version, **options)(handler)))
 
     def children(self):
         return {job.payload_value["what"]: job.state for job in self.h.jobs(wire_name="child")}

@@ -116,7 +116,7 @@ async def test_a_requeue_retries_the_failed_winner_and_no_loser(shop):
 
 
 @pytest.mark.parametrize(("change", "is_close"), [("version", False), ("version", True), ("requeue", False)])
-async def test_a_loser_stays_where_it_was_while_its_winner_does_new_work(shop, change, is_close):
+async def test_a_loser_stays_where_it_was_unless_its_winner_had_failed(shop, change, is_close):
     shop.broken, steps = {"pay"}, ["pay"] * (change == "requeue")
 
     async def handler(ctx: StrictContext):
@@ -143,7 +143,7 @@ async def test_a_loser_stays_where_it_was_while_its_winner_does_new_work(shop, c
         shop.deploy(handler, version=2)
     else:
         await h.requeue(JOB)
-    assert (await shop.finish()).output_value == ["yes"]
+    assert (await shop.finish()).output_value == ["yes" if change == "version" else "no"]
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(5, "c"), (50, ["Cancelled", True])])

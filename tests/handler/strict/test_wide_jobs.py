@@ -18,8 +18,8 @@ ENOUGH_SLOTS = WorkerSettings(concurrency=2 * WIDTH)
 
 @pytest.fixture
 def commands(monkeypatch):
-    """Lets the harness linger as a worker does, and collects the names of all records and polls."""
-    record, names = WorkerStepHost.record, []
+    """Lets the harness linger as a worker does, and collects the names of all records. A poll repeats one."""
+    record, poll, names = WorkerStepHost.record, WorkerStepHost.poll, []
 
     def collect(host, name, *args, **kwargs):
         names.append(name)
@@ -27,6 +27,7 @@ def commands(monkeypatch):
 
     let_workers_linger(monkeypatch)
     monkeypatch.setattr(WorkerStepHost, "record", collect)
+    monkeypatch.setattr(WorkerStepHost, "poll", lambda *args: names.append(names[0]) or poll(*args))
     return names
 
 
@@ -82,9 +83,9 @@ async def test_a_sleep_wins_against_children_that_end_just_after_it(shop):
 async def test_a_slow_poll_neither_decides_a_race_nor_times_the_job_out(shop, monkeypatch, limit):
     poll = StepRecords.poll
 
-    async def slow_poll(records, start):
+    async def slow_poll(*args):
         await asyncio.sleep(10)
-        return await poll(records, start)
+        return await poll(*args)
 
     async def handler(ctx: StrictContext):
         children = wide(shop, 3, 0, with_steps=False)

@@ -16,7 +16,7 @@ from tidelog.encryption.data_keys import DataKeys
 from tidelog.encryption.rows import Refuse, attempt_refusal, decrypt, guarded, load, raise_error, readable
 from tidelog.explain.why import Timeline, Why
 from tidelog.large_values.errors import StoreUnavailable
-from tidelog_events.commands import Command, Enqueue, RecordStep, SignalJob, TriggerSchedule
+from tidelog_events.commands import Command, Enqueue, SignalJob, StepCommand, TriggerSchedule
 from tidelog_events.identity import JobId, Partition, ScheduleId, queue_of
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import Reply
@@ -75,7 +75,7 @@ class ClientBase:
             command = encrypted_command(self.cipher.current, command)
         if self.large_values is not None:
             command = await stored_command(self.large_values, command, timeout)
-        is_safe = isinstance(command, Enqueue | TriggerSchedule | RecordStep | SignalJob)
+        is_safe = isinstance(command, Enqueue | TriggerSchedule | StepCommand | SignalJob)
         return await self._dispatcher.execute(command, f"the command {command.TYPE}", timeout, repeat=is_safe)
 
     async def execute_enqueues(

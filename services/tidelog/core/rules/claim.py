@@ -188,6 +188,9 @@ def _grant_of(job: Job) -> Grant:
     if (journal := job.journal) is not None:
         grant.steps_at_requeue = journal.steps_at_requeue or UNSET
         grant.unordered_steps = journal.unordered_steps or UNSET
+        grant.first_version = UNSET if (version := journal.began_with()) is None else version
+        grant.open_waits = journal.open_versions() or UNSET
+        grant.earlier_returns = journal.earlier_returns or UNSET
         grant.stopping_call = journal.stopping[0] if journal.stopping else UNSET
         grant.waits, grant.steps = journal.waits or UNSET, journal.values() or UNSET
         grant.cursor = UNSET if journal.cursor == NULL else journal.cursor

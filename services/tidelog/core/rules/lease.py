@@ -10,7 +10,7 @@ from tidelog.core.rules.dependencies import resolve_dependents
 from tidelog.core.rules.unique import yield_to_newer
 from tidelog.core.state.entities import Job
 from tidelog_events.causes import lease_expired, no_time_for_retry, too_many_expiries
-from tidelog_events.commands import Claim, Heartbeat, LeaseRow, RecordStep, Report
+from tidelog_events.commands import Claim, Heartbeat, LeaseRow, Report, StepCommand
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant, later
 from tidelog_events.jsontext import NULL, JsonBytes
@@ -20,7 +20,7 @@ from tidelog_events.states import LEASED, JobState
 from tidelog_events.transitions import CursorSaved, LeaseExpired, LeaseRenewed
 
 
-def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow | RecordStep) -> Job | None:
+def leased_job(decision: Decision, worker_id: WorkerId, row: LeaseRow | StepCommand) -> Job | None:
     """The fence: the job, if the worker still holds the lease that the row names; otherwise None."""
     job = decision.state.jobs.load(row.job_id)
     if (

@@ -66,7 +66,7 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
     elif isinstance(row, ReturnedOutcome):
         if row.wait is not None and not job.cancel_requested:
             next_calls = next_calls_of(command, row, job)
-            wait = begin_wait(decision, command, job, row.wait, row.next_due, next_calls)
+            wait = begin_wait(decision, command, job, row, row.wait, next_calls)
             if wait is None:
                 return RowResult.WAIT_REFUSED
         if row.pause_queue and row.next_due is not None:
@@ -139,6 +139,7 @@ def _event_of(
         case ReturnedOutcome():
             due = now if row.next_due is None else row.next_due
             due = due if wait is None else wait.until
+            fields["handler_version"] = row.handler_version or UNSET
             event = Returned(state=JobState.SCHEDULED, due_time=due, reason=row.reason, wait=wait, **fields)
         case _:
             assert_never(row)

@@ -18,26 +18,42 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.lease import leased_job
 from tidelog.core.state.entities import Job
-from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, sender_of
+from tidelog.core.state.journal import OWN_KINDS, SHORTEST_FAILURE, Journal, sender_of
 from tidelog_events.calls import Child
-from tidelog_events.commands import RecordStep, Report, SignalJob
+from tidelog_events.commands import PollSteps, RecordStep, Report, ReturnedOutcome, SignalJob, StepCommand
 from tidelog_events.instants import LAST_INSTANT, Instant, parse_instant
 from tidelog_events.jsontext import NULL, JsonBytes, loads
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.steps import MAX_WAIT_NAMES_BYTES, JobWait, NamedWait, StepKind, WaitKind, WaitSpec
-from tidelog_events.transitions import JobSignalled, StepRecorded
+from tidelog_events.transitions import JobSignalled, StepRecorded, StepsDropped
 from tidelog_events.wire import derive, encode
 
 StepRefusal: TypeAlias = tuple[Result, str]
 
 
+def poll_steps(decision: Decision, command: PollSteps) -> None:
+    """Tell a worker what its job has recorded from outside, since the worker's last record."""
+    if (job := _held_job(decision, command)) is not None:
+        missed = () if job.journal is None else job.journal.missed_before(None, job.attempt)
+        decision.reply(command, Result.OK, StepReply, missed=missed)
+
+
+def _held_job(decision: Decision, command: StepCommand) -> Job | None:
+    """Check the fence, and drop the steps that the command names. Replies if the lease is gone."""
+    if (job := leased_job(decision, command.worker_id, command)) is None:
+        decision.reply(command, Result.STALE_LEASE, StepReply)
+    elif command.drops and job.journal is not None and (positions := job.journal.droppable(command.drops)):
+        fields = decision.fact_fields(job, command.actor)
+        decision.emit(StepsDropped(**fields, worker_id=command.worker_id, dropped_steps=positions))
+    return job
+
+
 def new_step(decision: Decision, command: RecordStep) -> Job | None:
     """The job, if the worker still holds it and the name has no value. Otherwise replies."""
-    job = leased_job(decision, command.worker_id, command)
-    if job is None:
-        decision.reply(command, Result.STALE_LEASE, StepReply)
-    elif job.journal is not None and (stored := job.journal.steps.get(command.name)) is not None:
+    if (job := _held_job(decision, command)) is None:
+        return None
+    if job.journal is not None and (stored := job.journal.steps.get(command.name)) is not None:
         if command.kind is StepKind.CALL and stored.child is None:  # the worker would wait for no child
             decision.reply(command, Result.CALL_REFUSED, StepReply, message=f"{command.name} is taken")
             return None
@@ -49,13 +65,12 @@ def new_step(decision: Decision, command: RecordStep) -> Job | None:
             missed = job.journal.missed_before(command.name, job.attempt)
         step = next(each for each in steps if each.name == command.name)
         decision.reply(command, Result.DUPLICATE, StepReply, step=step, missed=missed)
-    else:
-        return job
-    return None
+        return None
+    return job
 
 
 def _is_poll(command: RecordStep) -> bool:
-    """Whether a strict handler asks for the newest records, by repeating a call without its child.
+    """Whether a worker of 0.5.0 asks for the newest records, by repeating a call without its child.
 
     Such a command never records anything, since no call can begin without a child.
     """
@@ -73,7 +88,9 @@ def record_value(
     if (message := journal.exceeded_bound(values, child)) is not None:
         return Result.PAYLOAD_TOO_LARGE, message
     fields = step_fields(decision, job, name, command.kind, value, command.actor)
-    fields["handler_version"] = command.handler_version or UNSET
+    if command.kind in OWN_KINDS or not fields["handler_version"]:
+        fields["handler_version"] = command.handler_version or UNSET
+    fields["marks"] = command.marks or UNSET
     decision.emit(StepRecorded(**fields, worker_id=job.lease_owner, child=child or UNSET))
     _cancel_calls(decision, command, job)
     return None
@@ -125,8 +142,8 @@ def begin_wait(
     decision: Decision,
     report: Report,
     job: Job,
+    row: ReturnedOutcome,
     wait: WaitSpec,
-    end: Instant | None,
     next_calls: Iterable[str],
 ) -> JobWait | None:
     """The wait of a job that is about to be returned. None if its steps do not fit.
@@ -134,7 +151,7 @@ def begin_wait(
     A single sleep is recorded now, since only its end makes the job due. A sleep beside other waits is
     recorded when it ends, so that the order of the steps tells which wait came first.
     """
-    until = decision.now if end is None else end
+    until = decision.now if row.next_due is None else row.next_due
     if wait.name is None:
         return JobWait(kind=wait.kind, name=None, until=until)
     if sum(len(encode(each.name)) for each in wait.others or ()) > MAX_WAIT_NAMES_BYTES:
@@ -155,6 +172,7 @@ def begin_wait(
             return None
         if not others and first.kind is WaitKind.SLEEP:
             fields = step_fields(decision, job, first.name, *first.ending(), report.actor)
+            fields["handler_version"] = fields["handler_version"] or row.handler_version or UNSET
             decision.emit(StepRecorded(**fields, worker_id=report.worker_id))
     return derive(JobWait, first, others=tuple(others) or UNSET, all_calls=wait.all_calls or UNSET)
 
@@ -191,9 +209,10 @@ def ends_wait(job: Job, name: str, *, is_output: bool = False) -> bool:
 def step_fields(
     decision: Decision, job: Job, name: str, kind: StepKind, value: JsonBytes, actor: str | None = None
 ) -> dict[str, Any]:
-    """The fields of the event that records the next step of a job."""
-    position = 0 if job.journal is None else len(job.journal.steps)
-    return dict(decision.fact_fields(job, actor), position=position, name=name, kind=kind, value=value)
+    """The fields of the event that records the next step of a job. The end of a wait has its version."""
+    journal = job.journal or Journal()
+    fields = dict(decision.fact_fields(job, actor), handler_version=journal.wait_versions.get(name, UNSET))
+    return dict(fields, position=len(journal.steps), name=name, kind=kind, value=value)
 
 
-RULES: Final[Rules] = {SignalJob: signal_job}
+RULES: Final[Rules] = {SignalJob: signal_job, PollSteps: poll_steps}

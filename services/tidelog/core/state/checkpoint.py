@@ -29,6 +29,7 @@ from tidelog_events.transitions import (
     LeaseRenewed,
     Released,
     StepRecorded,
+    StepsDropped,
     Transition,
 )
 from tidelog_events.wire import encode
@@ -39,7 +40,7 @@ _MAX_INTERVAL: Final = 120 * SECOND
 _MAX_EVENTS: Final = 200_000
 """A busy engine checkpoints them after 120 s or 200,000 events, whichever comes first."""
 
-_DEFERRABLE: Final = frozenset({Released, Leased, LeaseRenewed, StepRecorded, CursorSaved})
+_DEFERRABLE: Final = frozenset({Released, Leased, LeaseRenewed, StepRecorded, StepsDropped, CursorSaved})
 
 RecordT = TypeVar("RecordT", bound=JobRecord)
 
@@ -111,7 +112,7 @@ class DirtyJobs:
                 job.ordinal = event.ordinal
             if isinstance(event, Leased):
                 job.set_lease(event)
-            elif isinstance(event, StepRecorded | CursorSaved):
+            elif isinstance(event, StepRecorded | StepsDropped | CursorSaved):
                 job.update_journal(event)
             self._add(event)
 

@@ -182,7 +182,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         if self.journal is None and (self.wait is not None or isinstance(event, StepRecorded | CursorSaved)):
             self.journal = Journal()
         if self.journal is not None:
-            self.journal.apply(event, self.wait)
+            self.journal.apply(event, self.wait, self.returned)
             if self.stops_children(event):
                 self.journal.stopping = list(self.journal.calls)
 

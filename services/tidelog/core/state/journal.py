@@ -6,7 +6,8 @@ deferred (`checkpoint.py`), so recording a step does not write the earlier ones 
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from bisect import bisect_left
+from collections.abc import Container, Iterable, Mapping
 from hashlib import blake2b
 from itertools import dropwhile, islice, starmap, takewhile
 from operator import attrgetter
@@ -38,6 +39,7 @@ from tidelog_events.transitions import (
     Rescheduled,
     Returned,
     StepRecorded,
+    StepsDropped,
 )
 from tidelog_events.wire import Message, derive, encode
 
@@ -65,7 +67,7 @@ class StoredStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """The child, if this is a step of a call."""
         return self.sender if isinstance(self.sender, Child) else None
 
-    def named(self, name: str, handler_version: int = 0) -> StepValue:
+    def named(self, name: str, handler_version: int = 0, marks: tuple[str, ...] = ()) -> StepValue:
         """The step as a worker gets it."""
         return StepValue(
             name=name,
@@ -73,6 +75,7 @@ class StoredStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
             value=self.value,
             child=self.child or msgspec.UNSET,
             handler_version=handler_version or msgspec.UNSET,
+            marks=marks or msgspec.UNSET,
         )
 
 
@@ -111,6 +114,10 @@ class Journal(Message, omit_defaults=True):
         retry_steps, cleaned_up_after: as in the `DeadLettered` of the job, until it is requeued.
         unordered_steps: as in `Grant`.
         handler_versions: the `handler_version` of the steps that have one, by their positions.
+        wait_versions: the same for the `sleeps` and `timeouts`, by their names.
+        marks: the marks of the steps that have some, by their names.
+        first_version: as in `Grant`. Entries of 0.5.0 lack it, so use `began_with`.
+        earlier_returns: as in `Grant`.
     """
 
     steps: dict[str, StoredStep] = {}  # noqa: RUF012  msgspec copies it
@@ -128,6 +135,10 @@ class Journal(Message, omit_defaults=True):
     cleaned_up_after: str | None = None
     unordered_steps: int = 0
     handler_versions: dict[int, int] = {}  # noqa: RUF012
+    wait_versions: dict[str, int] = {}  # noqa: RUF012
+    marks: dict[str, tuple[str, ...]] = {}  # noqa: RUF012
+    first_version: int | None = None
+    earlier_returns: int = 0
 
     @property
     def next_timeout(self) -> Instant | None:
@@ -142,10 +153,21 @@ class Journal(Message, omit_defaults=True):
         ]
         return sorted(waits, key=attrgetter("until"))
 
+    def open_versions(self) -> dict[str, int]:
+        """The version that has begun each of the `sleeps` and `timeouts`, or 0."""
+        return {name: self.wait_versions.get(name, 0) for name in (*self.sleeps, *self.timeouts)}
+
+    def began_with(self) -> int | None:
+        """The version with which the job first recorded a step or waited. None if it has done neither."""
+        if self.first_version is not None:
+            return self.first_version
+        has_begun = self.waits or any(step.kind is not StepKind.SIGNAL for step in self.steps.values())
+        return min(self.handler_versions.values(), default=0) if has_begun else None
+
     def values(self) -> tuple[StepValue, ...]:
         """The steps for a grant."""
-        steps, versions = enumerate(self.steps.items()), self.handler_versions
-        return tuple(step.named(name, versions.get(position, 0)) for position, (name, step) in steps)
+        steps, versions, marks = enumerate(self.steps.items()), self.handler_versions, self.marks
+        return tuple(step.named(name, versions.get(at, 0), marks.get(name, ())) for at, (name, step) in steps)
 
     def child_of(self, name: str) -> Child | None:
         """The child of the newest try of a call. None if there is no such call."""
@@ -156,11 +178,14 @@ class Journal(Message, omit_defaults=True):
         """Whether the child of a call has succeeded."""
         return name in self.steps and self.steps[name].kind is StepKind.OUTPUT
 
-    def missed_before(self, name: str, attempt: int) -> tuple[StepValue, ...]:
-        """The signals and ends of waits directly before a step, if they came after the attempt's grant."""
-        since_requeue = islice(reversed(self.steps.items()), len(self.steps) - self.inherited)
-        earlier = dropwhile(lambda item: item[0] != name, since_requeue)
-        next(earlier, None)
+    def missed_before(self, name: str | None, attempt: int) -> tuple[StepValue, ...]:
+        """The signals and ends of waits directly before a step, if they came after the attempt's grant.
+
+        Without a name, they are those at the end of the journal.
+        """
+        earlier = islice(reversed(self.steps.items()), len(self.steps) - self.inherited)
+        if name is not None:
+            earlier = islice(dropwhile(lambda item: item[0] != name, earlier), 1, None)
         missed = takewhile(lambda item: item[1].attempt == attempt and not _is_own(*item), earlier)
         return tuple(step.named(name) for name, step in missed)[::-1]
 
@@ -194,29 +219,24 @@ class Journal(Message, omit_defaults=True):
             and size <= MAX_ALL_STEPS_BYTES
         )
 
-    def apply(self, event: JobEvent, wait: JobWait | None) -> None:
-        """Apply an event of the job. `wait` is the job's wait after the event."""
+    def apply(self, event: JobEvent, wait: JobWait | None, returned: int) -> None:
+        """Apply an event of the job. `wait` and `returned` are those of the job after the event."""
         match event:
             case StepRecorded():
-                sender = sender_of(event.cause_command_id) if event.kind is StepKind.SIGNAL else None
-                step = StoredStep(event.kind, event.value, event.attempt, event.at, event.child or sender)
-                if event.handler_version:
-                    self.handler_versions[event.position] = event.handler_version
-                self._add(event.name, step)
-                self._close(event.name)
-                if self._forget_stopped() and event.kind is StepKind.CALL_FAILED:
-                    # The job may have been requeued before its cancelled child ended.
-                    self.steps_at_requeue = len(self.steps)
+                self._record(event, returned)
+            case StepsDropped():
+                self._drop(frozenset(dropped := event.dropped_steps))
+                self.inherited -= bisect_left(dropped, self.inherited)
+                self.steps_at_requeue -= bisect_left(dropped, self.steps_at_requeue)
+                self.unordered_steps -= bisect_left(dropped, self.unordered_steps)
             case CursorSaved():
                 self.cursor = event.cursor
             case Returned() if wait is not None:
+                self._note_progress(event, returned - 1)
                 self.waits += 1
                 for each in wait.named:
                     if each.name not in self.steps and each.kind is not WaitKind.CALL:
-                        # A deploy may have changed the kind of the wait with this name.
-                        self._close(each.name)
-                        ends = self.sleeps if each.kind is WaitKind.SLEEP else self.timeouts
-                        ends[each.name] = each.until
+                        self._open(each, event.handler_version or 0)
             case Rescheduled() if wait is not None:
                 if first := next((each.name for each in wait.named if each.name in self.sleeps), None):
                     self.sleeps[first] = event.due_time
@@ -225,10 +245,32 @@ class Journal(Message, omit_defaults=True):
             case _ if event.state.is_terminal:
                 self.timeouts.clear()
                 self.sleeps.clear()
+                self.wait_versions.clear()
                 if isinstance(event, DeadLettered):
                     self.retry_steps, self.cleaned_up_after = event.retry_steps, event.cleaned_up_after
 
+    def _record(self, event: StepRecorded, returned: int) -> None:
+        if event.worker_id is not None:
+            self._note_progress(event, returned)
+        if event.marks:
+            self.marks[event.name] = event.marks
+        sender = sender_of(event.cause_command_id) if event.kind is StepKind.SIGNAL else None
+        step = StoredStep(event.kind, event.value, event.attempt, event.at, event.child or sender)
+        if event.handler_version:
+            self.handler_versions[event.position] = event.handler_version
+        self._add(event.name, step)
+        self._close(event.name)
+        if self._forget_stopped() and event.kind is StepKind.CALL_FAILED:
+            # The job may have been requeued before its cancelled child ended.
+            self.steps_at_requeue = len(self.steps)
+
+    def _note_progress(self, event: StepRecorded | Returned, returned: int) -> None:
+        version = self.began_with()
+        self.first_version = (event.handler_version or 0) if version is None else version
+        self.earlier_returns = returned - self.waits
+
     def _requeue(self, event: Requeued) -> None:
+        self.first_version, self.earlier_returns = None if event.kept_steps == 0 else self.began_with(), 0
         if event.kept_steps is not None:
             self.cursor = NULL
             self._drop(range(event.kept_steps, len(self.steps)))
@@ -256,11 +298,26 @@ class Journal(Message, omit_defaults=True):
         steps = enumerate(self.steps.items())
         return tuple(position for position, (name, step) in steps if is_failure_record(name, step.kind))
 
+    def droppable(self, names: Iterable[str]) -> tuple[int, ...]:
+        """The positions of those of these steps that a worker may drop. No call may depend on them."""
+        names = {name for name in names if not (CALL_NAME.fullmatch(name) or last_try(name, self.steps))}
+        steps, kinds = enumerate(self.steps.items()), (StepKind.STEP, StepKind.SLEEP)
+        return tuple(position for position, (name, step) in steps if name in names and step.kind in kinds)
+
     def _forget_stopped(self) -> bool:
         before, self.stopping = self.stopping, [name for name in self.stopping if name in self.calls]
         return before != self.stopping
 
+    def _open(self, wait: NamedWait, version: int) -> None:
+        if wait.name in self.sleeps or wait.name in self.timeouts:
+            version = self.wait_versions.get(wait.name, 0)
+        self._close(wait.name)  # a deploy may have changed the kind of the wait with this name
+        (self.sleeps if wait.kind is WaitKind.SLEEP else self.timeouts)[wait.name] = wait.until
+        if version:
+            self.wait_versions[wait.name] = version
+
     def _close(self, name: str) -> None:
+        self.wait_versions.pop(name, None)
         self.timeouts.pop(name, None)
         self.sleeps.pop(name, None)
 
@@ -293,4 +350,5 @@ class Journal(Message, omit_defaults=True):
         self.steps, self.size, self.calls, self.reserved = {}, 0, {}, 0
         for name, step in kept:
             self._add(name, step)
+        self.marks = {name: marks for name, marks in self.marks.items() if name in self.steps}
         self._forget_stopped()

@@ -36,7 +36,7 @@ class Cursor:
         announce: Callable[[ReadCursor], None],
     ) -> None:
         self._text = text
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self._encrypt = encrypt
         self._announce = announce
         self._is_announced = False
@@ -51,14 +51,19 @@ class Cursor:
                 return _PLAIN.decode(text)
         return _PLAIN.decode(self._text)
 
+    @property
+    def longest(self) -> JsonBytes:
+        """The longest of the cursors that may still be sent."""
+        return max((self._text, *(text for _, _, text in self._uncommitted)), key=len)
+
     def save(self, value: object) -> None:
         """Replace the cursor. Raises `ValueError`."""
         try:
             text = _PLAIN.encode(value)
         except UnfitValue as error:
             raise ValueError(f"The cursor {error}. Only plain JSON values can be saved.") from None
-        if len(text) > self._max_bytes:
-            raise ValueError(f"The cursor has {len(text)} bytes of JSON; the limit is {self._max_bytes}.")
+        if len(text) > self.max_bytes:
+            raise ValueError(f"The cursor has {len(text)} bytes of JSON; the limit is {self.max_bytes}.")
         self._saves += 1
         if not (connections := connections_in_atomic()):
             self._set(self._saves, text)

@@ -16,7 +16,7 @@ from tidelog_events.calls import Child
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import StepReply
-from tidelog_events.steps import NamedWait, StepKind, StepValue
+from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue
 
 T = TypeVar("T")
 OnPath: TypeAlias = Callable[[str, Callable[[], Any] | None], str | None]
@@ -32,7 +32,8 @@ class StepHost(Protocol):
     Attributes:
         task: the task of the handler. None if it has only a thread.
         began: when the handler began.
-        timeout, records_failures, rules: as the job type declares them.
+        timeout, records_failures, rules, removed_steps: as the job type declares them.
+        stop_on_doubt: as the application declares it.
         on_path: set by a test harness that replays strict handlers after every step.
         may_linger: whether a wide strict job may keep its slot while it waits for children. It may not in a
             test harness, where a job has to make all possible progress without time passing.
@@ -43,6 +44,8 @@ class StepHost(Protocol):
     timeout: float | None
     records_failures: bool
     rules: Retry
+    removed_steps: tuple[str, ...]
+    stop_on_doubt: bool
     on_path: OnPath | None
     may_linger: bool
 
@@ -75,8 +78,14 @@ class StepHost(Protocol):
         value: JsonBytes,
         digest: str | None = None,
         cancels: tuple[str, ...] = (),
+        *,
+        marks: tuple[StepMark, ...] = (),
+        drops: tuple[str, ...] = (),
     ) -> StepReply:
         """Send `record_step` until an engine replies. Raises `CancelledError` if the attempt is over."""
+
+    async def poll(self, drops: tuple[str, ...]) -> StepReply:
+        """As `record`, for `poll_steps`."""
 
     def digest(self, job: JobRequest) -> str:
         """A short hash of the payload of a call."""
@@ -106,8 +115,8 @@ class StepHost(Protocol):
 class StepModel(Protocol):
     """What a context and the worker need from the model of an attempt. The two models document it."""
 
-    cursor: Cursor
-
+    @property
+    def cursor(self) -> Cursor: ...
     @property
     def warn_once(self) -> Callable[[Hashable, str], None]: ...
     @property

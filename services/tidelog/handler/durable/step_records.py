@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
+from itertools import count
 from typing import Any, Final, NoReturn
 
 from tidelog.client.building.job_request import JobRequest
@@ -21,7 +22,7 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Grant, Result, StepReply
-from tidelog_events.steps import StepKind, StepValue, is_failure_record
+from tidelog_events.steps import StepKind, StepMark, StepValue, is_failure_record
 
 FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
 _FEWER_CALLS: Final = (
@@ -37,7 +38,7 @@ class StepRecords:
     Attributes:
         steps: the recorded steps, by name. A large value is a reference here, and `value_of` reads it.
         store: the store of large values, if there is one.
-        positions: the position of each name in the order of recording.
+        positions: the position of each name in the order of recording. Dropped steps leave gaps.
     """
 
     def __init__(self, grant: Grant, host: StepHost, owner: StepOwner, cipher: StepCipher | None) -> None:
@@ -54,10 +55,12 @@ class StepRecords:
         """Keeps replies in the engine's order while one of them waits for a large value or a key."""
         self.steps = {step.name: step for step in grant.steps or ()}
         self.positions = {name: position for position, name in enumerate(self.steps)}
+        self._next_positions = count(len(self.steps))
+        self.on_drop: Callable[[StepValue], None] = lambda _: None
 
-    def check_room(self, name: str) -> None:
-        """Refuse a new step before its function costs anything."""
-        if len(self.steps) >= MAX_STEPS:
+    def check_room(self, name: str, reserved: int = 0) -> None:
+        """Refuse a new step before its function costs anything. `reserved` further places are taken."""
+        if len(self.steps) + reserved >= MAX_STEPS:
             self._refuse_size(name, f"the job has {MAX_STEPS} steps already, which is the limit")
 
     def type_of(self, name: str, read: Callable[[Any], ValueType], source: object) -> ValueType:
@@ -85,9 +88,16 @@ class StepRecords:
         return text
 
     async def record(
-        self, name: str, text: JsonBytes, kind: StepKind = StepKind.STEP, cancels: tuple[str, ...] = ()
+        self,
+        name: str,
+        text: JsonBytes,
+        kind: StepKind = StepKind.STEP,
+        cancels: tuple[str, ...] = (),
+        *,
+        marks: tuple[StepMark, ...] = (),
+        drops: tuple[str, ...] = (),
     ) -> None:
-        """Record a value, and add the records that this attempt had missed before it.
+        """Record a value in place of `drops`, and add the records that this attempt had missed before it.
 
         If the name already has a value, the earlier value stays.
         """
@@ -96,16 +106,21 @@ class StepRecords:
         if self._large is not None and kind is StepKind.STEP and not is_failure_record(name, kind):
             reference = await self._large.store_step(StepValue(name=name, kind=kind, value=stored))
             text, stored = reference or text, reference or stored
-        reply = await self._host.record(name, kind, stored, cancels=cancels)
+        reply = await self._host.record(name, kind, stored, cancels=cancels, marks=marks, drops=drops)
+        self._forget(drops)
         if reply.result is Result.PAYLOAD_TOO_LARGE:
             self._refuse_size(name, reply.message)
         await self._add_after_missed(StepValue(name=name, kind=kind, value=text), reply)
 
-    async def begin_call(self, call: str, name: str, child: NewJob, job: JobRequest) -> None:
+    async def begin_call(
+        self, call: str, name: str, child: NewJob, job: JobRequest, marks: tuple[StepMark, ...]
+    ) -> None:
         """Record a try of a call under `name`, which starts the child."""
         digest = self._host.digest(job)
         async with nullcontext() if child.order_key is None else self._in_order:
-            reply = await self._host.record(name, StepKind.CALL, await self._entry_of(child), digest)
+            reply = await self._host.record(
+                name, StepKind.CALL, await self._entry_of(child), digest, marks=marks
+            )
         if reply.result is Result.PAYLOAD_TOO_LARGE:
             self._owner.refuse(f"The call {call!r} is refused: {reply.message}. {_FEWER_CALLS}")
         if reply.result is Result.CALL_REFUSED:
@@ -113,15 +128,21 @@ class StepRecords:
         begun = Child(job_id=JobId(child.job_id), wire_name=job.wire_name, began=Sequence(0), digest=digest)
         await self._add_after_missed(StepValue(name=name, kind=StepKind.CALL, value=NULL, child=begun), reply)
 
-    async def poll(self, start: str) -> bool:
-        """Ask the engine for records that this attempt has missed, and return whether there were any.
+    async def poll(self, drops: tuple[str, ...] = ()) -> bool:
+        """Drop records, ask for those that this attempt has missed, and return whether there were any.
 
-        `start` names the record with which any of the job's calls began. No record may be in flight.
+        No record may be in flight.
         """
-        reply = await self._host.record(start, StepKind.CALL, NULL)
+        reply = await self._host.poll(drops)
+        self._forget(drops)
         missed = [step for step in reply.missed if step.name not in self.steps]
         await self._add_stored(missed)
         return bool(missed)
+
+    def _forget(self, names: tuple[str, ...]) -> None:
+        for name in names:
+            del self.positions[name]
+            self.on_drop(self.steps.pop(name))
 
     async def _entry_of(self, child: NewJob) -> JsonBytes:
         child = await self.encrypted_child(child)
@@ -157,9 +178,9 @@ class StepRecords:
                 )
 
     def _add(self, step: StepValue) -> None:
-        position = self.positions.setdefault(step.name, len(self.positions))
-        self.steps.setdefault(step.name, step)
-        self._owner.recorded(step, position)
+        if step.name not in self.steps:
+            self.steps[step.name], self.positions[step.name] = step, next(self._next_positions)
+        self._owner.recorded(step, self.positions[step.name])
 
     def value_of(self, name: str, kind: StepKind, expected: ValueType) -> Any:
         """The recorded value of a name. Raises `SignalTimeout`."""
@@ -195,6 +216,10 @@ class StepRecords:
     def bound(self, stored_bytes: int) -> int:
         """The size of the largest value that is stored in this many bytes."""
         return stored_bytes if self._cipher is None else self._cipher.capacity(stored_bytes)
+
+    def stored_size(self, text: JsonBytes) -> int:
+        """About how many bytes a value takes as it is stored."""
+        return len(text) if self._cipher is None else 120 + len(text) * 4 // 3
 
     def room(self, unsent: int) -> int:
         """Return how many bytes the record of a failure may take.

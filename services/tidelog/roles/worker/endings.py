@@ -114,7 +114,11 @@ class Endings:
         now = self._executor.now()
         if (wait := wait_in(error)) is not None:
             is_late = run.stop is StopReason.TIMED_OUT
-            return stopped_outcome(run) if is_late else outcomes.waiting(run.grant, wait, now)
+            return (
+                stopped_outcome(run)
+                if is_late
+                else outcomes.waiting(run.grant, wait, now, run.definition.version)
+            )
         if is_group_stop(error):
             with run.lock:
                 run.stop = run.stop or StopReason.SHUT_DOWN
@@ -165,8 +169,8 @@ class Endings:
 
 
 def _returns(grant: Grant) -> int:
-    """How often workers could not run the job. Waits do not count."""
-    return (grant.returned or 0) - (grant.waits or 0)
+    """How often workers could not run the job, since it last recorded a step or waited."""
+    return (grant.returned or 0) - (grant.waits or 0) - (grant.earlier_returns or 0)
 
 
 def _return_delay(returns: int) -> int:

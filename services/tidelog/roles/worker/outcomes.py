@@ -175,10 +175,11 @@ def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = N
     )
 
 
-def waiting(grant: Grant, wait: Waiting, now: Instant) -> ReturnedOutcome:
+def waiting(grant: Grant, wait: Waiting, now: Instant, version: int | None = None) -> ReturnedOutcome:
     """The handler has begun a snooze, a sleep or a wait for a signal."""
     row = returned(grant, due=wait.end.from_now(now))
     row.wait, row.pause_queue, row.next_calls = wait.wait, wait.pause_queue, wait.next_calls
+    row.handler_version = version
     return row
 
 

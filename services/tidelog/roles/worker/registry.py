@@ -48,6 +48,7 @@ class JobRegistry:
         middleware: runs around each attempt. The first one is the outermost.
         thread_hooks: surround each plain handler, in its thread.
         redact: removes secrets from errors and progress messages.
+        stop_on_doubt: whether a likely mistake in a strict handler dead-letters its job.
         enqueue_hooks: add tags to new jobs. Clients and definitions share the list, so they see later ones.
         other_queues: queues that a worker also serves by default, although no job is declared on them.
     """
@@ -59,7 +60,9 @@ class JobRegistry:
         middleware: Iterable[Middleware] = (),
         thread_hooks: Iterable[ThreadHook] = (),
         redact: Redact = DEFAULT_REDACTOR,
+        stop_on_doubt: bool = False,
     ) -> None:
+        self.stop_on_doubt = stop_on_doubt
         self.middleware = tuple(middleware)
         self.thread_hooks = tuple(thread_hooks)
         self.redact = redact

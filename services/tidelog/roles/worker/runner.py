@@ -251,6 +251,8 @@ class Runner:
             timeout=None if run is None else run.definition.timeout,
             records_failures=run is None or run.definition.record_failures,
             rules=definition.rules,
+            removed_steps=definition.removed_steps,
+            stop_on_doubt=self._registry.stop_on_doubt,
             version=version,
             on_path=None if version is None else self._executor.on_path(grant),
             may_linger=self._may_linger,
@@ -331,7 +333,12 @@ class Runner:
         try:
             arguments = _arguments(run)
             try:
-                if self._middleware or run.cipher is not None or run.large is not None:
+                if (
+                    self._middleware
+                    or run.cipher is not None
+                    or run.large is not None
+                    or run.definition.version
+                ):
                     value = await self._call_through_middleware(run, arguments)
                 else:
                     value = await run.definition.function(**arguments)
@@ -444,7 +451,7 @@ def _steps(run: HandlerRun) -> StepModel:
 
 
 def _around_handler(run: HandlerRun) -> AbstractContextManager[None]:
-    """Tell a strict context in which task or thread its handler runs, if that may not be the attempt's."""
+    """Tell a strict context in which task or thread its handler runs."""
     return (
         nullcontext() if run.definition.version is None else cast("StrictSteps", _steps(run)).around_handler()
     )

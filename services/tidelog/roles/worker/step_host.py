@@ -29,12 +29,12 @@ from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, WithoutMessages
 from tidelog.util.threads import Work
 from tidelog_events.calls import Child
-from tidelog_events.commands import RecordStep
+from tidelog_events.commands import PollSteps, RecordStep, StepCommand
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes, loads
 from tidelog_events.replies import Grant, Result, StepReply
-from tidelog_events.steps import StepKind
+from tidelog_events.steps import StepKind, StepMark
 
 T = TypeVar("T")
 
@@ -74,6 +74,8 @@ class WorkerStepHost:
     timeout: float | None
     records_failures: bool
     rules: Retry
+    removed_steps: tuple[str, ...]
+    stop_on_doubt: bool
     version: int | None
     on_path: OnPath | None
     may_linger: bool
@@ -151,20 +153,38 @@ class WorkerStepHost:
         value: JsonBytes,
         digest: str | None = None,
         cancels: tuple[str, ...] = (),
+        *,
+        marks: tuple[StepMark, ...] = (),
+        drops: tuple[str, ...] = (),
     ) -> StepReply:
-        """Record a step. Retries while the lease may still hold, since the step's work would be lost."""
         command = RecordStep(
-            job_id=self.grant.job_id,
-            worker_id=self.worker_id,
-            attempt=self.grant.attempt,
-            lease=self.grant.lease,
+            **self._fence,
             name=name,
             value=value,
             kind=kind,
             digest=digest,
             handler_version=self.version,
             cancels=cancels,
+            marks=marks,
+            drops=drops,
         )
+        return await self._send(command, f"the step {name!r}")
+
+    async def poll(self, drops: tuple[str, ...]) -> StepReply:
+        return await self._send(PollSteps(**self._fence, drops=drops), "a poll for new steps")
+
+    @property
+    def _fence(self) -> dict[str, Any]:
+        grant = self.grant
+        return {
+            "job_id": grant.job_id,
+            "worker_id": self.worker_id,
+            "attempt": grant.attempt,
+            "lease": grant.lease,
+        }
+
+    async def _send(self, command: StepCommand, what: str) -> StepReply:
+        """Retries while the lease may still hold, since the work of a step would be lost."""
         while True:
             with suppress(LogUnavailable, ReplyTimeout):
                 reply = await self.client.execute(command, timeout=_REPLY_SECONDS)
@@ -173,10 +193,10 @@ class WorkerStepHost:
                 raise self._cancellation()
             await asyncio.sleep(_RETRY_SECONDS)
         if not isinstance(reply, StepReply):
-            raise unexpected_reply(reply, f"the step {name!r}")
+            raise unexpected_reply(reply, what)
         if reply.result is Result.STALE_LEASE:
             if self.stop_reason() is not StopReason.LEASE_LOST:
-                log_lost_lease(self.grant, f"the engine did not record the step {name!r}")
+                log_lost_lease(self.grant, f"the engine has refused {what}")
                 self.abandon()
             raise self._cancellation()
         return reply

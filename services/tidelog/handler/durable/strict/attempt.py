@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
+from math import inf
 from typing import NoReturn
 
 from tidelog.handler.durable.errors import InvalidStep
 from tidelog.handler.durable.names import check_name
 from tidelog.handler.durable.step_port import StepCipher, StepHost
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog.handler.durable.strict.versions import REMEDY, must_be_met
-from tidelog.handler.durable.waits import Waiting
+from tidelog.handler.durable.strict.cursors import Cursors
+from tidelog.handler.durable.strict.room import Room
+from tidelog.handler.durable.strict.versions import AFTER_UNDO, REMEDY, Past
+from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant
-from tidelog_events.steps import StepKind, StepValue, is_failure_record
+from tidelog_events.steps import StepKind, StepMark, StepValue, is_failure_record
 
 
 class StrictAttempt:
@@ -31,28 +34,34 @@ class StrictAttempt:
         failure_records: for each step or call, the records of its failed tries and of their pauses.
         writing: held while a record is sent. Because only one is in flight, the attempt learns of all
             records in the engine's order and without gaps. Every replay sees that same order.
-        on_record: called with the handler's name for each record that the attempt learns of.
+        on_record: called with the handler's name for each record that the attempt learns of or drops.
+        on_begin: called with the name of new work before it begins. `tidelog check` ends its replays there.
+        last_step: the name of the step or call that the handler has reached last.
     """
 
     def __init__(self, grant: Grant, host: StepHost, cipher: StepCipher | None, version: int) -> None:
         self.grant, self.host, self.version = grant, host, version
         self.records = StepRecords(grant, host, self, cipher)
+        self.records.on_drop = self._dropped
         self.ending: BaseException | None = None
         self.interrupted: str | None = None
         self.failure_records: defaultdict[str, dict[str, StepValue]] = defaultdict(dict)
         self.writing = asyncio.Lock()
         self.on_record: Callable[[str], None] = lambda _: None
+        self.on_begin: Callable[[str], None] = lambda _: None
         self._used: set[str] = set()
-        self._unmet: dict[str, None] = {}
+        self.last_step: str | None = None
+        self._has_recorded = False
+        self.past = Past(grant, version, host.removed_steps)
+        self.room = Room(grant, self.records, self._used)
+        self.cursors = Cursors(grant, host, self.records)
         for position, step in enumerate(grant.steps or ()):
             self.recorded(step, position)
-            if position >= (grant.unordered_steps or 0) and must_be_met(step, version):
-                self._unmet[step.origin[0]] = None
 
     @property
     def wants_replay(self) -> bool:
         """Whether a test harness wants the handler to start over, since there is a new record."""
-        return self.host.on_path is not None and len(self.records.steps) > len(self.grant.steps or ())
+        return self.host.on_path is not None and self._has_recorded
 
     @property
     def is_aborted(self) -> bool:
@@ -63,7 +72,7 @@ class StrictAttempt:
         """Check the name of a step, a wait, a call or a race, and note that the handler has reached it."""
         check_name(name, method, self._used, self)
         self._used.add(name)
-        self._unmet.pop(name, None)
+        self.past.meet(name)
 
     def free(self, name: str) -> None:
         """Let a name be used again."""
@@ -91,21 +100,87 @@ class StrictAttempt:
                 "timeout. Use Step(timeout=…), the timeout of a call or a wait, or ctx.race instead."
             )
 
-    def check_replayed(self, doing: str) -> None:
-        """Dead-letter the job if the handler has skipped a step that an earlier attempt recorded."""
-        if (name := next(iter(self._unmet), None)) is not None:
+    def check_replayed(self, doing: str, passed: float) -> None:
+        """Dead-letter the job if the handler goes on although it has skipped a recorded step.
+
+        An old record may be skipped, unless the job has left this path there because of an exception.
+        The records up to the position `passed` are behind the branch that goes on.
+        """
+        self._check_undone(doing, self.past.left_out(passed)[:1])
+        if (name := self.past.skipped) is not None:
             self.refuse(f"The handler {doing} without having met the recorded step {name!r}. {REMEDY}")
 
-    async def record(
-        self, name: str, text: JsonBytes, kind: StepKind = StepKind.STEP, cancels: tuple[str, ...] = ()
-    ) -> None:
-        """Record a value. The same command cancels the children of the calls named in `cancels`."""
-        async with self.writing:
-            await self.records.record(name, text, kind, cancels)
+    def check_complete(self) -> None:
+        """As `check_replayed`, when the handler has returned."""
+        self._check_undone("has returned", self.past.left_out(self.past.rejoined))
+        self.check_replayed("has returned", inf)
+        if unmet := self.past.left_out():
+            self.doubt(
+                "unmet step",
+                f"the handler has returned without having met the step {unmet[0]!r}, which an earlier "
+                "version has recorded. If that is intended, add it to the `removed_steps` of the job type",
+            )
 
-    def recorded(self, step: StepValue, _position: int, /) -> None:
+    def _check_undone(self, doing: str, unmet: list[str]) -> None:
+        if (name := next(filter(self.past.is_undo, unmet), None)) is not None:
+            self.refuse(
+                f"The handler {doing}, but the job has run the step {name!r} because of an exception, and "
+                f"that may have undone its earlier steps. {AFTER_UNDO}"
+            )
+
+    def doubt(self, key: str, message: str) -> None:
+        """Warn of what is usually a mistake, or dead-letter the job if the application wants that."""
+        if self.host.stop_on_doubt:
+            self.refuse(f"{message[0].upper()}{message[1:]}.")
+        self.host.warn_of_job(key, message)
+
+    def check_snooze(self, error: BaseException | None) -> None:
+        """Warn if an exception of the handler's own code is a snooze that comes after a step."""
+        if isinstance(error, Snooze) and self.ending is None and self.last_step is not None:
+            self.host.warn_once(
+                "snooze",
+                f"the handler has raised Snooze after the step {self.last_step!r}, whose value will be the "
+                "same in every attempt. To poll, raise Snooze within the step. To pause, use ctx.sleep",
+            )
+
+    async def record(
+        self,
+        name: str,
+        text: JsonBytes,
+        kind: StepKind = StepKind.STEP,
+        cancels: tuple[str, ...] = (),
+        *,
+        marks: tuple[StepMark, ...] = (),
+        step: str | None = None,
+    ) -> None:
+        """Record a value. The same command cancels the children of the calls named in `cancels`.
+
+        `step` names the step whose value or failure this is.
+        """
+        async with self.writing:
+            await self.records.record(name, text, kind, cancels, marks=marks, drops=self.room.drops(step))
+
+    async def poll(self, drops: tuple[str, ...] = ()) -> bool:
+        """As `StepRecords.poll`."""
+        async with self.writing:
+            return await self.records.poll(drops)
+
+    async def make_room(self, places: int) -> None:
+        """Drop the superseded records if the job is short of room. No record may be in flight."""
+        if drops := self.room.drops(places=places):
+            await self.records.poll(drops)
+
+    def _dropped(self, step: StepValue) -> None:
+        name, _ = step.origin
+        self.room.remove(step.name)
+        self.failure_records.get(name, {}).pop(step.name, None)
+        self.on_record(name)
+
+    def recorded(self, step: StepValue, position: int, /) -> None:
         """Index a record if it belongs to a failed try, and tell the scheduler about it."""
         name, _ = step.origin
+        self._has_recorded |= position >= len(self.grant.steps or ())
+        self.room.add(step)
         if is_failure_record(step.name, step.kind):
             self.failure_records[name][step.name] = step
         self.on_record(name)

@@ -16,8 +16,9 @@ from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.calls import AskedCall
 from tidelog.handler.durable.strict.operations import StrictOperation
 from tidelog.handler.durable.strict.repair import MetFailure
+from tidelog.handler.durable.strict.versions import AFTER_UNDO
 from tidelog_events.jsontext import JsonBytes
-from tidelog_events.steps import StepKind
+from tidelog_events.steps import StepKind, StepMark
 from tidelog_events.wire import encode
 
 AnyCoroutine: TypeAlias = Coroutine[Any, Any, Any]
@@ -30,6 +31,8 @@ class Branch:
     Attributes:
         failures: the failures that the branch has received or inherited since its last step.
         last: the name of its newest operation, for messages.
+        passed: the position of the newest old result that it has received or inherited. See `Past`.
+        is_bare: whether it is a single step, wait or call, without code of the handler around it.
     """
 
     coroutine: AnyCoroutine | None = None
@@ -38,18 +41,20 @@ class Branch:
     awaited: StrictOperation | Fork | None = None
     failures: set[MetFailure] = field(default_factory=set)
     last: str | None = None
+    passed: int = -1
+    is_bare: bool = False
     value: Any = None
     error: BaseException | None = None
 
-    def operations(self) -> Iterator[StrictOperation]:
-        """Yield the operations that this branch and its descendants are awaiting."""
+    def leaves(self) -> Iterator[tuple[Branch, StrictOperation]]:
+        """Yield the operations that this branch and its descendants are awaiting, each with its branch."""
         if isinstance(fork := self.awaited, Fork):
             for branch in fork.live:
-                yield from branch.operations()
+                yield from branch.leaves()
             if fork.race is not None:
-                yield fork.race
+                yield self, fork.race
         elif fork is not None:
-            yield fork
+            yield self, fork
 
     @property
     def lost_races(self) -> list[RaceDecision]:
@@ -67,11 +72,14 @@ class Fork:
         race: the decision of a race, until the losers are cancelled.
         ended: the finished branches, in the order in which they finished.
         calls: the call of each branch, if all branches of a `gather` are bare calls. Otherwise it is empty.
+        cause: as that of an operation.
     """
 
     def __init__(self, owner: Branch, coroutines: Sequence[AnyCoroutine], limit: int | None = None) -> None:
         self.owner = owner
-        self.branches = [Branch(coroutine, self, last=owner.last) for coroutine in coroutines]
+        self.branches = [
+            Branch(coroutine, self, last=owner.last, passed=owner.passed) for coroutine in coroutines
+        ]
         self.limit = limit or len(self.branches)
         self.unstarted = deque(self.branches)
         self.live: dict[Branch, None] = {}
@@ -79,6 +87,7 @@ class Fork:
         self.race: RaceDecision | None = None
         self.winner: Branch | None = None
         self.is_cancelled = False
+        self.cause: StepMark | None = None
         self.calls: dict[Branch, AskedCall] = {}
 
 
@@ -95,7 +104,7 @@ class RaceDecision(StrictOperation):
     Attributes:
         stopping: the tasks that still run for the losers. The race waits for them, as they may have effects.
         cancelled: the names of what the losers have awaited last. They never get these results, even if a
-            requeue or a new version makes the winner take longer.
+            new version makes the winner take longer.
     """
 
     def __init__(self, attempt: StrictAttempt, name: str, labels: list[str], fork: Fork) -> None:
@@ -109,12 +118,60 @@ class RaceDecision(StrictOperation):
                 attempt.refuse(f"The race {name!r} no longer has the branch that has won it. Put it back.")
             fork.winner = fork.branches[labels.index(label)]
 
+    @property
+    def marks(self) -> tuple[StepMark, ...]:
+        has_raised = self.fork.winner is not None and self.fork.winner.error is not None
+        return super().marks + (StepMark.RAISED,) * has_raised
+
+    def check_losers(self, position: int) -> None:
+        """Dead-letter the job if a loser may not have caught up with what it had recorded before `position`.
+
+        Such a loser could not undo that work. Nor may it go on, since the record could be that of a removed
+        step, and the next step could then be the very one that the race should prevent.
+        """
+        past, losers = self.attempt.past, (each for each in self.fork.live if not each.is_bare)
+        for branch, operation in (leaf for loser in losers for leaf in loser.leaves()):
+            if operation.is_abandoned or operation.name in self.cancelled or past.is_old(operation.name):
+                continue
+            if (name := past.first_between(branch.passed, position)) is not None:
+                self.attempt.refuse(
+                    f"A branch would lose the race {self.name!r} at {operation.name!r}, before it has met "
+                    f"the recorded step {name!r}. Skip new steps in older jobs with `ctx.first_version`, "
+                    "or add a removed one to the `removed_steps` of the job type. Then deploy and requeue."
+                )
+
+    def is_void(self) -> bool:
+        """Whether the race must be decided again, because a requeue or a deploy lets its failed winner go on.
+
+        Call it when no recorded result is left to hand out. Release 0.5.0 has left no marks, but the same
+        version goes on only after a requeue.
+        """
+        past, winner, position = self.attempt.past, self.fork.winner, self.position
+        if (
+            position is None
+            or winner not in self.fork.live
+            or self.is_abandoned
+            or self.fork.owner.lost_races
+        ):
+            return False
+        if past.is_old(self.name) and StepMark.RAISED not in (self.records.steps[self.name].marks or ()):
+            return False
+        if past.skipped is not None or not (later := past.left_out(position)):
+            return past.skipped is None
+        if not any(past.first_between(branch.passed, position) for branch, _ in winner.leaves()):
+            self.attempt.refuse(
+                f"The failed winner of the race {self.name!r} would go on without its rivals, although the "
+                f"job has run the step {later[0]!r} because of that end. {AFTER_UNDO}"
+            )
+        return False  # the winner has yet to reach its recorded failure
+
     async def advance(self) -> None:
         if self.stopping:
             await asyncio.wait(self.stopping)
         labels: dict[Branch | None, str] = dict(zip(self.fork.branches, self._labels, strict=True))
         record = RaceRecord(winner=labels[self.fork.winner], cancelled=self.cancelled)
-        await self.attempt.record(self.name, JsonBytes(encode(record)), cancels=tuple(self.cancelled))
+        text = JsonBytes(encode(record))
+        await self.attempt.record(self.name, text, cancels=tuple(self.cancelled), marks=self.marks)
 
     def result(self) -> Any:
         return self.records.value_of(self.name, StepKind.STEP, value_type(RaceRecord))

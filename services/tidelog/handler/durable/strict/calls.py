@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from contextvars import Context
 from datetime import timedelta
+from math import inf
 from typing import Any, NamedTuple
 
 from tidelog.client.building.newjob import CallOptions, follow_up_entry
@@ -18,13 +19,14 @@ from tidelog.handler.durable.strict.operations import AT_ONCE, MAX_NAME_CHARS, S
 from tidelog.handler.durable.strict.versions import REMEDY
 from tidelog.handler.durable.waits import Waiting, new_wait
 from tidelog_events.bounds import MAX_NEXT_CALLS_BYTES, MAX_STEPS
-from tidelog_events.calls import failure_name, start_name
+from tidelog_events.calls import CallFailure, failure_name, start_name
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import NextCall
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL
 from tidelog_events.steps import MAX_WAIT_NAMES_BYTES, NamedWait, StepKind, StepValue, WaitKind
-from tidelog_events.wire import encode
+from tidelog_events.wire import decode, encode
 
 
 class AskedCall(NamedTuple):
@@ -80,7 +82,7 @@ class CallOperation(StrictOperation):
         self._limit = (
             None if timeout is None else new_wait("ctx.call", name, timeout, attempt.host.now()).until
         )
-        self._has_cancelled = False
+        self._has_cancelled, attempt.last_step = False, name
         if (start := self.records.steps.get(start_name(name, tries.number))) is None:
             if attempt.failure_records.get(name):
                 attempt.refuse(f"The name {name!r} is that of a step, not of a call.")
@@ -106,8 +108,12 @@ class CallOperation(StrictOperation):
 
     @property
     def _is_retried(self) -> bool:
+        """Whether the newest try failed before a requeue, or has lost a race that is open again."""
         if (end := self._end) is None or self.position is not None:
             return False
+        by_caller = CancelCause(CancelKind.CALLER_ENDED, self.attempt.grant.job_id).text
+        if decode(CallFailure, end.value).cause == by_caller and self._timer_name not in self.records.steps:
+            return True
         return self.records.positions[end.name] < (self.attempt.grant.steps_at_requeue or 0)
 
     @property
@@ -133,11 +139,16 @@ class CallOperation(StrictOperation):
             return [self._tries.wait]
         return [self._tries.wait, NamedWait(kind=WaitKind.SLEEP, name=self._timer_name, until=self._limit)]
 
+    @property
+    def places(self) -> int:
+        return 2 if not self._tries.number or self._is_retried else 1
+
     async def advance(self) -> None:
         if not self._tries.number or self._is_retried:
             async with self.attempt.writing:
+                await self.attempt.make_room(2)
                 if not self.is_abandoned and not self.attempt.is_aborted:
-                    await self._tries.begin(self._end)
+                    await self._tries.begin(self._end, self.marks)
         elif (end := self._end) is not None:
             self.records.check_kind(end.name, StepKind.CALL_FAILED)
             self._tries.failure(end)  # a lost result stops the job
@@ -152,5 +163,5 @@ class CallOperation(StrictOperation):
         if (end := self._end) is None or self.position == positions.get(self.name):
             return self.records.value_of(self.name, StepKind.OUTPUT, self._tries.returns)
         error = self._tries.failure(end)
-        error.timed_out = positions.get(self._timer_name, len(positions)) < positions[end.name]
+        error.timed_out = positions.get(self._timer_name, inf) < positions[end.name]
         raise error

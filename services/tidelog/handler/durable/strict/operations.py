@@ -10,7 +10,7 @@ from tidelog.client.values import value_type
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog_events.calls import last_try
 from tidelog_events.instants import Instant
-from tidelog_events.steps import NamedWait, StepKind, WaitKind
+from tidelog_events.steps import NamedWait, StepKind, StepMark, WaitKind
 
 AT_ONCE: Final = Instant(0)
 MAX_NAME_CHARS: Final = 188
@@ -23,6 +23,8 @@ class StrictOperation(ABC):
     Attributes:
         context: the context variables of the code that has asked for it.
         is_abandoned: set when nobody wants its result any more.
+        cause: its mark, if the handler has asked for it while it was handling an exception.
+        passed: that of its branch, or infinity if it has a `cause`.
     """
 
     def __init__(self, attempt: StrictAttempt, name: str, method: str) -> None:
@@ -30,6 +32,8 @@ class StrictOperation(ABC):
         self.name, self.attempt, self.records = name, attempt, attempt.records
         self.context = copy_context()
         self.is_abandoned = False
+        self.cause: StepMark | None = None
+        self.passed: float = -1
         if method != "ctx.call" and last_try(name, self.records.steps):
             attempt.refuse(f"The name {name!r} is that of a call, so {method} cannot have it.")
 
@@ -47,6 +51,22 @@ class StrictOperation(ABC):
     def waits(self) -> list[NamedWait]:
         """What the job waits for if it is suspended now."""
         return []
+
+    @property
+    def places(self) -> int:
+        """How many more records the job has after `advance`, at most."""
+        return 1
+
+    @property
+    def marks(self) -> tuple[StepMark, ...]:
+        """The marks of its next record."""
+        return () if self.cause is None else (self.cause,)
+
+    def check_begin(self) -> None:
+        """Dead-letter the job if `advance` must not run."""
+        self.attempt.check_replayed(f"begins {self.name!r}", self.passed)
+        self.attempt.room.check(self.name, self.places)
+        self.attempt.on_begin(self.name)
 
     @abstractmethod
     async def advance(self) -> None:

@@ -51,13 +51,13 @@ class MetFailures:
         """Tell the engine what a plain requeue does, if the attempt's exception dead-letters the job."""
         causes = self._causes(error)
         fatal = [met for met in self._met if id(met.error) in causes]
-        outcome.retry_steps = tuple(
-            met.operation.records.positions[name]
-            for met in fatal
-            if not met.is_handled
-            for name in met.operation.attempt.failure_records[met.operation.name]
-        )
-        if fatal and not outcome.retry_steps:
+        if not fatal:
+            return
+        attempt = fatal[0].operation.attempt
+        failures = [attempt.failure_records[met.operation.name] for met in fatal if not met.is_handled]
+        names = {name for records in failures for name in records}
+        outcome.retry_steps = tuple(at for at, name in enumerate(attempt.records.steps) if name in names)
+        if not outcome.retry_steps:
             outcome.cleaned_up_after = fatal[0].operation.name
 
     def _causes(self, error: BaseException) -> set[int]:

@@ -12,6 +12,9 @@ runs until it awaits the context. Only the functions of steps and the records ru
 Each suspension costs a replay of all records, so a job that woke for each of its children would take
 quadratic time. A wide job therefore *lingers* first: it pauses for roughly the time of a replay, and polls
 the engine for new records. It is suspended only when a poll finds none.
+
+An attempt learns of signals and of the ends of waits and calls only from replies. So it also polls while a
+step keeps it running beside such a rival in a race.
 """
 
 from __future__ import annotations
@@ -31,9 +34,8 @@ from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.branches import Branch, Fork, RaceDecision
 from tidelog.handler.durable.strict.calls import CallOperation, wait_with_next_calls
 from tidelog.handler.durable.strict.operations import StrictOperation
-from tidelog.handler.durable.strict.tries import StepOperation
+from tidelog.handler.durable.strict.tries import StepOperation, waiting_for
 from tidelog.handler.durable.waits import Snooze, Waiting
-from tidelog_events.calls import start_name
 from tidelog_events.instants import SECOND
 from tidelog_events.steps import NamedWait, WaitKind
 
@@ -43,6 +45,7 @@ _MAX_LINGER_SECONDS: Final = 5.0
 """An older attempt does not linger, so that it delays neither other jobs nor a worker's shutdown for long."""
 _MAX_SHARE_OF_TIMEOUT: Final = 0.1
 """The rest of the job's timeout is left for the steps that follow."""
+_POLL_SECONDS: Final = 2.0
 
 
 @coroutine
@@ -62,6 +65,8 @@ class BranchScheduler:
         self.current = self._root = Branch()
         self._resumable: deque[tuple[Branch, BaseException | None]] = deque()
         self._won: deque[RaceDecision] = deque()
+        self._races: list[RaceDecision] = []
+        self._position = -1
         self._open: dict[str, tuple[StrictOperation, Branch]] = {}
         self._by_position: list[tuple[int, int, StrictOperation]] = []
         self._by_due_time: list[tuple[int, int, StrictOperation]] = []
@@ -111,6 +116,7 @@ class BranchScheduler:
         except BaseException as raised:  # noqa: BLE001  its fork raises it
             branch.error = raised
             if not isinstance(raised, Exception | asyncio.CancelledError):
+                self._attempt.check_snooze(raised)
                 self._attempt.end(raised)
         else:
             self._block(branch, awaited)
@@ -122,6 +128,8 @@ class BranchScheduler:
     def _block(self, branch: Branch, awaited: object) -> None:
         if isinstance(awaited, Fork):
             branch.awaited = awaited
+            if awaited.race is not None:
+                self._races.append(awaited.race)
             self._fill(awaited)
         elif isinstance(awaited, StrictOperation):
             branch.awaited, branch.last = awaited, awaited.name
@@ -141,6 +149,7 @@ class BranchScheduler:
         while fork.unstarted and len(fork.live) < fork.limit:
             branch = fork.unstarted.popleft()
             branch.failures |= fork.owner.failures
+            branch.passed = fork.owner.passed
             fork.live[branch] = None
             self._resumable.append((branch, None))
         if not fork.live and fork.race is None:
@@ -150,7 +159,7 @@ class BranchScheduler:
         del fork.live[branch]
         fork.ended.append(branch)
         fork.owner.failures |= branch.failures
-        fork.owner.last = branch.last
+        fork.owner.last, fork.owner.passed = branch.last, max(fork.owner.passed, branch.passed)
         if branch.error is not None:
             fork.unstarted.clear()
         if fork.race is not None and fork.winner in (None, branch):
@@ -161,7 +170,8 @@ class BranchScheduler:
     def _stop_losers(self, race: RaceDecision) -> None:
         if race.is_abandoned:
             return
-        lost = [operation for branch in race.fork.live for operation in branch.operations()]
+        race.check_losers(self._position)
+        lost = [operation for branch in race.fork.live for _, operation in branch.leaves()]
         for operation in lost:
             if self._branch_of(operation) is not None:
                 del self._open[operation.name]
@@ -175,6 +185,9 @@ class BranchScheduler:
         branch = self._branch_of(operation)
         if branch is not None and not any(operation.name in race.cancelled for race in branch.lost_races):
             del self._open[operation.name]
+            self._position = max(self._position, position := operation.position or 0)
+            if self._attempt.past.is_old(operation.name):
+                branch.passed = max(branch.passed, position)
             if isinstance(operation, RaceDecision):
                 self._cancel_branches(operation.fork)
             else:
@@ -182,6 +195,8 @@ class BranchScheduler:
 
     def _cancel_branches(self, fork: Fork) -> None:
         """Raise `CancelledError` in the innermost branches. They may clean up with further steps."""
+        if fork.race is not None:
+            self._races.remove(fork.race)
         fork.race = None
         fork.unstarted.clear()
         for branch in fork.live:
@@ -211,21 +226,38 @@ class BranchScheduler:
 
     async def _work(self) -> None:
         """Begin what is due, and wait for a change. If no work runs, suspend the job."""
-        attempt, timers = self._attempt, self._by_due_time
+        attempt = self._attempt
         attempt.check_running()
         self._changed.clear()
+        if void := tuple(race.name for race in self._races if race.is_void()):
+            await attempt.poll(drops=void)
+            attempt.end_with(Snooze(0))
         if attempt.wants_replay and not self._working and not self._timeouts():  # it must not change a race
             attempt.end_with(Snooze(0))
         self._begin_due()
         if not self._working:
             if (suspension := await self._suspension()) is not None:
                 attempt.end_with(suspension)
-        elif timers:
+        elif timers := self._by_due_time:
             with suppress(TimeoutError):
                 async with asyncio.timeout((timers[0][0] - attempt.host.now()) / SECOND):
-                    await self._changed.wait()
+                    await self._wait_for_change()
         else:
-            await self._changed.wait()
+            await self._wait_for_change()
+
+    async def _wait_for_change(self) -> None:
+        while self._races:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_SECONDS):
+                    await self._changed.wait()
+                    return
+            forks = (race.fork for race in self._races if race.fork.winner is None)
+            awaited = (each for fork in forks for branch in fork.live for _, each in branch.leaves())
+            if not any(each.waits and not isinstance(each, StepOperation) for each in awaited):
+                break
+            if await self._attempt.poll():
+                return
+        await self._changed.wait()
 
     def _begin_due(self) -> None:
         now = self._attempt.host.now()
@@ -234,7 +266,8 @@ class BranchScheduler:
             branch = self._branch_of(operation)
             if branch is None or branch.lost_races or operation in self._working or operation.due != due:
                 continue
-            self._attempt.check_replayed(f"begins {operation.name!r}")
+            operation.check_begin()
+            self._attempt.room.claims[operation.name] = operation.places
             work = self._advance(operation)
             self._working[operation] = asyncio.create_task(work, context=operation.context.copy())
 
@@ -249,6 +282,7 @@ class BranchScheduler:
             self._attempt.end(error)
         finally:
             del self._working[operation]
+            self._attempt.room.claims.pop(operation.name, None)
             self._changed.set()
 
     async def _suspension(self) -> Waiting | None:
@@ -257,13 +291,14 @@ class BranchScheduler:
         A `gather` of bare calls never lingers, since the engine wakes its job only for the last output.
         """
         waiting = {operation: branch for operation, branch in self._open.values() if not branch.lost_races}
-        self._attempt.check_replayed(f"waits for {next(iter(waiting)).name!r}")
+        passed = max(operation.passed for operation in waiting)
+        self._attempt.check_replayed(f"waits for {next(iter(waiting)).name!r}", passed)
         waits = [wait for operation in waiting for wait in operation.waits]
         forks = {branch.parent for each, branch in waiting.items() if isinstance(each, CallOperation)}
         if len(forks) != 1 or (fork := forks.pop()) is None or not fork.calls:
-            return None if await self._linger(waits) else Waiting.for_all(waits)
+            return None if await self._linger(waits) else waiting_for(self._attempt, waiting)
         if any(wait.kind is not WaitKind.CALL for wait in waits):
-            return Waiting.for_all(waits, all_calls=not fork.unstarted)
+            return waiting_for(self._attempt, waiting, all_calls=not fork.unstarted)
         asked = [(fork.calls[branch], branch.context) for branch in fork.unstarted]
         return await wait_with_next_calls(self._attempt, waits, asked)
 
@@ -281,7 +316,7 @@ class BranchScheduler:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds_left):
                     await asyncio.sleep(pause)
-                    return await records.poll(start_name(calls[0], 1))
+                    return await self._attempt.poll()
         return False
 
     def _timeouts(self) -> list[NamedWait]:

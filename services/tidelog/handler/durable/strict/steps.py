@@ -4,30 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
-from typing import Any, NoReturn
+from math import inf
+from typing import Any, Final, NoReturn, TypeVar
+from weakref import WeakKeyDictionary
+
+from msgspec import UNSET
 
 from tidelog.client.building.newjob import CallOptions
 from tidelog.handler.django_connections import connections_in_atomic
 from tidelog.handler.durable.cursor import Cursor
-from tidelog.handler.durable.errors import CallFailed, InvalidStep, StepFailed
+from tidelog.handler.durable.errors import CallFailed, InvalidStep, SignalTimeout, StepFailed
 from tidelog.handler.durable.step_port import StepCipher, StepHost
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.branches import AnyCoroutine, Fork, RaceDecision
 from tidelog.handler.durable.strict.calls import AskedCall, CallOperation
+from tidelog.handler.durable.strict.cursors import OF_JOB
 from tidelog.handler.durable.strict.operations import StrictOperation, WaitOperation
 from tidelog.handler.durable.strict.repair import MetFailures
 from tidelog.handler.durable.strict.scheduler import BranchScheduler
-from tidelog.handler.durable.strict.tries import Step, StepOperation, running_step
+from tidelog.handler.durable.strict.tries import Step, StepOperation, running_step, waiting_for
+from tidelog.handler.durable.strict.unawaited import Unawaited
 from tidelog.handler.durable.waits import Snooze, Waiting
-from tidelog_events.bounds import MAX_CURSOR_BYTES
-from tidelog_events.jsontext import NULL
 from tidelog_events.replies import Grant
-from tidelog_events.steps import NamedWait
+from tidelog_events.steps import NamedWait, StepMark
+
+OperationT = TypeVar("OperationT", bound=StrictOperation | Fork)
+_RECORDED_FAILURES: Final = (StepFailed, CallFailed, SignalTimeout)
 
 
 class StrictSteps:
@@ -39,14 +46,29 @@ class StrictSteps:
         self._scheduler = BranchScheduler(self._attempt)
         self._owner: object = host.task
         """The task or thread that may use the context: that of the handler, or else of its middleware."""
-        self._calls: dict[AnyCoroutine | None, AskedCall] = {}
+        self._outer_error = sys.exception()
+        """What the code around the handler is handling."""
+        self._unawaited = Unawaited()
+        self._bare: WeakKeyDictionary[AnyCoroutine, AskedCall | None] = WeakKeyDictionary()
+        """The coroutines of single steps, waits and calls."""
         self.failures = MetFailures()
         self.warn_once = host.warn_once
-        records = self._attempt.records
-        bound, encrypt = records.bound(MAX_CURSOR_BYTES), partial(records.encrypted, "cursor")
-        self.cursor = Cursor(grant.cursor or NULL, bound, encrypt, host.cursor_saved)
+        self.first_version = version if grant.first_version is UNSET else grant.first_version
 
     # Steps, waits and calls
+
+    def coroutine(self, method: str, name: object, begin: Callable[[], Awaitable[Any]]) -> AnyCoroutine:
+        """The coroutine that an async method of the context returns. `name` is its first argument."""
+        name = name.name if isinstance(name, Step) else name
+        what = f"ctx.{method}({name!r}, …)" if isinstance(name, str) else f"ctx.{method}(…)"
+        is_fork = method in ("gather", "race")
+        if isinstance(self._owner, threading.Thread):
+            other = "" if is_fork else f", or use ctx.{method}_blocking"
+            self._attempt.refuse(f"A plain handler cannot await {what}. Declare it with `async def`{other}.")
+        coroutine = self._unawaited.track(what, begin)
+        if not is_fork:
+            self._bare[coroutine] = None
+        return coroutine
 
     async def step(self, step: str | Step, function: Callable[..., Any], call: Callable[[], Any], /) -> Any:
         """The recorded value of a step. Raises `StepFailed`."""
@@ -79,11 +101,8 @@ class StrictSteps:
         The coroutine is remembered, so that a `gather` can recognize bare calls and wake its job only once.
         """
         asked = AskedCall(name, (job, payload, options), timeout)
-
-        async def call() -> Any:
-            return await self._perform(self._new_call(asked))
-
-        self._calls[coroutine := call()] = asked
+        coroutine = self.coroutine("call", name, lambda: self._perform(self._new_call(asked)))
+        self._bare[coroutine] = asked
         return coroutine
 
     def call_blocking(
@@ -103,16 +122,30 @@ class StrictSteps:
         step = step if isinstance(step, Step) else Step(step)
         self._admit(f"The step {step.name!r}", call)
         self._handle_failures()
-        return StepOperation(self._attempt, step, function, call)
+        return self._marked(StepOperation(self._attempt, step, function, call))
 
     def _new_wait(self, wait: NamedWait, hint: Any) -> WaitOperation:
         self._admit(f"The wait {wait.name!r}")
-        return WaitOperation(self._attempt, wait, hint)
+        return self._marked(WaitOperation(self._attempt, wait, hint))
 
     def _new_call(self, asked: AskedCall) -> CallOperation:
         self._admit(f"The call {asked.name!r}")
         self._handle_failures()
-        return CallOperation(self._attempt, asked)
+        return self._marked(CallOperation(self._attempt, asked))
+
+    def _marked(self, operation: OperationT) -> OperationT:
+        operation.cause = self._cause
+        if isinstance(operation, StrictOperation):
+            operation.passed = self._scheduler.current.passed if operation.cause is None else inf
+        return operation
+
+    @property
+    def _cause(self) -> StepMark | None:
+        """The mark for the exception because of which the branch is in an `except` or `finally` block."""
+        error, fork = sys.exception(), self._scheduler.current.parent
+        if not isinstance(error, Exception) or error is self._outer_error:
+            return None if fork is None else fork.cause
+        return StepMark.FALLBACK if isinstance(error, _RECORDED_FAILURES) else StepMark.UNDO
 
     async def _perform(self, operation: StrictOperation) -> Any:
         await self._scheduler.wait_for(operation)
@@ -129,11 +162,12 @@ class StrictSteps:
             )
         while operation.position is None:
             attempt.check_running()
-            attempt.check_replayed(f"begins {name!r}")
+            attempt.check_replayed(f"begins {name!r}", max(operation.passed, attempt.past.rejoined))
             if attempt.wants_replay:
                 attempt.end_with(Snooze(0))
             if (due := operation.due) is None or due > self._host.now():
-                attempt.end_with(Waiting.for_all(operation.waits))
+                attempt.end_with(waiting_for(attempt, [operation]))
+            operation.check_begin()
             try:
                 if isinstance(operation, StepOperation) and not operation.is_async:
                     operation.context.run(operation.advance_blocking)
@@ -144,10 +178,14 @@ class StrictSteps:
         return self._result(operation)
 
     def _result(self, operation: StrictOperation) -> Any:
+        past, position = self._attempt.past, operation.position or 0
+        past.got(operation.name, position)
         try:
             return operation.result()
-        except (StepFailed, CallFailed) as error:
-            self._scheduler.current.failures.add(self.failures.add(operation, error))
+        except _RECORDED_FAILURES as error:
+            past.first_failure = min(past.first_failure, position)
+            if not isinstance(error, SignalTimeout):
+                self._scheduler.current.failures.add(self.failures.add(operation, error))
             raise
 
     def _handle_failures(self) -> None:
@@ -162,9 +200,9 @@ class StrictSteps:
         with self._owning("ctx.gather", coroutines):
             if limit is not None and (type(limit) is not int or limit < 1):
                 self._attempt.refuse(f"The limit of ctx.gather is {limit!r}; it must be 1 or more, or None.")
-            fork = Fork(self._scheduler.current, coroutines, limit)
-            if all(each in self._calls for each in coroutines):
-                fork.calls = {branch: self._calls[branch.coroutine] for branch in fork.branches}
+            fork = self._marked(Fork(self._scheduler.current, coroutines, limit))
+            if len(calls := list(filter(None, map(self._bare.get, coroutines)))) == len(coroutines):
+                fork.calls = dict(zip(fork.branches, calls, strict=True))
             await self._join(fork)
             return [branch.value for branch in fork.branches]
 
@@ -174,8 +212,10 @@ class StrictSteps:
             if not branches:
                 self._attempt.refuse(f"The race {name!r} has no branch. Pass each as a keyword argument.")
             self._handle_failures()
-            fork = Fork(self._scheduler.current, branches)
-            fork.race = race = RaceDecision(self._attempt, name, list(coroutines), fork)
+            fork = self._marked(Fork(self._scheduler.current, branches))
+            for branch in fork.branches:
+                branch.is_bare = branch.coroutine in self._bare
+            fork.race = race = self._marked(RaceDecision(self._attempt, name, list(coroutines), fork))
             await self._join(fork)
             return race.result()["winner"], fork.winner and fork.winner.value
 
@@ -192,6 +232,7 @@ class StrictSteps:
             yield
         finally:
             for each in filter(inspect.iscoroutine, coroutines):
+                self._unawaited.release(each)
                 with suppress(Exception, asyncio.CancelledError):  # only after a broken rule
                     each.close()
 
@@ -221,7 +262,13 @@ class StrictSteps:
             if isinstance(owner, asyncio.Task):  # the handler might wait forever for the refused task
                 owner.get_loop().call_soon_threadsafe(owner.cancel)
             raise ending
+        if self._unawaited.dropped and not self._cause:  # an exception may have come before the `await`
+            self._doubt_unawaited(self._unawaited.dropped[0])
         self._follow_path(what, call)
+
+    def _doubt_unawaited(self, what: str) -> None:
+        message = f"the handler has never awaited {what}. Add `await`, or pass it to ctx.gather or ctx.race"
+        self._attempt.doubt("unawaited", message)
 
     def _follow_path(self, what: str, call: Callable[[], Any] | None = None) -> None:
         if self._host.on_path is not None and (difference := self._host.on_path(what, call)) is not None:
@@ -229,7 +276,7 @@ class StrictSteps:
 
     def refuse_in_step(self, what: str) -> None:
         """Dead-letter the job if the caller is within a step."""
-        if (step := running_step.get()) is not None and step.attempt is self._attempt:
+        if (step := self.running_step) is not None:
             self._attempt.refuse(
                 f"{what} cannot be used in the step {step.name!r}, since a later attempt would skip it."
             )
@@ -238,9 +285,38 @@ class StrictSteps:
         """Dead-letter the job if a tag is being added within a step."""
         self.refuse_in_step("ctx.add_tag")
 
+    @property
+    def running_step(self) -> StepOperation | None:
+        """The step whose function is asking."""
+        step = running_step.get()
+        return step if step is not None and step.attempt is self._attempt else None
+
+    @property
+    def cursor(self) -> Cursor:
+        """The cursor that the caller reads."""
+        step, cursors = self.running_step, self._attempt.cursors
+        if step is not None and step.own_cursor:
+            return cursors.of(step.name)
+        if step is not None and cursors.saved_by not in (None, step.name):
+            self._attempt.doubt(
+                "cursor",
+                f"the step {step.name!r} reads the cursor that the step {cursors.saved_by!r} has saved. Give "
+                f"each step its own cursor, as in Step({step.name!r}, own_cursor=True)",
+            )
+        return cursors.of(OF_JOB)
+
     def save_cursor(self, value: object) -> None:
-        """Replace the cursor. Raises `ValueError`."""
-        self.cursor.save(value)
+        """Replace the caller's cursor. Raises `ValueError`."""
+        step, cursors = self.running_step, self._attempt.cursors
+        if step is not None and step.own_cursor:
+            cursors.save(step.name, value)
+        else:
+            cursors.save(OF_JOB, value)
+            cursors.saved_by = None if step is None or value is None else step.name
+
+    def refuse(self, message: str) -> NoReturn:
+        """Dead-letter the job."""
+        self._attempt.refuse(message)
 
     def end_with(self, ending: BaseException) -> NoReturn:
         """End the attempt, whatever the handler catches."""
@@ -251,7 +327,7 @@ class StrictSteps:
     @contextmanager
     def around_handler(self) -> Iterator[None]:
         """Surrounds the call of the handler, in its own task or thread."""
-        before, self._owner = self._owner, _caller()
+        before, self._owner, self._outer_error = self._owner, _caller(), sys.exception()
         try:
             yield
         except asyncio.CancelledError as error:  # middleware gets the reason
@@ -261,20 +337,37 @@ class StrictSteps:
 
     async def finish(self, error: BaseException | None) -> None:
         """The handler has returned or raised `error`. Raises the ending, if there is one."""
-        self.finish_blocking(error)
+        if places := self._places_of_wait():
+            await self._attempt.make_room(places)
+        self._finish(error)
 
     def finish_blocking(self, error: BaseException | None) -> None:
         """As `finish`, in the handler's thread."""
+        if places := self._places_of_wait():
+            self._host.wait_in_thread(self._attempt.make_room(places))
+        self._finish(error)
+
+    def _places_of_wait(self) -> int:
+        """The places that the attempt's wait takes, if records must be dropped for it. Otherwise 0."""
+        ending = self._attempt.ending
+        places = 1 + len(ending.wait.others or ()) if isinstance(ending, Waiting) else 0
+        return places if places and self._attempt.room.drops(places=places) else 0
+
+    def _finish(self, error: BaseException | None) -> None:
         attempt, self._owner = self._attempt, None
-        self.cursor.settle()
+        attempt.cursors.settle()
         self.failures.attach_causes()
+        unawaited = self._unawaited.close()
+        attempt.check_snooze(error)
         if attempt.ending is not None:
             raise attempt.ending
         if error is None:
             if attempt.interrupted is not None:  # a handler that was stopped has not done its steps
                 attempt.check_running()
             self._follow_path("The end of the handler")
-            attempt.check_replayed("has returned")
+            attempt.check_complete()
+            if unawaited:
+                self._doubt_unawaited(unawaited[0])
             if attempt.wants_replay:
                 attempt.end_with(Snooze(0))
 

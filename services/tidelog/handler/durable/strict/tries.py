@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
@@ -17,13 +17,14 @@ from tidelog.client.values import return_type
 from tidelog.handler.durable.errors import StepFailed
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.operations import AT_ONCE, MAX_NAME_CHARS, StrictOperation
-from tidelog.handler.durable.waits import wait_in
-from tidelog.handler.failure import failure_text, verdict_on
-from tidelog.retry import BY_POLICY, Retry, check_retry
+from tidelog.handler.durable.waits import Waiting, wait_in
+from tidelog.handler.failure import DueTime, failure_text, verdict_on
+from tidelog.retry import BY_POLICY, Retry, check_retry, is_last
 from tidelog_events.instants import MAX_SECONDS, Instant
 from tidelog_events.jsontext import JsonBytes
+from tidelog_events.replies import Grant
 from tidelog_events.spellings import in_seconds
-from tidelog_events.steps import NamedWait, StepKind, WaitKind
+from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, WaitKind, WaitSpec
 from tidelog_events.wire import Message, decode, encode
 
 running_step: Final[ContextVar[StepOperation | None]] = ContextVar("tidelog_strict_step", default=None)
@@ -31,7 +32,7 @@ running_step: Final[ContextVar[StepOperation | None]] = ContextVar("tidelog_stri
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Pass this to `StrictContext.step` instead of a name, to give the step its own retries or a timeout.
+    """Pass this to `StrictContext.step` instead of a name, to give a step its own retries, timeout or cursor.
 
     Example:
         ```python
@@ -55,6 +56,8 @@ class Step:
         retry: how often the function is tried, and with which pauses. The job's policy by default.
         timeout: seconds for each try, which then fails with `TimeoutError`. Only for async functions, since
             a thread cannot be interrupted.
+        own_cursor: within the function, `ctx.cursor` and `ctx.save_cursor` use a cursor of this step instead
+            of the job's. It ends when the step succeeds. All cursors of a job have 8 KiB together.
 
     Raises:
         TypeError, ValueError: an option is wrong.
@@ -64,6 +67,7 @@ class Step:
     _: KW_ONLY
     retry: Retry | None = None
     timeout: float | timedelta | None = None
+    own_cursor: bool = False
 
     def __post_init__(self) -> None:
         if self.retry is not None and check_retry(self.retry).max_expiries is not None:
@@ -95,6 +99,7 @@ class StepOperation(StrictOperation):
         self._returns = self.records.type_of(self.name, return_type, function)
         self._cancellable: asyncio.Task[Any] | None = None
         self.is_async = inspect.iscoroutinefunction(function)
+        self.own_cursor, attempt.last_step = step.own_cursor, step.name
         self.error: BaseException | None = None
         if len(self.name) > MAX_NAME_CHARS:
             attempt.refuse(f"The name {self.name!r} of ctx.step has more than {MAX_NAME_CHARS} characters.")
@@ -105,21 +110,38 @@ class StepOperation(StrictOperation):
             )
 
     @property
-    def _failures(self) -> list[str]:
-        records = self.attempt.failure_records.get(self.name, {})
-        return [name for name, step in records.items() if step.kind is StepKind.STEP]
+    def _failure_record(self) -> StepValue | None:
+        if not (records := self.attempt.failure_records.get(self.name)):
+            return None
+        return next((step for step in reversed(records.values()) if step.kind is StepKind.STEP), None)
+
+    @property
+    def _failures(self) -> int:
+        """The number of failed tries. The records of the earlier ones may have been dropped."""
+        return 0 if (record := self._failure_record) is None else record.origin[1] or 0
 
     @property
     def _last_failure(self) -> FailedTry | None:
-        if self.name in self.attempt.failure_records and (names := self._failures):
-            return decode(FailedTry, self.records.steps[names[-1]].value)
-        return None
+        return None if (record := self._failure_record) is None else decode(FailedTry, record.value)
 
     @property
     def position(self) -> int | None:
         if (last := self._last_failure) is not None and last.retry_at is None:
-            return self.records.positions[self._failures[-1]]
+            return self.records.positions[f"failed#{self._failures}:{self.name}"]
         return self.records.positions.get(self.name)
+
+    @property
+    def places(self) -> int:
+        return 0 if self._failures else 1
+
+    @property
+    def marks(self) -> tuple[StepMark, ...]:
+        return super().marks + (StepMark.CURSOR,) * (self.attempt.cursors.saved_by == self.name)
+
+    @property
+    def is_last_try(self) -> bool:
+        """Whether a failure of the running try would be final."""
+        return is_last(self._as_attempt(), self.attempt.host.now())
 
     @property
     def due(self) -> Instant:
@@ -130,12 +152,12 @@ class StepOperation(StrictOperation):
     def waits(self) -> list[NamedWait]:
         if (last := self._last_failure) is None or last.retry_at is None:
             return []
-        name = f"retry#{len(self._failures)}:{self.name}"
+        name = f"retry#{self._failures}:{self.name}"
         return [NamedWait(kind=WaitKind.SLEEP, name=name, until=last.retry_at)]
 
     def result(self) -> Any:
         if (last := self._last_failure) is not None and last.retry_at is None:
-            raise StepFailed(self.name, last.error_type, last.message, len(self._failures))
+            raise StepFailed(self.name, last.error_type, last.message, self._failures)
         return self.records.value_of(self.name, StepKind.STEP, self._returns)
 
     def abandon(self) -> None:
@@ -145,7 +167,6 @@ class StepOperation(StrictOperation):
             self._cancellable.cancel()
 
     async def advance(self) -> None:
-        self.records.check_room(self.name)
         running_step.set(self)
         try:
             value = await self._try()
@@ -153,11 +174,10 @@ class StepOperation(StrictOperation):
             if not self.is_abandoned:
                 await self._failed(error)
         else:
-            await self.attempt.record(self.name, self._encode(value))
+            await self._record(self.name, self._encode(value))
 
     def advance_blocking(self) -> None:
         """As `advance`, with a plain function in the handler's own thread."""
-        self.records.check_room(self.name)
         running_step.set(self)
         wait = self.attempt.host.wait_in_thread
         try:
@@ -167,7 +187,10 @@ class StepOperation(StrictOperation):
         except BaseException as error:  # noqa: BLE001  it is recorded or raised
             wait(self._failed(error))
         else:
-            wait(self.attempt.record(self.name, self._encode(value)))
+            wait(self._record(self.name, self._encode(value)))
+
+    async def _record(self, name: str, text: JsonBytes) -> None:
+        await self.attempt.record(name, text, marks=self.marks, step=self.name)
 
     def _encode(self, value: object) -> JsonBytes:
         return self.records.encode(self.name, self._returns, self._function, value)
@@ -196,24 +219,42 @@ class StepOperation(StrictOperation):
         elif not is_failure or host.is_group_stop(error):
             attempt.end(wait_in(error) or error)
         elif not attempt.is_aborted:  # an aborted attempt may itself have caused the error
-            self.error, number = error, len(self._failures) + 1
-            retry_at, reason = self._verdict(error, number)
+            self.error, number = error, self._failures + 1
+            retry_at, reason = self._verdict(error)
             message = failure_text(reason, host.redact).error.partition(": ")[2]
+            if retry_at is not None and not attempt.room.allow_message(self.name, message):
+                message = ""
             failure = FailedTry(error_type=type(reason).__name__, message=message, retry_at=retry_at)
             host.log_failed_try(self.name, number, error, is_last=retry_at is None)
-            await attempt.record(f"failed#{number}:{self.name}", JsonBytes(encode(failure)))
+            await self._record(f"failed#{number}:{self.name}", JsonBytes(encode(failure)))
 
-    def _verdict(self, error: BaseException, number: int) -> tuple[Instant | None, BaseException]:
+    def _as_attempt(self) -> Grant:
+        """The running try, as if it were an attempt of a job with the step's policy."""
+        grant, own = self.attempt.grant, self._step.retry
+        policy = own.policy if own else grant.retry
+        return replace(grant, retry=policy, attempt=self._failures + 1, returned=UNSET, expired=UNSET)
+
+    def _verdict(self, error: BaseException) -> tuple[Instant | None, BaseException]:
         """Return the time of the next try, or None, and the exception that has decided this.
 
         The rules are the same as for the attempts of a job.
         """
-        grant, own, now = self.attempt.grant, self._step.retry, self.attempt.host.now()
-        rules, policy = (own, own.policy) if own else (self.attempt.host.rules, grant.retry)
-        tried = replace(grant, retry=policy, attempt=number, returned=UNSET, expired=UNSET)
+        tried, now = self._as_attempt(), self.attempt.host.now()
+        rules = self._step.retry or self.attempt.host.rules
         due, reason = verdict_on(error, tried, now, rules)
         if due is BY_POLICY:
             due = rules.due_after(error, tried, now)
-        return policy.next_attempt(
-            number, now, grant.deadline or None, UNSET if due is BY_POLICY else due
-        ), reason
+        asked = UNSET if due is BY_POLICY else due
+        return tried.retry.next_attempt(tried.attempt, now, tried.deadline or None, asked), reason
+
+
+def waiting_for(
+    attempt: StrictAttempt, operations: Collection[StrictOperation], *, all_calls: bool = False
+) -> Waiting:
+    """The wait for some operations. It has only as many pauses between tries as the job has room for."""
+    waits = [wait for each in operations for wait in each.waits]
+    pauses = [wait for each in operations if isinstance(each, StepOperation) for wait in each.waits]
+    if len(pauses) == len(waits) and attempt.room.is_full:
+        return Waiting(WaitSpec(kind=WaitKind.SNOOZE), DueTime(at=min(pause.until for pause in pauses)))
+    spare = {pause.name for pause in attempt.room.spare_pauses(pauses, len(waits))}
+    return Waiting.for_all([wait for wait in waits if wait.name not in spare], all_calls=all_calls)
