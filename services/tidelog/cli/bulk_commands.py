@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import asdict
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 
 import typer
 
 from tidelog.cli.common import catch_up
-from tidelog.cli.console import print_json, print_line, print_message, print_result
+from tidelog.cli.console import print_json, print_line, print_message, print_result, truncate
 from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
@@ -33,6 +35,7 @@ from tidelog.cli.options import (
 from tidelog.cli.progress import ProgressBar
 from tidelog.runtime.connections import open_client, open_projection
 from tidelog.util.shell import suggest
+from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
     from tidelog.client.lists.job_query import BulkResult, JobFilters
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
 
 _SHOWN: Final = 10
 """The output names at most this many jobs that could not be changed."""
+_SHOWN_STEPS: Final = 20
 _Action: TypeAlias = Literal["cancel", "requeue", "purge", "rerun"]
 _ONLY_FOR: Final = {
     "generation": "rerun",
@@ -90,7 +94,7 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             ),
         ] = None,
         from_step: Annotated[
-            str | None, typer.Option(metavar="NAME", help="Run this step and the later ones again.")
+            str | None, typer.Option(metavar="NAME", help="Run this step and all later records again.")
         ] = None,
         fresh: Annotated[bool, typer.Option("--fresh", help="Run all steps again.")] = False,
         retry_failed: Annotated[
@@ -129,8 +133,11 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             )
             return
         async with open_client(settings) as client:
+            dropped = from_step and await _dropped_steps(settings, job_id, from_step)
             reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps)
         print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
+        if dropped:
+            print_message(f"tidelog: {dropped}")
 
     command.__doc__ = description
     signature = inspect.signature(command, eval_str=True)  # Typer reads the options from it
@@ -175,6 +182,26 @@ rerun = _for_many(
     if the application has its own store for data keys, add --app.
     """,
 )
+
+
+async def _dropped_steps(settings: Settings, job_id: str, name: str) -> str:
+    """Say what `--from-step` drops. A requeue needs only the log, so it does not wait long for Postgres."""
+    from tidelog.client.building.checking import check_job_id
+    from tidelog_events.identity import queue_of
+    from tidelog_events.steps import StepKind
+
+    try:
+        async with asyncio.timeout(5), open_projection(settings) as projection:
+            await catch_up(settings, projection, queue_of(valid_id := check_job_id(job_id)))
+            steps = await projection.steps(valid_id)
+    except (TidelogError, OSError):
+        return "the dropped steps cannot be listed, because Postgres cannot be read."
+    pauses, ends = (StepKind.SLEEP, StepKind.TIMEOUT), (StepKind.OUTPUT, StepKind.CALL_FAILED)
+    later = dropwhile(lambda s: s.name != name and (s.origin[0] != name or s.kind in pauses), steps)
+    # A call that has begun earlier keeps its child, and only asks for the result again.
+    names = list(dict.fromkeys(truncate(step.origin[0]) for step in later if step.kind not in ends))
+    more = f" and {len(names) - _SHOWN_STEPS} more" if names[_SHOWN_STEPS:] else ""
+    return f"these steps, calls and waits were dropped: {', '.join(names[:_SHOWN_STEPS]) or name}{more}."
 
 
 async def _rerun_one(
