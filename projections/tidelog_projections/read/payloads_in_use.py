@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidelog_events.identity import JobId, QueueName, ScheduleId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import JsonBytes
-from tidelog_events.steps import StepValue
-from tidelog_projections.tables.job_steps import STEP_FIELDS, read_step
+from tidelog_events.record import JobRecord
+from tidelog_events.steps import StepRecord, StepValue
+from tidelog_projections.read import queries
+from tidelog_projections.tables.job_steps import STEP_FIELDS, job_steps, read_step
 from tidelog_projections.tables.statistics import OTHER
 
 if TYPE_CHECKING:
@@ -23,6 +25,7 @@ _STEPS: Final = (
     f"SELECT {STEP_FIELDS}, job_id FROM tidelog.job_steps"  # noqa: S608  only our own identifiers
     " WHERE job_id = ANY($1) ORDER BY job_id, position"
 )
+_REQUEUES: Final = "SELECT count(*) FROM tidelog.audit WHERE target = $1 AND action = 'requeue' AND at >= $2"
 _SCHEDULES: Final = """
 SELECT schedule_id, queue, wire_name, payload FROM tidelog.schedules
 WHERE schedule_id > $1 ORDER BY schedule_id LIMIT 200
@@ -44,6 +47,14 @@ class LiveJob(NamedTuple):
     wire_name: str
     payload: JsonBytes
     steps: list[StepValue]
+
+
+class JobPast(NamedTuple):
+    """What a replay needs of a job."""
+
+    record: JobRecord
+    steps: list[StepRecord]
+    is_requeued: bool
 
 
 class SchedulePayload(NamedTuple):
@@ -71,6 +82,15 @@ async def live_jobs(connection: Connection, after: LiveJob | None) -> list[LiveJ
     for row in await connection.fetch(_STEPS, list(jobs)):
         jobs[row["job_id"]].steps.append(read_step(row))
     return list(jobs.values())
+
+
+async def job_past(connection: Connection, job_id: JobId) -> JobPast | None:
+    """A job and its steps from one snapshot. None if it has ended, or has neither recorded nor waited."""
+    async with connection.transaction(isolation="repeatable_read", readonly=True):
+        record, steps = await queries.job(connection, job_id), await job_steps(connection, job_id)
+        if record is None or record.state.is_terminal or not (steps or record.wait):
+            return None
+        return JobPast(record, steps, await connection.fetchval(_REQUEUES, job_id, record.enqueued_at) > 0)
 
 
 async def schedule_payloads(connection: Connection, after: str) -> list[SchedulePayload]:

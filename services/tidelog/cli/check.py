@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -12,7 +13,7 @@ from tidelog.cli.common import catch_up
 from tidelog.cli.console import print_json, print_line
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.loading import load_app
-from tidelog.cli.options import AppArgument, JsonOption
+from tidelog.cli.options import AppArgument, JsonOption, duration_option
 from tidelog.runtime.connections import open_log, open_projection
 from tidelog_events.spellings import decode_text
 
@@ -37,18 +38,26 @@ async def check(
     against: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Check saved shapes, without any connection.")
     ] = None,
+    replay: Annotated[
+        bool, typer.Option("--replay", help="Run strict handlers on the records of their waiting jobs.")
+    ] = False,
+    replay_timeout: Annotated[float, duration_option(minimum=0.1, help="Time limit of each replay.")] = 10.0,
+    lifespan: Annotated[bool, typer.Option("--lifespan", help="Enter the lifespan for --replay.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Check that new code can decode waiting jobs, their steps, schedules, and a sample of the log.
 
-    Runs no handler, and prints no payload. Exits with 1 if there is a finding.
+    Prints no payload, and runs handlers only with --replay. Exits with 1 if there is a finding.
     """
     from tidelog.admin.check.deploy import DAYS, CheckTarget, check_deploy
+    from tidelog.cli.replay_process import ReplayProcess
     from tidelog.client.sending.encrypting import open_cipher
     from tidelog.client.sending.storing import open_values
 
     if against is not None and (save is not None or queue or days != DAYS):
         raise UsageError("--against excludes --save, --queue and --days. Use them when you save the file.")
+    if against is not None and replay:
+        raise UsageError("--replay needs the values of jobs, which a file lacks. Run it without --against.")
     app = load_app(target)
     if against is not None:
         result = await check_deploy(app, _read_shapes(against), ignored=ignore or ())
@@ -59,11 +68,20 @@ async def check(
             open_log(settings) as log,
             open_cipher(app.encryption, settings.postgres) as cipher,
             open_values(settings) as values,
+            aclosing(ReplayProcess(target, replay_timeout, with_lifespan=lifespan)) as process,
         ):
             await catch_up(settings, projection, None)
             write = None if save is None else partial(_write_shapes, save)
             installation = CheckTarget(
-                log, settings.topics, projection, cipher, queue or (), days, save=write, values=values
+                log,
+                settings.topics,
+                projection,
+                cipher,
+                queue or (),
+                days,
+                save=write,
+                values=values,
+                replay=process.replay if replay else None,
             )
             result = await check_deploy(app, installation, ignored=ignore or ())
     if as_json:
@@ -71,6 +89,8 @@ async def check(
     else:
         for finding in result.findings:
             print_line(finding.message)
+        for warning in result.warnings:
+            print_line(f"Warning: {warning.message}")
         print_line(result.summary)
         if result.not_checked:
             print_line("Not checked:")

@@ -18,7 +18,7 @@ from tidelog.admin.check.shapes import HIDDEN_KEY, MAX_ITEMS, holds_for_shape
 from tidelog.admin.check.step_types import StepCall, step_calls
 from tidelog.client.values import UnfitValue
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.durable.strict.versions import must_be_met, version_conflict
+from tidelog.handler.durable.strict.versions import must_be_met, removed_names, version_conflict
 from tidelog.handler.signature import PayloadUndecodable
 from tidelog.topics.source_record import StoredRecord
 from tidelog_events.jsontext import loads
@@ -101,6 +101,7 @@ class Decoder:
         if (conflict := version_conflict(steps, version)) is not None:
             return Misfit(conflict)
         names = {step.origin[0] for step in steps if must_be_met(step, version)}
+        names = {name for name in names if not removed_names(self._definition.removed_steps).fullmatch(name)}
         if version is None or not steps or not (names or self._is_shape):
             return None
         if self._is_shape or not self._has_all_calls:

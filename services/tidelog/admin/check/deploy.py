@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Final
@@ -22,14 +22,20 @@ from tidelog.log.port import Log
 from tidelog.log.topics import Topics
 from tidelog.util.clock import wall_clock
 from tidelog.util.formatting import first_few, plural
-from tidelog_events.identity import QueueName
+from tidelog_events.identity import JobId, QueueName
 from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import JsonBytes, from_python
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepValue
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import jobs
-from tidelog_projections.read.payloads_in_use import last_enqueues, live_jobs, schedule_payloads
+from tidelog_projections.read.payloads_in_use import (
+    JobPast,
+    job_past,
+    last_enqueues,
+    live_jobs,
+    schedule_payloads,
+)
 
 DAYS: Final = 35
 
@@ -45,6 +51,7 @@ class CheckTarget:
         seconds: when to stop with an incomplete result.
         save: is called with the shapes of the jobs.
         quotes_keys: whether a finding may name a key of a payload that the handler does not have.
+        replay: replays a job of a strict handler. Without it, no handler runs.
     """
 
     log: Log
@@ -55,6 +62,7 @@ class CheckTarget:
     days: int = DAYS
     quotes_keys: bool = field(default=True, kw_only=True)
     values: LargeValues | None = field(default=None, kw_only=True)
+    replay: Callable[[JobPast], Awaitable[Misfit | None]] | None = field(default=None, kw_only=True)
     seconds: float | None = None
     save: Callable[[Shapes], object] | None = None
 
@@ -62,7 +70,7 @@ class CheckTarget:
 async def check_deploy(
     app: Application, against: CheckTarget | Shapes, *, ignored: Collection[str] = ()
 ) -> DeployCheck:
-    """Decode the jobs that the workers of an application will get. No handler runs, but validators do.
+    """Decode the jobs that the workers of an application will get. This runs its validators.
 
     Args:
         app: the new code.
@@ -119,6 +127,7 @@ class _Reader:
         self._report = report
         self._queues = {*app.registry.queues, *installation.queues}
         self._wire_names = {definition.wire_name for definition in app.registry}
+        self._strict = {definition.wire_name for definition in app.registry if definition.version}
 
     async def read_tables(self) -> None:
         """Check the schedules, and the jobs that have not ended. One that runs may get another attempt."""
@@ -129,7 +138,8 @@ class _Reader:
         job = None
         while page := await read(live_jobs, job):
             for job in page:
-                await self._check(JobShape("waiting", job.queue, job.wire_name, None), job.payload, job.steps)
+                shape = JobShape("waiting", job.queue, job.wire_name, None)
+                await self._check(shape, job.payload, job.steps, job.job_id)
 
     async def read_log(self) -> bool:
         """Check the sample. Returns False if it stopped at its limit."""
@@ -159,7 +169,9 @@ class _Reader:
     def _is_own(self, queue: QueueName | str, wire_name: str) -> bool:
         return queue in self._queues or wire_name in self._wire_names
 
-    async def _check(self, job: JobShape, payload: JsonBytes, steps: Sequence[StepValue] = ()) -> None:
+    async def _check(
+        self, job: JobShape, payload: JsonBytes, steps: Sequence[StepValue] = (), job_id: JobId | None = None
+    ) -> None:
         report = self._report
         if not self._is_own(job.queue, job.wire_name):
             report.skip("Jobs and schedules in queues that the application does not declare", job.queue, job)
@@ -186,7 +198,11 @@ class _Reader:
         except ValueUnreadable:
             report.skip("Jobs whose large values cannot be read", job.wire_name, job)
         else:
-            report.check(job, payload, steps)
+            replay, read = self._installation.replay, self._installation.projection.read
+            if replay and job_id and job.wire_name in self._strict and (past := await read(job_past, job_id)):
+                report.check(job, payload, steps, job_id, await replay(past))
+            else:
+                report.check(job, payload, steps)
 
     async def _decrypt(self, job: JobShape, text: JsonBytes, place: Place) -> JsonBytes:
         text = await loaded(self._installation.values, text)

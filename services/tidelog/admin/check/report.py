@@ -19,6 +19,7 @@ from tidelog_events.jsontext import loads
 from tidelog_events.steps import StepValue
 
 NO_ENCRYPTION: Final = Misfit("they are encrypted, and the application has no encryption")
+_WARNINGS: Final = {"unmet": "leave records unmet", "new-step": "run a new step in the middle of the past"}
 _MAX_SHAPES: Final = 500
 """The most shapes that are saved for each job type."""
 
@@ -28,11 +29,13 @@ class DeployFinding:
     """The jobs of a type that the application could not run, for one cause.
 
     Attributes:
-        outcome: `quarantined`, `dead-lettered`, or `failed` if each attempt would fail.
+        outcome: `quarantined`, `dead-lettered`, or `failed` if each attempt would fail. A warning has
+            `unmet` or `new-step`.
         waiting: how many of them have not ended.
         schedules: the schedules that enqueue such jobs.
         last_enqueued: the time of the newest such job in the sample of the log. Null if it has none.
         message: all of this as a sentence.
+        example: the id of one of the jobs, if it was replayed.
     """
 
     wire_name: str
@@ -43,6 +46,7 @@ class DeployFinding:
     schedules: list[str] = field(default_factory=list)
     last_enqueued: str | None = None
     message: str = ""
+    example: str | None = None
 
     def sentence(self) -> str:
         """`412 waiting jobs of send-invoice (billing) would be quarantined: …`"""
@@ -51,9 +55,10 @@ class DeployFinding:
             subjects.append(f"scheduled jobs ({first_few(self.schedules)})")
         if self.last_enqueued:
             subjects.append(f"new jobs like the one of {self.last_enqueued[:10]}")
-        verb = "fail" if self.outcome == "failed" else f"be {self.outcome}"
+        verb = {"failed": "fail", **_WARNINGS}.get(self.outcome, f"be {self.outcome}")
+        example = f" Example: {self.example}" if self.example else ""
         place = f"{self.wire_name} in {first_few(self.queues)}"
-        return f"{place}: {' and '.join(subjects)} would {verb}: {self.cause}."
+        return f"{place}: {' and '.join(subjects)} would {verb}: {self.cause}.{example}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +67,12 @@ class DeployCheck:
 
     Attributes:
         is_safe: whether there is no finding.
-        is_complete: false if reading stopped at a limit.
+        is_complete: false if reading stopped at a limit, or a replay has no result.
         waiting, steps, schedules, sampled: how many jobs that have not ended, steps of theirs, schedules and
             other jobs from the log were checked.
         not_checked: sentences about what the check cannot tell.
+        warnings: the replayed jobs that would go on, but on another path than they have taken so far.
+        replayed: how many jobs were replayed.
     """
 
     is_safe: bool
@@ -77,6 +84,8 @@ class DeployCheck:
     steps: int
     schedules: int
     sampled: int
+    warnings: list[DeployFinding] = field(default_factory=list)
+    replayed: int = 0
 
 
 class Application(Protocol):
@@ -126,8 +135,20 @@ class CheckTally:
                 self._counts[job.source] += 1
                 self.add(job, self._problem(job, schedule.command().payload, (), is_shape=False))
 
-    def check(self, job: JobShape, payload: bytes, steps: Sequence[StepValue] = ()) -> None:
-        """Check a stored job with its decrypted values."""
+    def check(
+        self,
+        job: JobShape,
+        payload: bytes,
+        steps: Sequence[StepValue] = (),
+        replayed: str | None = None,
+        result: Misfit | None = None,
+    ) -> None:
+        """Check a stored job with its decrypted values. If it was `replayed`, pass its id and the result."""
+        if result is not None and not result.is_certain:
+            self.skip(f"Jobs that were not replayed, because {result.cause}", job.wire_name, job)
+            self._counts["not replayed"] += 1
+            replayed = result = None
+        self._counts["replayed"] += replayed is not None
         decoder = self._decoder(job.wire_name, self._is_shape)
         if (arguments := payload if decoder is None else decoder.arguments_in(payload)) is None:
             self.skip("Records of a source that are not JSON, or that have a `decode`", job.wire_name, job)
@@ -146,10 +167,11 @@ class CheckTally:
                 job,
                 NO_ENCRYPTION
                 if is_unreadable
-                else self._problem(job, payload, steps, self._is_shape, is_record),
+                else self._problem(job, payload, steps, self._is_shape, is_record, bool(replayed)) or result,
+                replayed,
             )
 
-    def add(self, job: JobShape, problem: Misfit | None) -> None:
+    def add(self, job: JobShape, problem: Misfit | None, example: str | None = None) -> None:
         """Count a job towards the finding of its problem, if it has one."""
         if problem is None or (job.source == "log" and job.wire_name in self._ignored):
             return
@@ -161,6 +183,7 @@ class CheckTally:
         finding = self._findings.setdefault(
             (job.wire_name, problem), DeployFinding(job.wire_name, problem.outcome, problem.cause)
         )
+        finding.example = finding.example or example
         if job.queue not in finding.queues:
             finding.queues.append(job.queue)
         if job.schedule_id is not None:
@@ -181,6 +204,9 @@ class CheckTally:
         )
         for finding in findings:
             finding.message = finding.sentence()
+        warnings = [each for each in findings if each.outcome in _WARNINGS]
+        findings = [each for each in findings if each.outcome not in _WARNINGS]
+        is_complete &= not self._counts["not replayed"]
         skipped = [
             f"{reason}: {first_few([f'{subject} ({count:,})' for subject, count in subjects.most_common()])}."
             for reason, subjects in self._skipped.items()
@@ -193,10 +219,10 @@ class CheckTally:
             f"{plural(waiting, 'waiting job')}, {plural(steps, 'step')}, {plural(schedules, 'schedule')} and "
             f"{plural(sampled, 'job')} from the log.{'' if is_complete else ' The check is incomplete.'}"
         )
-        notes = [*self.notes, *skipped]
-        return DeployCheck(
-            not findings, is_complete, summary, findings, notes, waiting, steps, schedules, sampled
-        )
+        if replayed := self._counts["replayed"]:
+            summary += f" Replayed {plural(replayed, 'job')}, with {plural(len(warnings), 'warning')}."
+        notes, counts = [*self.notes, *skipped], (waiting, steps, schedules, sampled)
+        return DeployCheck(not findings, is_complete, summary, findings, notes, *counts, warnings, replayed)
 
     def _decoder(self, wire_name: str, is_shape: bool) -> Decoder | None:
         if (wire_name, is_shape) not in self._decoders:
@@ -215,6 +241,7 @@ class CheckTally:
         steps: Sequence[StepValue],
         is_shape: bool,
         is_record: bool = False,
+        is_replayed: bool = False,
     ) -> Misfit | None:
         """The first problem that a worker would meet. A certain one comes before the others."""
         decoder = self._decoder(job.wire_name, is_shape)
@@ -223,7 +250,9 @@ class CheckTally:
         quotes_keys = self._quotes_keys and not job.is_encrypted
         problems = [decoder.check_payload(payload, quotes_keys=quotes_keys, is_record=is_record)]
         problems.append(decoder.check_types(has_steps=bool(steps)))
-        path = decoder.check_path(steps, has_middleware=bool(self._app.registry.middleware))
+        path = decoder.check_path(
+            () if is_replayed else steps, has_middleware=bool(self._app.registry.middleware)
+        )
         if path is UNKNOWN_PATH:
             self.skip(UNKNOWN_PATH.cause, job.wire_name, job)
         else:
@@ -232,7 +261,7 @@ class CheckTally:
             if calls := decoder.calls_of(step):
                 self._counts["steps"] += job.count
                 problems.append(decoder.check_step(step, calls))
-            elif not is_untyped(step):
+            elif not (is_replayed or is_untyped(step)):
                 self.skip("Steps whose type only a running handler knows", job.wire_name, job)
         return max(filter(None, problems), key=lambda each: each.is_certain, default=None)
 
