@@ -45,6 +45,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
         min_stale: a heap with more stale entries may be rebuilt.
         observer_cycle: the observer gives up on one of so many events.
         linger: a strict job with so many records lingers, for as long as one with 100 does in production.
+            It also drops its earlier tries.
     """
 
     partitions: int = 1

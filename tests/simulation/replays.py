@@ -67,7 +67,10 @@ class AttemptChecks:
     def __init__(self, replays, leased, job, path):
         self._replays, self._leased, self._path = replays, leased, path
         self._records = {step.name: step for step in job.steps.steps}
-        self._tries = Counter(name.partition(":")[2] for name in self._records if name.startswith("failed#"))
+        failures = (
+            name.removeprefix("failed#").split(":", 1) for name in self._records if name.startswith("failed#")
+        )
+        self._tries = Counter({name: int(number) for number, name in failures})
         self._returned = {}
         self._results = 0
 

@@ -109,6 +109,7 @@ class _Run(logging.Handler):
             "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
             "tidelog.handler.durable.strict.scheduler:_MIN_RECORDS_TO_LINGER": setup.linger,
             "tidelog.handler.durable.strict.scheduler:_PAUSE_SECONDS_PER_RECORD": 0.02 / setup.linger,
+            "tidelog.handler.durable.strict.room:_SPARE_PLACES": 1_000 - setup.linger,
             **{
                 f"tidelog.core.state.{name}:MIN_STALE": setup.min_stale
                 for name in ("queue", "timers", "turns")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, Unpack, cast, overload
 
 from tidelog.handler.context import JobContext, StateT_co, bound_call
@@ -58,6 +58,7 @@ class StrictContext(JobContext[StateT_co]):
         ```
     """
 
+    @wraps(JobContext.__init__)  # type: ignore[misc]  # it keeps the signature
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         for name in ("step", "sleep", "wait_for", "gather", "race"):  # the class keeps them async, for mocks

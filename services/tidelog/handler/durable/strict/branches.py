@@ -90,6 +90,25 @@ class Fork:
         self.cause: StepMark | None = None
         self.calls: dict[Branch, AskedCall] = {}
 
+    def check_caught_up(self, attempt: StrictAttempt, position: int) -> None:
+        """Dead-letter the job if a branch may be behind what the fork had recorded before `position`.
+
+        Call it before the fork gives up branches, which could then not undo that work. Nor may the branch go
+        on. The record could be that of a removed step, and the next step the one that a race should prevent.
+        """
+        past, race = attempt.past, self.race
+        cancelled = () if race is None else race.cancelled
+        what = "A gather would fail" if race is None else f"A branch would lose the race {race.name!r}"
+        for branch, operation in (leaf for each in self.live if not each.is_bare for leaf in each.leaves()):
+            if operation.is_abandoned or operation.name in cancelled or past.is_old(operation.name):
+                continue
+            if (name := past.first_between(branch.passed, position, cancelled)) is not None:
+                attempt.refuse(
+                    f"{what} at {operation.name!r}, before it has met the recorded step {name!r}. Skip new "
+                    "steps in older jobs with `ctx.first_version`, or add a removed one to the "
+                    "`removed_steps` of the job type. Then deploy and requeue."
+                )
+
 
 class RaceRecord(TypedDict):
     """The value of the step of a race."""
@@ -122,23 +141,6 @@ class RaceDecision(StrictOperation):
     def marks(self) -> tuple[StepMark, ...]:
         has_raised = self.fork.winner is not None and self.fork.winner.error is not None
         return super().marks + (StepMark.RAISED,) * has_raised
-
-    def check_losers(self, position: int) -> None:
-        """Dead-letter the job if a loser may not have caught up with what it had recorded before `position`.
-
-        Such a loser could not undo that work. Nor may it go on, since the record could be that of a removed
-        step, and the next step could then be the very one that the race should prevent.
-        """
-        past, losers = self.attempt.past, (each for each in self.fork.live if not each.is_bare)
-        for branch, operation in (leaf for loser in losers for leaf in loser.leaves()):
-            if operation.is_abandoned or operation.name in self.cancelled or past.is_old(operation.name):
-                continue
-            if (name := past.first_between(branch.passed, position)) is not None:
-                self.attempt.refuse(
-                    f"A branch would lose the race {self.name!r} at {operation.name!r}, before it has met "
-                    f"the recorded step {name!r}. Skip new steps in older jobs with `ctx.first_version`, "
-                    "or add a removed one to the `removed_steps` of the job type. Then deploy and requeue."
-                )
 
     def is_void(self) -> bool:
         """Whether the race must be decided again, because a requeue or a deploy lets its failed winner go on.

@@ -106,13 +106,16 @@ class CallOperation(StrictOperation):
     def _timer_name(self) -> str:
         return f"retry#{self._tries.number}:{self.name}"
 
+    def _has_timed_out(self, end: StepValue) -> bool:
+        return self.records.positions.get(self._timer_name, inf) < self.records.positions[end.name]
+
     @property
     def _is_retried(self) -> bool:
         """Whether the newest try failed before a requeue, or has lost a race that is open again."""
         if (end := self._end) is None or self.position is not None:
             return False
         by_caller = CancelCause(CancelKind.CALLER_ENDED, self.attempt.grant.job_id).text
-        if decode(CallFailure, end.value).cause == by_caller and self._timer_name not in self.records.steps:
+        if decode(CallFailure, end.value).cause == by_caller and not self._has_timed_out(end):
             return True
         return self.records.positions[end.name] < (self.attempt.grant.steps_at_requeue or 0)
 
@@ -135,7 +138,7 @@ class CallOperation(StrictOperation):
 
     @property
     def waits(self) -> list[NamedWait]:
-        if self._limit is None or self._has_cancelled:
+        if self._limit is None or self._has_cancelled or not self._tries.number or self._end is not None:
             return [self._tries.wait]
         return [self._tries.wait, NamedWait(kind=WaitKind.SLEEP, name=self._timer_name, until=self._limit)]
 
@@ -159,9 +162,8 @@ class CallOperation(StrictOperation):
             await self.attempt.record(self._timer_name, value, kind, cancels=(self.name,))
 
     def result(self) -> Any:
-        positions = self.records.positions
-        if (end := self._end) is None or self.position == positions.get(self.name):
+        if (end := self._end) is None or self.position == self.records.positions.get(self.name):
             return self.records.value_of(self.name, StepKind.OUTPUT, self._tries.returns)
         error = self._tries.failure(end)
-        error.timed_out = positions.get(self._timer_name, inf) < positions[end.name]
+        error.timed_out = self._has_timed_out(end)
         raise error

@@ -160,7 +160,9 @@ class BranchScheduler:
         fork.ended.append(branch)
         fork.owner.failures |= branch.failures
         fork.owner.last, fork.owner.passed = branch.last, max(fork.owner.passed, branch.passed)
-        if branch.error is not None:
+        if branch.error is not None and fork.unstarted:
+            with suppress(InvalidStep):  # it is the attempt's ending now
+                fork.check_caught_up(self._attempt, self._position)
             fork.unstarted.clear()
         if fork.race is not None and fork.winner in (None, branch):
             fork.winner = branch
@@ -170,7 +172,7 @@ class BranchScheduler:
     def _stop_losers(self, race: RaceDecision) -> None:
         if race.is_abandoned:
             return
-        race.check_losers(self._position)
+        race.fork.check_caught_up(self._attempt, self._position)
         lost = [operation for branch in race.fork.live for _, operation in branch.leaves()]
         for operation in lost:
             if self._branch_of(operation) is not None:

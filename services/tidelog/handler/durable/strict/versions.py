@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from math import inf
 from typing import Final
 
@@ -74,7 +74,7 @@ class Past:
         self._causes: dict[str, set[str]] = {}
         self._positions: dict[str, int] = {}
         self._required: dict[str, None] = {}
-        self._unordered = grant.unordered_steps or 0
+        self._version, self._unordered = version, grant.unordered_steps or 0
         self._old = {name for name, began in (grant.open_waits or {}).items() if began < version}
         for position, step in enumerate(grant.steps or ()):
             name, _ = step.origin
@@ -111,10 +111,10 @@ class Past:
         """The unmet names after a position, without those that `requeue --retry-failed` has made optional."""
         return [name for name in self.unmet if self._positions[name] > max(after, self._unordered - 1)]
 
-    def first_between(self, after: int, before: int) -> str | None:
-        """The first old and unmet name between two positions."""
-        unmet = (name for name in self.unmet if name not in self._required)
-        return next((name for name in unmet if after < self._positions[name] < before), None)
+    def first_between(self, after: int, before: int, others: Container[str] = ()) -> str | None:
+        """The first unmet name of an earlier version that is between two positions, or among `others`."""
+        unmet = (name for name, step in self.unmet.items() if (step.handler_version or 0) < self._version)
+        return next((n for n in unmet if after < self._positions[n] < before or n in others), None)
 
     def is_undo(self, name: str) -> bool:
         """Whether an unmet step ran because of an exception that the handler may no longer get."""

@@ -1,0 +1,107 @@
+"""Generated strict handlers meet a deploy, or each kind of requeue.
+
+Their branches share no results here, because a step that is added, removed or repeated changes the order.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from copy import deepcopy
+
+import pytest
+from tests.handler.strict.generated import (
+    EXTRA,
+    LONGEST_RUN,
+    SEEDS,
+    Program,
+    StraightRun,
+    World,
+    compare,
+    generate,
+    send_signals,
+    start_job,
+)
+from tests.handler.strict.shop import JOB
+
+from tidelog import NotRequeueable
+
+
+def blocks_of(block):
+    yield block
+    for kind, *parts in block:
+        if kind in ("gather", "race", "if", "try", "saga", "finally"):
+            for inner in parts[1] if kind in ("gather", "race") else parts:
+                yield from blocks_of(inner)
+
+
+def with_extra_step(program, rng, since):
+    block = rng.choice([*blocks_of(program := deepcopy(program))])
+    block.insert(rng.randint(0, len(block)), ("extra", since))
+    return program
+
+
+def work_in(records):
+    """The names of the steps, races and calls that have a result or a child."""
+    return {step.name.rpartition(":")[2] for step in records if step.kind in ("Step", "Call")}
+
+
+@pytest.mark.parametrize("change", ["add", "add for new jobs", "remove", "remove and declare"])
+async def test_a_deploy_forgets_nothing_or_stops_the_job(change):
+    seen = Counter()
+    for seed in range(2 * SEEDS):
+        rng = random.Random(f"{change} {seed}")  # noqa: S311
+        short = generate(rng, None)
+        long = with_extra_step(short, rng, since=2 * (change == "add for new jobs"))
+        old, new = (short, long) if change.startswith("add") else (long, short)
+        world = World(old, replay=False, shares_results=change == "add for new jobs")
+        with world.named(seed):
+            async with world.h:
+                await start_job(world, rng)
+                done, effects = set(world.records()), len(world.effects)
+                world.deploy(new, removed_steps=[EXTRA] * (change == "remove and declare"))
+                await send_signals(world, rng, 1)
+                await world.h.advance(LONGEST_RUN)
+                job = world.h.job(JOB)
+                assert done.isdisjoint(name for name, *_ in world.effects[effects:])
+                if job.state == "Succeeded":
+                    assert work_in(await world.h.steps(JOB)) - {EXTRA} <= world.asked
+                if change == "add for new jobs":
+                    await compare(world, old, job, has_crashes=False, may_stop=False)
+            is_stopped = "InvalidStep" in str(job.terminal_cause)
+            assert job.state.is_terminal
+            assert not is_stopped or change in ("add", "remove")
+        seen["stopped" if is_stopped else job.state] += 1
+    assert seen["Succeeded"] >= SEEDS / 2
+
+
+@pytest.mark.parametrize("option", ["plain", "retry_failed", "from_step", "fresh"])
+async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option):
+    seen = Counter()
+    for seed in range(2 * SEEDS):
+        rng = random.Random(f"{option} {seed}")  # noqa: S311
+        [(_, body, _), *rest] = generate(rng, None)
+        world = World(program := [*body, *rest], replay=False, shares_results=False)
+        with world.named(seed):
+            async with world.h:
+                await start_job(world, rng)
+                await world.h.advance(LONGEST_RUN)
+                if world.h.job(JOB).state == "Succeeded":
+                    continue
+                await send_signals(world, rng, 1 / 2)
+                world.is_repaired, world.effects = True, []
+                step = rng.choice(sorted(work_in(await world.h.steps(JOB))))
+                options = {} if option == "plain" else {option: step if option == "from_step" else True}
+                try:
+                    await world.h.requeue(JOB, **options)
+                except NotRequeueable:
+                    continue
+                kept = {step.name for step in await world.h.steps(JOB)}
+                await world.h.advance(LONGEST_RUN)
+                job, straight = world.h.job(JOB), StraightRun(await world.h.steps(JOB))
+                assert kept.isdisjoint(name for name, *_ in world.effects)
+                seen[job.state] += 1
+                assert "InvalidStep" not in str(job.terminal_cause)
+                if job.state == "Succeeded":
+                    assert job.output_value == await straight.run(Program(straight, world).run(program))
+    assert seen["Succeeded"] >= SEEDS / 3

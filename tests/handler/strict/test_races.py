@@ -1,0 +1,152 @@
+"""A race keeps its rivals and its time limit while a step runs, and after a requeue."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from tests.handler.strict.shop import JOB
+
+from tidelog import GiveUp, NotRequeueable, Retry, Snooze, Step, StepFailed, StrictContext
+
+DAY = 86_400
+ONCE = Retry(1)
+
+
+@pytest.mark.parametrize("rival", ["signal", "call", "stored limit"])
+async def test_a_rival_ends_a_race_within_seconds_while_a_step_runs(shop, rival):
+    async def handler(ctx: StrictContext):
+        async def work():
+            await ctx.sleep("prepare", 50)
+            await ctx.step("publish", shop.do, "publish", 600)
+
+        if rival == "call":
+            other = ctx.call("other", shop.child.job("other", 60))
+        else:
+            other = ctx.wait_for("stop", timeout=DAY) if rival == "signal" else ctx.sleep("limit", 60)
+        return (await ctx.race("race", work=work(), other=other))[0]
+
+    h = await shop.start(handler)
+    await h.advance(60)
+    if rival == "signal":
+        await h.signal_job(JOB, "stop")
+    await h.advance(3)
+    assert h.job(JOB).output_value == "other"
+    await shop.finish()
+    assert "publish" not in shop.effects
+
+
+async def test_a_snooze_does_not_start_the_timeout_of_a_call_that_has_not_begun(shop):
+    async def handler(ctx: StrictContext):
+        async def hesitate():
+            if ctx.attempt == 1:
+                raise Snooze(delay=20)
+
+        return await ctx.gather(ctx.call("call", shop.child.job("child"), timeout=10), hesitate())
+
+    assert (await shop.run(handler)).output_value == ["child", None]
+
+
+async def test_a_step_without_a_rival_from_outside_sends_no_polls(shop):
+    async def handler(ctx: StrictContext):
+        await ctx.race("race", a=ctx.step("a", shop.do, "a", 60), b=ctx.step("b", shop.do, "b", 70))
+        await ctx.gather(ctx.step("c", shop.do, "c", 60), ctx.sleep("pause", 100))
+
+    assert (await shop.run(handler)).state == "Succeeded"
+    assert not any(b"poll_steps" in command for command in shop.h.script())
+
+
+def order(shop, rival, *, is_buggy=False):
+    async def handler(ctx: StrictContext):
+        async def work():
+            try:
+                await ctx.step("charge", shop.do, "charge")
+                if is_buggy:
+                    raise GiveUp("a bug")
+                await ctx.step(Step("pack", retry=ONCE), shop.do, "pack")
+                await ctx.sleep("until-pickup", 600)
+                await ctx.step("ship", shop.do, "ship")
+            except asyncio.CancelledError:
+                await ctx.step("refund", shop.do, "refund")
+                raise
+
+        return (await ctx.race("order", work=work(), rival=rival(ctx)))[0]
+
+    return handler
+
+
+def withdrawal(ctx):
+    return ctx.wait_for("withdrawal", timeout=DAY)
+
+
+@pytest.mark.parametrize("options", [{}, {"retry_failed": True}, {"from_step": "pack"}])
+@pytest.mark.parametrize("when", ["before", "after", "never"])
+@pytest.mark.parametrize("replay", [False, True])
+async def test_a_requeue_keeps_the_rivals(shop, options, when, replay):
+    shop.broken = {"pack"}
+    assert (await shop.run(order(shop, withdrawal), replay=replay)).state == "DeadLettered"
+    shop.broken.clear()
+    if when == "before":
+        await shop.h.signal_job(JOB, "withdrawal")
+    await shop.h.requeue(JOB, **options)
+    await shop.h.advance(60)
+    if when == "after":
+        await shop.h.signal_job(JOB, "withdrawal")
+    job = await shop.finish()
+    # `from_step` drops what was recorded after the step, and `requeue` lists that.
+    is_withdrawn = when == "after" or (when == "before" and "from_step" not in options)
+    assert (job.output_value, shop.effects[-1]) == (("rival", "refund") if is_withdrawn else ("work", "ship"))
+    assert shop.effects.count("charge") == 1
+
+
+async def test_a_fixed_bug_in_the_winner_keeps_the_rivals(shop):
+    assert (await shop.run(order(shop, withdrawal, is_buggy=True))).state == "DeadLettered"
+    await shop.h.signal_job(JOB, "withdrawal")
+    shop.deploy(order(shop, withdrawal), version=2)
+    assert ((await shop.requeue()).output_value, shop.effects) == ("rival", ["charge", "refund"])
+
+
+async def test_a_requeue_keeps_the_time_limit(shop):
+    shop.broken = {"pack"}
+    await shop.run(order(shop, lambda ctx: ctx.sleep("limit", 100)))
+    shop.broken.clear()
+    assert ((await shop.requeue()).output_value, shop.effects[-2:]) == ("rival", ["pack", "refund"])
+
+
+async def test_a_requeue_calls_a_cancelled_rival_again(shop):
+    shop.broken = {"pack"}
+    await shop.run(order(shop, lambda ctx: ctx.call("rival", shop.child.job("rival", 100))))
+    assert shop.children() == {"rival": "Cancelled"}
+    shop.broken.clear()
+    assert ((await shop.requeue()).output_value, shop.effects[-2:]) == ("rival", ["rival", "refund"])
+
+
+async def test_a_race_whose_loser_has_cleaned_up_is_not_decided_again(shop):
+    async def handler(ctx: StrictContext):
+        await ctx.race(
+            "race",
+            fails=ctx.step(Step("fails", retry=ONCE), shop.do, "fails", 5),
+            order=order(shop, withdrawal)(ctx),
+        )
+
+    shop.broken = {"fails"}
+    await shop.run(handler)
+    assert shop.effects == ["charge", "pack", "fails!", "refund"]
+    shop.broken.clear()
+    with pytest.raises(NotRequeueable, match="tidelog rerun"):
+        await shop.requeue()
+
+
+async def test_a_caught_failure_stays_the_winner_in_a_new_version(shop):
+    async def handler(ctx: StrictContext):
+        try:
+            await order(shop, withdrawal)(ctx)
+        except StepFailed:
+            await ctx.sleep("pause", 100)
+            return "failed"
+
+    shop.broken = {"pack"}
+    h = await shop.start(handler)
+    shop.deploy(handler, version=2)
+    await h.signal_job(JOB, "withdrawal")
+    assert ((await shop.finish()).output_value, shop.effects) == ("failed", ["charge", "pack!"])
