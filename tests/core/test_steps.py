@@ -39,6 +39,22 @@ def test_steps_and_cursors_write_no_entry_and_survive_a_takeover() -> None:
     assert grant.cursor == b"7"
 
 
+def test_drops_marks_and_the_first_version_survive_a_takeover() -> None:
+    partition = StoredPartition()
+    send(partition, 0, playing.enqueue("q/a"))
+    send(partition, 0, playing.claim("q", "w", command_id="c"))
+    partition.commit()
+    send(partition, 1, step("q/a", "failed#1:x") | {"handler_version": 1})
+    send(partition, 1, step("q/a", "x") | {"handler_version": 2, "marks": ["undo"], "drops": ["failed#1:x"]})
+    partition.commit(now=Instant(SECOND))
+    for _ in ("from the events", "from the entry"):
+        partition.restart()
+        (grant,) = send(partition, 2, playing.claim("q", "w", command_id="c")).jobs
+        steps = [(step.name, step.handler_version, step.marks) for step in grant.steps]
+        assert (steps, grant.first_version) == ([("x", 2, ("undo",))], 1)
+        partition.commit()
+
+
 def test_a_signal_that_waited_in_the_log_during_a_takeover_is_in_time() -> None:
     partition = StoredPartition()
     wait = {

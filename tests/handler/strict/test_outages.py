@@ -77,9 +77,12 @@ async def test_a_step_may_snooze_within_a_race_for_as_long_as_it_takes(shop):
 
 
 async def test_no_step_starts_without_a_place_for_its_value(shop):
-    job = await shop.run(newsletter(shop, 1_005), patience=60)
+    async def handler(ctx: StrictContext):
+        await ctx.gather(*(ctx.step(f"mail-{n}", shop.do, "mail", 1) for n in range(1_005)), limit=300)
+
+    job = await shop.run(handler, patience=60)
     assert "the job has 1000 steps already" in job.terminal_cause
-    assert len(shop.effects) == len(await shop.h.steps(JOB))
+    assert len(shop.effects) == len(await shop.h.steps(JOB)) > 0
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
