@@ -70,8 +70,12 @@ class StepMark(StrEnum):
     """The handler began the step while it was handling an exception of its own code."""
     FALLBACK = "fallback"
     """The handler began the step while it was handling a recorded failure or timeout."""
+    LOST = "lost"
+    """The handler began the step while it cleaned up after a lost race."""
     CURSOR = "cursor"
     """The step has left a value in the job's cursor."""
+    RACE = "race"
+    """The step records a race."""
     RAISED = "raised"
     """The step records a race whose winner has raised."""
 

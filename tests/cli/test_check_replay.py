@@ -177,6 +177,13 @@ async def only_waits(ctx: StrictContext, who: str) -> None:
 
 
 @job
+async def skips_wait(ctx: StrictContext, who: str) -> None:
+    await ctx.step("first", do)
+    if not CHANGED:
+        await ctx.wait_for("approval", timeout=HOUR)
+
+
+@job
 async def returns_early(ctx: StrictContext, who: str) -> str:
     await ctx.step("first", do)
     if not CHANGED:
@@ -293,7 +300,7 @@ async def payout(ctx: StrictContext, who: str) -> None:
 """
 WAITING = (
     *("caller", "removed", "plain", "racing", "only_waits", "returns_early", "raises", "retyped"),
-    *("fans_out", "retries", "shortened", "withdrawn"),
+    *("fans_out", "retries", "shortened", "withdrawn", "skips_wait"),
     *("audited", "stateful", "requeued", "sends", "spins", "exits", "pages"),
 )
 
@@ -386,6 +393,7 @@ def test_changes_under_the_same_version_stop_jobs_although_their_source_looks_sa
         "raises": "failed",
         "retyped": "quarantined",
         "only_waits": "new-step",
+        "skips_wait": "unmet",
     }
     assert "`pack-{…}` has begun before, and now has other arguments" in result.found["caller"]["cause"]
     assert result.found["caller"]["example"] == "replayed/caller"
@@ -397,6 +405,7 @@ def test_a_higher_version_gets_warnings(check) -> None:
     new_steps = dict.fromkeys(("plain", "racing", "only_waits"), "new-step")
     assert result.outcomes == new_steps | {
         "removed": "unmet",
+        "skips_wait": "unmet",
         "withdrawn": "dead-lettered",
         "returns_early": "unmet",
         "retyped": "quarantined",
@@ -411,7 +420,11 @@ def test_a_higher_version_gets_warnings(check) -> None:
 
 def test_the_remedies_work_and_stop_on_doubt_makes_an_unmet_record_a_stop(check) -> None:
     result = check("changed version guarded doubt", "--replay")
-    assert result.outcomes == {"returns_early": "dead-lettered", "retyped": "quarantined"}
+    assert result.outcomes == {
+        "returns_early": "dead-lettered",
+        "retyped": "quarantined",
+        "skips_wait": "unmet",
+    }
     assert "`ctx.first_version`, which the tables lack: only_waits (1)" in result.notes
 
 

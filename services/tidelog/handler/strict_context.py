@@ -27,10 +27,12 @@ _Branch: TypeAlias = Coroutine[Any, Any, T]
 class _Tracked(partial[Any]):
     """An async method of a context. Unlike its body, this runs even if the handler forgets the `await`."""
 
+    context: StrictContext[Any]
+    method: str
+
     def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        steps: StrictSteps = self.args[0]._strict  # noqa: SLF001
-        begin = partial(self.func, *self.args, *args, **kwargs)
-        return steps.coroutine(self.func.__name__, args[0] if args else kwargs.get("name"), begin)
+        name, begin = args[0] if args else kwargs.get("name"), partial(self.func, *args, **kwargs)
+        return self.context._strict.coroutine(self.method, name, begin)  # noqa: SLF001
 
 
 class StrictContext(JobContext[StateT_co]):
@@ -62,7 +64,8 @@ class StrictContext(JobContext[StateT_co]):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         for name in ("step", "sleep", "wait_for", "gather", "race"):  # the class keeps them async, for mocks
-            setattr(self, name, _Tracked(getattr(type(self), name), self))
+            vars(self)[name] = tracked = _Tracked(getattr(self, name))
+            tracked.context, tracked.method = self, name
 
     @property
     def first_version(self) -> int:

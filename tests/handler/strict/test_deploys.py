@@ -9,7 +9,17 @@ from functools import partial
 import pytest
 from tests.handler.strict.shop import JOB
 
-from tidelog import App, DefinitionError, JobContext, Retry, SignalTimeout, Step, StepFailed, StrictContext
+from tidelog import (
+    App,
+    DefinitionError,
+    GiveUp,
+    JobContext,
+    Retry,
+    SignalTimeout,
+    Step,
+    StepFailed,
+    StrictContext,
+)
 from tidelog.roles.worker.runner import Runner
 
 DAY = 86_400
@@ -149,9 +159,31 @@ async def test_a_saga_that_a_bug_has_undone_does_not_succeed_after_the_fix(shop,
     assert (shop.h.job(again).state, shop.effects[3]) == ("Succeeded", "flight")
 
 
-async def test_a_saga_in_the_middle_of_its_undo_does_not_succeed_with_a_renamed_step(shop):
+async def test_a_signal_for_an_undone_saga_does_not_let_it_go_on(shop):
+    def release(field):
+        async def handler(ctx: StrictContext):
+            try:
+                await ctx.step("flight", shop.do, "flight")
+                await ctx.wait_for({"name": "confirm"}[field], timeout=DAY)
+                await ctx.step("hotel", shop.do, "hotel")
+            except KeyError:
+                await ctx.step("cancel-flight", shop.do, "cancel")
+                raise
+
+        return handler
+
+    await shop.run(release("bug"))
+    await shop.h.signal_job(JOB, "confirm")
+    shop.deploy(release("name"), version=2)
+    assert ((await shop.requeue()).state, shop.effects) == ("DeadLettered", ["flight", "cancel"])
+
+
+@pytest.mark.parametrize(("removed", "effects"), [([], ["inn"]), (["hotel"], [])])
+async def test_a_saga_in_the_middle_of_its_undo_does_not_succeed_with_a_renamed_step(shop, removed, effects):
     def release(hotel):
         async def handler(ctx: StrictContext):
+            with suppress(SignalTimeout):
+                await ctx.wait_for("wishes", timeout=0)
             await ctx.step("flight", shop.do, "flight")
             try:
                 await ctx.step(Step(hotel, retry=ONCE), shop.do, hotel)
@@ -164,8 +196,105 @@ async def test_a_saga_in_the_middle_of_its_undo_does_not_succeed_with_a_renamed_
 
     shop.broken = {"hotel"}
     await shop.start(release("hotel"))
+    shop.deploy(release("inn"), version=2, removed_steps=removed)
+    assert "'cancel-flight' because of an exception" in (await shop.finish()).terminal_cause
+    assert shop.effects[3:] == effects
+
+
+async def test_an_undone_saga_that_has_gone_on_does_not_succeed_with_a_renamed_step(shop):
+    def release(hotel):
+        async def handler(ctx: StrictContext):
+            await ctx.step("flight", shop.do, "flight")
+            try:
+                await ctx.step(Step(hotel, retry=ONCE), shop.do, hotel)
+            except StepFailed:
+                await ctx.step("cancel-flight", shop.do, "cancel")
+            await ctx.step("notify", shop.do, "notify")
+            await ctx.sleep("pause", 100)
+
+        return handler
+
+    shop.broken = {"hotel"}
+    await shop.start(release("hotel"))
     shop.deploy(release("inn"), version=2)
     assert "'cancel-flight' because of an exception" in (await shop.finish()).terminal_cause
+
+
+async def test_a_step_may_be_added_to_each_of_several_branches_with_fallbacks(shop):
+    def release(version):
+        async def handler(ctx: StrictContext):
+            async def pay(who, seconds, check_seconds):
+                if version == 2:
+                    await ctx.step(f"check-{who}", shop.do, "check", check_seconds)
+                try:
+                    await ctx.step(Step(f"card-{who}", retry=ONCE), shop.do, who, seconds)
+                except StepFailed:
+                    await ctx.step(f"invoice-{who}", shop.do, "invoice", 2)
+                if version == 2:
+                    await ctx.step(f"thanks-{who}", shop.do, "thanks")
+
+            await ctx.gather(pay("ann", 1, 50), pay("bob", 2, 1), pay("cy", 9, 1))
+            await ctx.sleep("pause", 100)
+
+        return handler
+
+    shop.broken = {"ann"}
+    h = await shop.start(release(1))
+    await h.advance(20)
+    shop.deploy(release(2), version=2)
+    assert (await shop.finish()).state == "Succeeded"
+
+
+async def test_a_refunded_loser_does_not_go_on_when_its_race_is_removed(shop):
+    async def work(ctx):
+        try:
+            await ctx.step("charge", shop.do, "charge")
+            await ctx.sleep("stock", 200)
+            await ctx.step("ship", shop.do, "ship")
+        except asyncio.CancelledError:
+            await ctx.step("refund", shop.do, "refund")
+            raise
+
+    async def handler(ctx: StrictContext):
+        await ctx.race("order", work=work(ctx), limit=ctx.sleep("limit", 100))
+        raise GiveUp("too late")
+
+    async def without_limit(ctx: StrictContext):
+        await work(ctx)
+
+    await shop.run(handler)
+    shop.deploy(without_limit, version=2, removed_steps=["order"])
+    assert ((await shop.requeue()).state, shop.effects) == ("DeadLettered", ["charge", "refund"])
+
+
+@pytest.mark.parametrize("place", ["start", "before the failure", "end of the winner"])
+async def test_a_step_may_be_added_before_a_fallback_or_a_clean_up(shop, place):
+    def release(version):
+        async def handler(ctx: StrictContext):
+            async def add(here):
+                if version == 2 and here == place:
+                    await ctx.step("new", shop.do, "new")
+
+            async def pay():
+                await add("before the failure")
+                try:
+                    await ctx.step(Step("card", retry=ONCE), shop.do, "card", 5)
+                except StepFailed:
+                    await ctx.step("invoice", shop.do, "invoice")
+                await add("end of the winner")
+
+            await add("start")
+            await ctx.race("race", pay=pay(), loser=order(shop)(ctx))
+            await ctx.sleep("pause", 100)
+
+        return handler
+
+    shop.broken = {"card"}
+    h = await shop.start(release(1))
+    await h.advance(10)
+    shop.deploy(release(2), version=2)
+    assert (await shop.finish()).state == "Succeeded"
+    assert shop.effects == ["charge", "card!", "invoice", "refund", "new"]
 
 
 @pytest.mark.parametrize("cause", ["failure", "timeout", "own"])
@@ -182,8 +311,6 @@ async def test_a_step_of_an_except_block_may_be_removed_while_jobs_wait(shop, ca
             except (StepFailed, SignalTimeout, ValueError):
                 if tells:
                     await ctx.step("tell-support", shop.do, "tell")
-            if cause == "own":  # only a later record shows that the job has gone on
-                await ctx.sleep("pause", 0)
             await ctx.wait_for("paid", timeout=DAY)
             await ctx.step("ship", shop.do, "ship")
 

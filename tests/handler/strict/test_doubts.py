@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from unittest.mock import create_autospec
+from contextlib import suppress
+from unittest.mock import create_autospec, patch
 
 import pytest
 from tests.handler.strict.shop import JOB
 
-from tidelog import Retry, Snooze, Step, StrictContext
+from tidelog import Retry, Snooze, Step, StepFailed, StrictContext
 from tidelog.encryption import Encryption, Keys
 
 # Python's own warning is what these tests provoke.
@@ -69,6 +71,31 @@ async def test_operations_that_are_awaited_later_or_left_to_a_fork_raise_no_doub
     assert ((await shop.run(handler)).state, shop.effects, warnings()) == ("Succeeded", ["later"], [])
 
 
+@never_awaited
+async def test_the_operations_within_a_branch_that_never_starts_raise_no_doubt(shop):
+    async def handler(ctx: StrictContext):
+        def limited(name):
+            return ctx.race(
+                f"race-{name}", work=ctx.step(name, shop.do, name), limit=ctx.sleep(f"{name}-limit", 60)
+            )
+
+        with suppress(StepFailed):
+            await ctx.gather(limited("a"), limited("b"), limit=1)
+        await ctx.step("report", shop.do, "report")
+
+    shop.broken = {"a"}
+    assert (await shop.run(handler)).state == "Succeeded"
+
+
+async def test_an_operation_can_be_patched_on_the_class(shop):
+    async def handler(ctx: StrictContext):
+        await ctx.sleep("pause", 5)
+
+    with patch.object(StrictContext, "sleep") as sleep:
+        await shop.run(handler)
+    sleep.assert_awaited_once_with("pause", 5)
+
+
 def test_the_operations_of_a_mock_are_still_async():
     assert inspect.iscoroutinefunction(StrictContext.step)
     assert type(create_autospec(StrictContext, instance=True).step).__name__ == "AsyncMock"
@@ -117,6 +144,18 @@ def exports(shop, *, own, pause):
 async def test_a_step_that_reads_the_cursor_of_another(shop, expect_doubt, pause):
     job = await shop.run(exports(shop, own=False, pause=pause))
     expect_doubt(job, "'orders' reads the cursor that the step 'users' has saved", "own_cursor=True")
+
+
+async def test_steps_side_by_side_that_save_the_same_cursor(shop, expect_doubt):
+    async def export(ctx) -> None:
+        for page in range(ctx.cursor or 0, 2):
+            await asyncio.sleep(1)
+            ctx.save_cursor(page + 1)
+
+    async def handler(ctx: StrictContext):
+        await ctx.gather(ctx.step("users", export, ctx), ctx.step("orders", export, ctx))
+
+    expect_doubt(await shop.run(handler), "'users'", "'orders'", "replaces the cursor")
 
 
 @pytest.mark.parametrize("pause", [False, True, None])

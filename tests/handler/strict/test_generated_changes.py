@@ -70,7 +70,8 @@ async def test_a_deploy_forgets_nothing_or_stops_the_job(change):
                     await compare(world, old, job, has_crashes=False, may_stop=False)
             is_stopped = "InvalidStep" in str(job.terminal_cause)
             assert job.state.is_terminal
-            assert not is_stopped or change in ("add", "remove")
+            if is_stopped and change != "remove":
+                assert (change, f"at {EXTRA!r}, before it has met" in job.terminal_cause) == ("add", True)
         seen["stopped" if is_stopped else job.state] += 1
     assert seen["Succeeded"] >= SEEDS / 2
 
@@ -102,6 +103,7 @@ async def test_after_a_requeue_the_records_are_those_of_one_straight_run(option)
                 assert kept.isdisjoint(name for name, *_ in world.effects)
                 seen[job.state] += 1
                 assert "InvalidStep" not in str(job.terminal_cause)
-                if job.state == "Succeeded":
+                has_cleaned_up = any("lost" in (event.marks or ()) for event in world.recorded())
+                if job.state == "Succeeded" and not (option == "retry_failed" and has_cleaned_up):
                     assert job.output_value == await straight.run(Program(straight, world).run(program))
     assert seen["Succeeded"] >= SEEDS / 3

@@ -137,16 +137,43 @@ async def test_a_race_whose_loser_has_cleaned_up_is_not_decided_again(shop):
         await shop.requeue()
 
 
-async def test_a_caught_failure_stays_the_winner_in_a_new_version(shop):
+async def test_retry_failed_does_not_revive_a_loser_that_has_cleaned_up(shop):
     async def handler(ctx: StrictContext):
-        try:
-            await order(shop, withdrawal)(ctx)
-        except StepFailed:
-            await ctx.sleep("pause", 100)
-            return "failed"
+        async def rival():
+            try:
+                await ctx.step("reserve", shop.do, "reserve")
+                await ctx.wait_for("confirmed", timeout=DAY)
+            except asyncio.CancelledError:
+                await ctx.step("release", shop.do, "release")
+                raise
+
+        return await ctx.race("race", a=ctx.step(Step("a", retry=ONCE), shop.do, "a", 5), b=rival())
+
+    shop.broken = {"a"}
+    await shop.run(handler)
+    shop.broken.clear()
+    await shop.h.signal_job(JOB, "confirmed")
+    assert (await shop.requeue(retry_failed=True)).output_value == ["a", "a"]
+
+
+@pytest.mark.parametrize("new", [[], ["log"]])
+async def test_a_caught_failure_stays_the_winner_in_a_new_version(shop, new):
+    def release(*steps):
+        async def handler(ctx: StrictContext):
+            async def work():
+                for name in steps:
+                    await ctx.step(Step(name, retry=ONCE), shop.do, name)
+
+            try:
+                await ctx.race("race", work=work(), rival=withdrawal(ctx))
+            except StepFailed:
+                await ctx.sleep("pause", 100)
+                return "failed"
+
+        return handler
 
     shop.broken = {"pack"}
-    h = await shop.start(handler)
-    shop.deploy(handler, version=2)
+    h = await shop.start(release("pack"))
+    shop.deploy(release(*new, "pack"), version=2)
     await h.signal_job(JOB, "withdrawal")
-    assert ((await shop.finish()).output_value, shop.effects) == ("failed", ["charge", "pack!"])
+    assert ((await shop.finish()).output_value, shop.effects) == ("failed", ["pack!", *new])

@@ -142,5 +142,6 @@ def _problem(
             )
     elif not isinstance(outcome, Success):
         return Misfit("their handler snoozes before it has met their records", is_certain=False)
-    outlook = "dead-lettered" if attempt.host.stop_on_doubt else "unmet"
-    return Misfit(f"the handler passes the recorded step {goal!r}. {_REMOVED}", outlook) if unmet else None
+    outlook = "dead-lettered" if unmet and attempt.host.stop_on_doubt else "unmet"
+    what = "recorded step" if unmet else "open wait"
+    return Misfit(f"the handler passes the {what} {goal!r}. {_REMOVED}", outlook)

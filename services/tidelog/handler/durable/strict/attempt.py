@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import NoReturn
 
@@ -106,13 +106,14 @@ class StrictAttempt:
         An old record may be skipped, unless the job has left this path there because of an exception.
         The records up to the position `passed` are behind the branch that goes on.
         """
-        self._check_undone(doing, self.past.left_out(passed)[:1])
+        self._check_undone(doing, filter(self.past.is_out_of_reach, self.past.left_out(passed)[:1]))
         if (name := self.past.skipped) is not None:
             self.refuse(f"The handler {doing} without having met the recorded step {name!r}. {REMEDY}")
 
-    def check_complete(self) -> None:
+    def check_complete(self, passed: float) -> None:
         """As `check_replayed`, when the handler has returned."""
-        self._check_undone("has returned", self.past.left_out(self.past.rejoined))
+        replaced = filter(self.past.replaced.__contains__, self.past.unmet)
+        self._check_undone("has returned", [*replaced, *self.past.left_out(passed)])
         self.check_replayed("has returned", inf)
         if unmet := self.past.left_out():
             self.doubt(
@@ -121,7 +122,8 @@ class StrictAttempt:
                 "version has recorded. If that is intended, add it to the `removed_steps` of the job type",
             )
 
-    def _check_undone(self, doing: str, unmet: list[str]) -> None:
+    def _check_undone(self, doing: str, unmet: Iterable[str]) -> None:
+        """Dead-letter the job if one of these steps may have undone the work on which the handler builds."""
         if (name := next(filter(self.past.is_undo, unmet), None)) is not None:
             self.refuse(
                 f"The handler {doing}, but the job has run the step {name!r} because of an exception, and "

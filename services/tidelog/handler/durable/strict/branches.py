@@ -16,7 +16,7 @@ from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.calls import AskedCall
 from tidelog.handler.durable.strict.operations import StrictOperation
 from tidelog.handler.durable.strict.repair import MetFailure
-from tidelog.handler.durable.strict.versions import AFTER_UNDO
+from tidelog.handler.durable.strict.versions import AFTER_UNDO, Past
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.steps import StepKind, StepMark
 from tidelog_events.wire import encode
@@ -31,7 +31,7 @@ class Branch:
     Attributes:
         failures: the failures that the branch has received or inherited since its last step.
         last: the name of its newest operation, for messages.
-        passed: the position of the newest old result that it has received or inherited. See `Past`.
+        passed: the position up to which it or its ancestors have caught up with old records. See `Past`.
         is_bare: whether it is a single step, wait or call, without code of the handler around it.
     """
 
@@ -41,7 +41,7 @@ class Branch:
     awaited: StrictOperation | Fork | None = None
     failures: set[MetFailure] = field(default_factory=set)
     last: str | None = None
-    passed: int = -1
+    passed: float = -1
     is_bare: bool = False
     value: Any = None
     error: BaseException | None = None
@@ -55,6 +55,13 @@ class Branch:
                 yield self, fork.race
         elif fork is not None:
             yield self, fork
+
+    def reach(self, past: Past, name: str) -> None:
+        """Note that the branch asks for a name."""
+        position = past.reach(name)
+        if position > self.passed and self.last is not None and not past.is_old(self.last):
+            past.replaced.update(past.left_out(self.passed, position))
+        self.last, self.passed = name, max(self.passed, position)
 
     @property
     def lost_races(self) -> list[RaceDecision]:
@@ -140,7 +147,7 @@ class RaceDecision(StrictOperation):
     @property
     def marks(self) -> tuple[StepMark, ...]:
         has_raised = self.fork.winner is not None and self.fork.winner.error is not None
-        return super().marks + (StepMark.RAISED,) * has_raised
+        return (*super().marks, StepMark.RACE) + (StepMark.RAISED,) * has_raised
 
     def is_void(self) -> bool:
         """Whether the race must be decided again, because a requeue or a deploy lets its failed winner go on.
@@ -158,14 +165,14 @@ class RaceDecision(StrictOperation):
             return False
         if past.is_old(self.name) and StepMark.RAISED not in (self.records.steps[self.name].marks or ()):
             return False
-        if past.skipped is not None or not (later := past.left_out(position)):
-            return past.skipped is None
-        if not any(past.first_between(branch.passed, position) for branch, _ in winner.leaves()):
+        if past.skipped or any(past.first_between(each.passed, position) for each, _ in winner.leaves()):
+            return False  # the winner may yet reach its recorded failure
+        if later := past.left_out(position):
             self.attempt.refuse(
                 f"The failed winner of the race {self.name!r} would go on without its rivals, although the "
                 f"job has run the step {later[0]!r} because of that end. {AFTER_UNDO}"
             )
-        return False  # the winner has yet to reach its recorded failure
+        return not past.has_lost_after(position)
 
     async def advance(self) -> None:
         if self.stopping:

@@ -20,7 +20,8 @@ from tidelog_events.steps import NamedWait, StepKind, StepValue, is_failure_reco
 _SNOOZE_NAME: Final = re.compile("snooze#[0-9]+")
 _SPARE_PLACES: Final = 100
 """For signals, and for the calls that the engine begins."""
-_MAX_SUPERSEDED_BYTES: Final = 16_384
+_FEW_BYTES: Final = 4_096
+"""Superseded records of this size are not worth dropping."""
 _MAX_MESSAGES_BYTES: Final = 16_384
 """For the newest failures of the steps that an attempt will try again."""
 _MAX_PAUSES: Final = 100
@@ -107,8 +108,7 @@ class Room:
         return len(self._open_waits) + sum(self._calls.values()) + sum(self.claims.values())
 
     def _is_short(self, places: int) -> bool:
-        return (
-            len(self._sizes) + self._reserved + places > MAX_STEPS - _SPARE_PLACES
-            or sum(self._superseded.values()) > _MAX_SUPERSEDED_BYTES
-            or sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2
+        return len(self._sizes) + self._reserved + places > MAX_STEPS - _SPARE_PLACES or (
+            sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2
+            and sum(self._superseded.values()) > _FEW_BYTES
         )

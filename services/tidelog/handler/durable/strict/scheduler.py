@@ -132,7 +132,7 @@ class BranchScheduler:
                 self._races.append(awaited.race)
             self._fill(awaited)
         elif isinstance(awaited, StrictOperation):
-            branch.awaited, branch.last = awaited, awaited.name
+            branch.awaited = awaited
             self._open[awaited.name] = awaited, branch
             self._review(awaited.name)
         else:
@@ -187,9 +187,7 @@ class BranchScheduler:
         branch = self._branch_of(operation)
         if branch is not None and not any(operation.name in race.cancelled for race in branch.lost_races):
             del self._open[operation.name]
-            self._position = max(self._position, position := operation.position or 0)
-            if self._attempt.past.is_old(operation.name):
-                branch.passed = max(branch.passed, position)
+            self._position = max(self._position, operation.position or 0)
             if isinstance(operation, RaceDecision):
                 self._cancel_branches(operation.fork)
             else:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from math import inf
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
@@ -34,7 +34,6 @@ from tidelog_events.replies import Grant
 from tidelog_events.steps import NamedWait, StepMark
 
 OperationT = TypeVar("OperationT", bound=StrictOperation | Fork)
-_RECORDED_FAILURES: Final = (StepFailed, CallFailed, SignalTimeout)
 
 
 class StrictSteps:
@@ -134,18 +133,22 @@ class StrictSteps:
         return self._marked(CallOperation(self._attempt, asked))
 
     def _marked(self, operation: OperationT) -> OperationT:
-        operation.cause = self._cause
+        operation.cause, branch = self._cause, self._scheduler.current
         if isinstance(operation, StrictOperation):
-            operation.passed = self._scheduler.current.passed if operation.cause is None else inf
+            if not isinstance(operation, RaceDecision):  # its record follows those of its branches
+                branch.reach(self._attempt.past, operation.name)
+            operation.passed = branch.passed if operation.cause is None else inf
         return operation
 
     @property
     def _cause(self) -> StepMark | None:
         """The mark for the exception because of which the branch is in an `except` or `finally` block."""
         error, fork = sys.exception(), self._scheduler.current.parent
-        if not isinstance(error, Exception) or error is self._outer_error:
+        if error is None or error is self._outer_error:
             return None if fork is None else fork.cause
-        return StepMark.FALLBACK if isinstance(error, _RECORDED_FAILURES) else StepMark.UNDO
+        if isinstance(error, StepFailed | CallFailed | SignalTimeout):
+            return StepMark.FALLBACK
+        return StepMark.LOST if isinstance(error, asyncio.CancelledError) else StepMark.UNDO
 
     async def _perform(self, operation: StrictOperation) -> Any:
         await self._scheduler.wait_for(operation)
@@ -162,7 +165,7 @@ class StrictSteps:
             )
         while operation.position is None:
             attempt.check_running()
-            attempt.check_replayed(f"begins {name!r}", max(operation.passed, attempt.past.rejoined))
+            attempt.check_replayed(f"begins {name!r}", operation.passed)
             if attempt.wants_replay:
                 attempt.end_with(Snooze(0))
             if (due := operation.due) is None or due > self._host.now():
@@ -178,14 +181,10 @@ class StrictSteps:
         return self._result(operation)
 
     def _result(self, operation: StrictOperation) -> Any:
-        past, position = self._attempt.past, operation.position or 0
-        past.got(operation.name, position)
         try:
             return operation.result()
-        except _RECORDED_FAILURES as error:
-            past.first_failure = min(past.first_failure, position)
-            if not isinstance(error, SignalTimeout):
-                self._scheduler.current.failures.add(self.failures.add(operation, error))
+        except (StepFailed, CallFailed) as error:
+            self._scheduler.current.failures.add(self.failures.add(operation, error))
             raise
 
     def _handle_failures(self) -> None:
@@ -232,7 +231,8 @@ class StrictSteps:
             yield
         finally:
             for each in filter(inspect.iscoroutine, coroutines):
-                self._unawaited.release(each)
+                if inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
+                    self._unawaited.excuse()
                 with suppress(Exception, asyncio.CancelledError):  # only after a broken rule
                     each.close()
 
@@ -297,13 +297,16 @@ class StrictSteps:
         step, cursors = self.running_step, self._attempt.cursors
         if step is not None and step.own_cursor:
             return cursors.of(step.name)
-        if step is not None and cursors.saved_by not in (None, step.name):
+        self._doubt_cursor(step, "reads")
+        return cursors.of(OF_JOB)
+
+    def _doubt_cursor(self, step: StepOperation | None, does: str) -> None:
+        if step is not None and (other := self._attempt.cursors.saved_by) not in (None, step.name):
             self._attempt.doubt(
                 "cursor",
-                f"the step {step.name!r} reads the cursor that the step {cursors.saved_by!r} has saved. Give "
-                f"each step its own cursor, as in Step({step.name!r}, own_cursor=True)",
+                f"the step {step.name!r} {does} the cursor that the step {other!r} has saved. Give each step "
+                f"its own cursor, as in Step({step.name!r}, own_cursor=True)",
             )
-        return cursors.of(OF_JOB)
 
     def save_cursor(self, value: object) -> None:
         """Replace the caller's cursor. Raises `ValueError`."""
@@ -311,6 +314,8 @@ class StrictSteps:
         if step is not None and step.own_cursor:
             cursors.save(step.name, value)
         else:
+            if cursors.saved_by in self._attempt.room.claims:  # that step still runs, and may have to resume
+                self._doubt_cursor(step, "replaces")
             cursors.save(OF_JOB, value)
             cursors.saved_by = None if step is None or value is None else step.name
 
@@ -365,7 +370,7 @@ class StrictSteps:
             if attempt.interrupted is not None:  # a handler that was stopped has not done its steps
                 attempt.check_running()
             self._follow_path("The end of the handler")
-            attempt.check_complete()
+            attempt.check_complete(self._scheduler.current.passed)
             if unawaited:
                 self._doubt_unawaited(unawaited[0])
             if attempt.wants_replay:

@@ -113,7 +113,8 @@ class StepOperation(StrictOperation):
     def _failure_record(self) -> StepValue | None:
         if not (records := self.attempt.failure_records.get(self.name)):
             return None
-        return next((step for step in reversed(records.values()) if step.kind is StepKind.STEP), None)
+        tries = (step for step in records.values() if step.kind is StepKind.STEP)
+        return max(tries, key=lambda step: step.origin[1] or 0, default=None)
 
     @property
     def _failures(self) -> int:

@@ -30,9 +30,9 @@ class Unawaited:
         self._unstarted[key] = what
         return coroutine
 
-    def release(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Forget a coroutine, because a fork decides whether it starts."""
-        self._unstarted.pop(ref(coroutine), None)
+    def excuse(self) -> None:
+        """Forget those that have not started, because they may belong to a branch that never starts."""
+        self._unstarted.clear()
 
     def close(self) -> list[str]:
         """Close the coroutines that have not started, and describe all that never did."""

@@ -20,7 +20,8 @@ AFTER_UNDO: Final = (
     "the job type, deploy and requeue."
 )
 _OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
-_CAUSES: Final = frozenset[str]({StepMark.UNDO, StepMark.FALLBACK})
+_CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
+_CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
 
 
 def must_be_met(step: StepValue, version: int | None) -> bool:
@@ -62,25 +63,33 @@ class Past:
     Attributes:
         unmet: the first record of each step, call and race that the handler has not reached, in their order.
             The removed steps of the job type are left out.
-        rejoined: the position of the newest old result that the handler has got, except in a clean-up.
-        first_failure: the position of the first recorded failure or timeout that it has got.
+        met: the names that the handler has reached.
+        replaced: the names that were unmet when a branch passed them right after new work.
     """
 
     def __init__(self, grant: Grant, version: int, removed_steps: tuple[str, ...]) -> None:
         self.met: set[str] = set()
+        self.replaced: set[str] = set()
         self.is_removed = removed_names(removed_steps).fullmatch
         self.unmet: dict[str, StepValue] = {}
-        self.rejoined, self.first_failure = -1, inf
-        self._causes: dict[str, set[str]] = {}
         self._positions: dict[str, int] = {}
         self._required: dict[str, None] = {}
         self._version, self._unordered = version, grant.unordered_steps or 0
-        self._old = {name for name, began in (grant.open_waits or {}).items() if began < version}
+        self._old = {name: inf for name, began in (grant.open_waits or {}).items() if began < version}
+        """The position of the last old record of each name."""
+        self._causes: dict[str, str | None] = {}
+        """For each step that ran because of an exception, the failed step, wait or race that came before."""
+        cause = None
         for position, step in enumerate(grant.steps or ()):
-            name, _ = step.origin
-            self._causes.setdefault(name, set()).update(_CAUSES.intersection(step.marks or ()))
-            if is_old := position < self._unordered or (step.handler_version or 0) < version:
-                self._old |= {name, step.name}
+            (name, _), marks = step.origin, step.marks or ()
+            if not _CLEAN_UP.isdisjoint(marks):
+                self._causes.setdefault(name, None if StepMark.UNDO in marks else cause)
+            elif _is_cause(step) and name not in self._causes:
+                cause = name
+            is_old = position < self._unordered or (step.handler_version or 0) < version
+            if is_old and (name in self._old or step.kind not in _CALL_ENDS):  # these have no version
+                is_unasked = step.kind is StepKind.SIGNAL and not step.handler_version
+                self._old[name] = -1 if is_unasked else position
             if step.kind in _OWN_KINDS and not self.is_removed(name):
                 self.unmet.setdefault(name, step)
                 self._positions.setdefault(name, position)
@@ -93,30 +102,44 @@ class Past:
         self.unmet.pop(name, None)
         self._required.pop(name, None)
 
-    def got(self, name: str, position: int) -> None:
-        """Note that the handler has got the result at a position."""
-        if name in self._old and not self._causes.get(name):
-            self.rejoined = max(self.rejoined, position)
-
     def is_old(self, name: str) -> bool:
         """Whether a name has an old record, or is that of a wait which an earlier version has begun."""
         return name in self._old
+
+    def reach(self, name: str) -> float:
+        """Up to which position a branch has caught up if it asks for a name. A clean-up shows nothing."""
+        return -1 if name in self._causes else self._old.get(name, -1)
 
     @property
     def skipped(self) -> str | None:
         """The first record that the handler must meet, and has not met."""
         return next(iter(self._required), None)
 
-    def left_out(self, after: float = -1) -> list[str]:
-        """The unmet names after a position, without those that `requeue --retry-failed` has made optional."""
-        return [name for name in self.unmet if self._positions[name] > max(after, self._unordered - 1)]
+    def left_out(self, after: float = -1, before: float = inf) -> list[str]:
+        """The unmet names between two positions, except those that `--retry-failed` has made optional."""
+        return [
+            name for name in self.unmet if max(after, self._unordered - 1) < self._positions[name] < before
+        ]
 
-    def first_between(self, after: int, before: int, others: Container[str] = ()) -> str | None:
+    def first_between(self, after: float, before: int, others: Container[str] = ()) -> str | None:
         """The first unmet name of an earlier version that is between two positions, or among `others`."""
         unmet = (name for name, step in self.unmet.items() if (step.handler_version or 0) < self._version)
         return next((n for n in unmet if after < self._positions[n] < before or n in others), None)
 
     def is_undo(self, name: str) -> bool:
-        """Whether an unmet step ran because of an exception that the handler may no longer get."""
-        causes, has_failed = self._causes[name], self.first_failure < self._positions[name]
-        return StepMark.UNDO in causes or (StepMark.FALLBACK in causes and not has_failed)
+        """Whether a step ran because of an exception that the handler may no longer get."""
+        return name in self._old and name in self._causes and self._causes[name] not in self.met
+
+    def is_out_of_reach(self, name: str) -> bool:
+        """Whether no recorded failure is left through which a branch that lags could still reach a step."""
+        return (cause := self._causes.get(name)) is None or bool(self.is_removed(cause))
+
+    def has_lost_after(self, position: int) -> bool:
+        """Whether the loser of a race has cleaned up after a position, in a step that is still unmet."""
+        lost = (name for name, step in self.unmet.items() if StepMark.LOST in (step.marks or ()))
+        return any(self._positions[name] > position for name in lost)
+
+
+def _is_cause(step: StepValue) -> bool:
+    has_failed = step.kind is StepKind.STEP and is_failure_record(step.name, step.kind)
+    return has_failed or step.kind is StepKind.TIMEOUT or StepMark.RACE in (step.marks or ())
