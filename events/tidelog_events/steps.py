@@ -74,6 +74,8 @@ class StepMark(StrEnum):
     """The handler began the step while it cleaned up after a lost race."""
     CURSOR = "cursor"
     """The step has left a value in the job's cursor."""
+    CLEARED = "cleared"
+    """The step has removed the job's cursor."""
     RACE = "race"
     """The step records a race."""
     RAISED = "raised"

@@ -187,7 +187,10 @@ def upgrade_from_0_1_0(site: Site, old: dict[str, Process]) -> None:
 async def _outcomes(dsn: str) -> dict[str, str]:
     connection = await asyncpg.connect(dsn)
     try:
-        rows = await connection.fetch("SELECT job_id, state || ' at attempt ' || attempt FROM tidelog.jobs")
+        # A stopping worker returns a job that it has not started, and that attempt does not count.
+        rows = await connection.fetch(
+            "SELECT job_id, state || ' at attempt ' || attempt - returned FROM tidelog.jobs"
+        )
     finally:
         await connection.close()
     return dict(map(tuple, rows))

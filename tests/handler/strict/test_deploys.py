@@ -245,6 +245,43 @@ async def test_a_step_may_be_added_to_each_of_several_branches_with_fallbacks(sh
     assert (await shop.finish()).state == "Succeeded"
 
 
+async def test_a_step_may_be_added_before_an_except_block_that_the_job_has_passed(shop):
+    def release(*new):
+        async def handler(ctx: StrictContext):
+            await ctx.step("charge", shop.do, "charge")
+            for name in new:
+                await ctx.step(name, shop.do, name)
+            try:
+                int("no number")
+            except ValueError:
+                await ctx.step("look-up", shop.do, "look-up")
+            await ctx.sleep("pause", 100)
+
+        return handler
+
+    await shop.start(release())
+    shop.deploy(release("log"), version=2)
+    assert ((await shop.finish()).state, shop.effects) == ("Succeeded", ["charge", "look-up", "log"])
+
+
+async def test_retry_failed_with_a_higher_version_need_not_reach_a_clean_up_before_its_race_ends(shop):
+    async def handler(ctx: StrictContext):
+        async def remind():
+            await ctx.sleep("pause", 100)
+            await ctx.step("remind", shop.do, "remind")
+
+        try:
+            await ctx.race("race", ship=ctx.step(Step("ship", retry=ONCE), shop.do, "ship", 1), late=remind())
+        finally:
+            await ctx.step("unlock", shop.do, "unlock")
+
+    shop.broken = {"ship"}
+    await shop.run(handler)
+    shop.broken.clear()
+    shop.deploy(handler, version=2)
+    assert (await shop.requeue(retry_failed=True)).state == "Succeeded"
+
+
 async def test_a_refunded_loser_does_not_go_on_when_its_race_is_removed(shop):
     async def work(ctx):
         try:

@@ -87,6 +87,21 @@ async def test_the_operations_within_a_branch_that_never_starts_raise_no_doubt(s
     assert (await shop.run(handler)).state == "Succeeded"
 
 
+async def test_an_operation_that_a_loser_has_not_reached_raises_no_doubt(shop, warnings):
+    async def handler(ctx: StrictContext):
+        async def later(operation):
+            try:
+                await ctx.sleep("pause", 600)
+                await operation
+            finally:
+                operation.close()
+
+        remind = later(ctx.step("remind", shop.do, "remind"))
+        await ctx.race("race", answer=ctx.step("answer", shop.do, "answer"), remind=remind)
+
+    assert ((await shop.run(handler)).state, warnings()) == ("Succeeded", [])
+
+
 async def test_an_operation_can_be_patched_on_the_class(shop):
     async def handler(ctx: StrictContext):
         await ctx.sleep("pause", 5)
@@ -146,6 +161,21 @@ async def test_a_step_that_reads_the_cursor_of_another(shop, expect_doubt, pause
     expect_doubt(job, "'orders' reads the cursor that the step 'users' has saved", "own_cursor=True")
 
 
+async def test_a_cursor_that_a_step_has_removed_is_free_for_the_next(shop, warnings):
+    async def export(ctx, table) -> None:
+        for page in range(ctx.cursor or 0, 2):
+            shop.effects.append(table)
+            ctx.save_cursor(page + 1)
+            raise Snooze(delay=1)
+
+    async def handler(ctx: StrictContext):
+        await ctx.step("users", export, ctx, "users")
+        await ctx.step("reset", ctx.save_cursor, None)
+        await ctx.step("orders", export, ctx, "orders")
+
+    assert ((await shop.run(handler)).state, len(shop.effects), warnings()) == ("Succeeded", 4, [])
+
+
 async def test_steps_side_by_side_that_save_the_same_cursor(shop, expect_doubt):
     async def export(ctx) -> None:
         for page in range(ctx.cursor or 0, 2):
@@ -182,7 +212,8 @@ async def test_own_cursors_share_one_bound_and_leave_the_cursor_of_the_job_alone
         return refusal, ctx.cursor
 
     refusal, cursor = (await shop.run(handler)).output_value
-    assert ("The cursor has 5002 bytes" in refusal, cursor) == (True, {"tidelog.cursors": "y" * 5_000})
+    assert cursor == {"tidelog.cursors": "y" * 5_000}
+    assert all(words in refusal for words in ("The cursor has 5002 bytes", "The other cursors of the job"))
 
 
 @pytest.mark.parametrize("is_in_branch", [False, True])

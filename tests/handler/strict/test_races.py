@@ -36,6 +36,14 @@ async def test_a_rival_ends_a_race_within_seconds_while_a_step_runs(shop, rival)
     assert "publish" not in shop.effects
 
 
+async def test_a_harness_waits_for_a_stuck_step_only_once(shop, caplog):
+    async def handler(ctx: StrictContext):
+        return await ctx.race("race", work=ctx.step("work", asyncio.Event().wait), late=ctx.sleep("late", 20))
+
+    assert (await shop.run(handler, patience=0.05)).output_value == ["late", None]
+    assert caplog.text.count("Virtual time continues without it") == 1
+
+
 async def test_a_snooze_does_not_start_the_timeout_of_a_call_that_has_not_begun(shop):
     async def handler(ctx: StrictContext):
         async def hesitate():

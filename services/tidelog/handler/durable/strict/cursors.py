@@ -20,6 +20,7 @@ from tidelog_events.steps import StepKind, StepMark
 
 OF_JOB: Final = ""
 _KEY: Final = "tidelog.cursors"
+_MARKS: Final = frozenset({StepMark.CURSOR, StepMark.CLEARED})
 _START: Final = b'{"%s":' % _KEY.encode()
 
 
@@ -28,6 +29,7 @@ class Cursors:
 
     Attributes:
         saved_by: the step that has left its position in the job's cursor, if that is known.
+        cleared_by: the step that has just removed the job's cursor.
     """
 
     def __init__(self, grant: Grant, host: StepHost, records: StepRecords) -> None:
@@ -42,7 +44,9 @@ class Cursors:
         self._lock = threading.RLock()  # plain steps run side by side
         steps = grant.steps if grant.steps and self._stored.get(OF_JOB, NULL) != NULL else ()
         marks = {step.origin[0]: step.marks or () for step in steps if step.kind is StepKind.STEP}
-        self.saved_by = next((name for name in reversed(marks) if StepMark.CURSOR in marks[name]), None)
+        last = next((name for name in reversed(marks) if not _MARKS.isdisjoint(marks[name])), "")
+        self.saved_by = last if StepMark.CURSOR in marks.get(last, ()) else None
+        self.cleared_by: str | None = None
 
     def of(self, name: str) -> Cursor:
         """The cursor of a step, or that of the job."""
@@ -58,7 +62,13 @@ class Cursors:
             cursor, texts = self.of(name), {key: each.longest for key, each in self._cursors.items()}
             others = len(self._joined(self._stored | texts | {name: JsonBytes(b"")}))
             cursor.max_bytes = max(self._records.bound(MAX_CURSOR_BYTES) - others, len(NULL))
-            cursor.save(value)
+            try:
+                cursor.save(value)
+            except ValueError as error:
+                shared = " The other cursors of the job take the rest, even those of failed steps." * bool(
+                    others
+                )
+                raise ValueError(f"{error}{shared}") from None
 
     def settle(self) -> None:
         """As `Cursor.settle`."""

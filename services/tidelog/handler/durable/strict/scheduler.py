@@ -246,18 +246,32 @@ class BranchScheduler:
             await self._wait_for_change()
 
     async def _wait_for_change(self) -> None:
-        while self._races:
-            with suppress(TimeoutError):
+        # A harness would take polls in the handler's own task for progress, and wait for a stuck step anew.
+        polling = asyncio.create_task(self._poll()) if self._races else None
+        try:
+            await self._changed.wait()
+        finally:
+            if polling is not None:
+                polling.cancel()
+
+    async def _poll(self) -> None:
+        has_news = False
+        while not has_news:
+            with suppress(TimeoutError):  # unlike a sleep, this does not let a harness skip real I/O
                 async with asyncio.timeout(_POLL_SECONDS):
-                    await self._changed.wait()
-                    return
+                    await asyncio.Future()
             forks = (race.fork for race in self._races if race.fork.winner is None)
             awaited = (each for fork in forks for branch in fork.live for _, each in branch.leaves())
             if not any(each.waits and not isinstance(each, StepOperation) for each in awaited):
-                break
-            if await self._attempt.poll():
                 return
-        await self._changed.wait()
+            try:
+                has_news = await self._attempt.poll()
+            except asyncio.CancelledError:
+                raise
+            except BaseException as error:  # noqa: BLE001  the handler's task raises it
+                self._attempt.end(error)
+                break
+        self._changed.set()
 
     def _begin_due(self) -> None:
         now = self._attempt.host.now()

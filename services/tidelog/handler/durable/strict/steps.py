@@ -151,7 +151,12 @@ class StrictSteps:
         return StepMark.LOST if isinstance(error, asyncio.CancelledError) else StepMark.UNDO
 
     async def _perform(self, operation: StrictOperation) -> Any:
-        await self._scheduler.wait_for(operation)
+        try:
+            await self._scheduler.wait_for(operation)
+        except asyncio.CancelledError:
+            if self._attempt.ending is None:  # the branch has lost its race
+                self._unawaited.excuse()
+            raise
         return self._result(operation)
 
     def _perform_blocking(self, operation: StrictOperation) -> Any:
@@ -317,7 +322,8 @@ class StrictSteps:
             if cursors.saved_by in self._attempt.room.claims:  # that step still runs, and may have to resume
                 self._doubt_cursor(step, "replaces")
             cursors.save(OF_JOB, value)
-            cursors.saved_by = None if step is None or value is None else step.name
+            name = None if step is None else step.name
+            cursors.saved_by, cursors.cleared_by = (None, name) if value is None else (name, None)
 
     def refuse(self, message: str) -> NoReturn:
         """Dead-letter the job."""

@@ -137,7 +137,9 @@ class StepOperation(StrictOperation):
 
     @property
     def marks(self) -> tuple[StepMark, ...]:
-        return super().marks + (StepMark.CURSOR,) * (self.attempt.cursors.saved_by == self.name)
+        cursors = self.attempt.cursors
+        authors = {StepMark.CURSOR: cursors.saved_by, StepMark.CLEARED: cursors.cleared_by}
+        return (*super().marks, *(mark for mark, step in authors.items() if step == self.name))
 
     @property
     def is_last_try(self) -> bool:

@@ -31,7 +31,7 @@ class Unawaited:
         return coroutine
 
     def excuse(self) -> None:
-        """Forget those that have not started, because they may belong to a branch that never starts."""
+        """Forget those that have not started, because they may belong to a branch that was given up."""
         self._unstarted.clear()
 
     def close(self) -> list[str]:

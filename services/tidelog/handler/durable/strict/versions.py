@@ -17,7 +17,7 @@ REMEDY: Final = (
 )
 AFTER_UNDO: Final = (
     "To start over, use `tidelog rerun`. If the step has undone nothing, add it to the `removed_steps` of "
-    "the job type, deploy and requeue."
+    "the job type, or skip new steps before it with `ctx.first_version`. Then deploy and requeue."
 )
 _OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
 _CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
@@ -74,6 +74,7 @@ class Past:
         self.unmet: dict[str, StepValue] = {}
         self._positions: dict[str, int] = {}
         self._required: dict[str, None] = {}
+        self._has_failed = grant.attempt == 1 or grant.charged > 1  # a requeue resets the attempt
         self._version, self._unordered = version, grant.unordered_steps or 0
         self._old = {name: inf for name, began in (grant.open_waits or {}).items() if began < version}
         """The position of the last old record of each name."""
@@ -124,6 +125,9 @@ class Past:
     def first_between(self, after: float, before: int, others: Container[str] = ()) -> str | None:
         """The first unmet name of an earlier version that is between two positions, or among `others`."""
         unmet = (name for name, step in self.unmet.items() if (step.handler_version or 0) < self._version)
+        unmet = (
+            name for name in unmet if name not in self._causes or self._positions[name] >= self._unordered
+        )
         return next((n for n in unmet if after < self._positions[n] < before or n in others), None)
 
     def is_undo(self, name: str) -> bool:
@@ -131,8 +135,8 @@ class Past:
         return name in self._old and name in self._causes and self._causes[name] not in self.met
 
     def is_out_of_reach(self, name: str) -> bool:
-        """Whether no recorded failure is left through which a branch that lags could still reach a step."""
-        return (cause := self._causes.get(name)) is None or bool(self.is_removed(cause))
+        """Whether it is clear before the end of the handler that it will not reach a clean-up."""
+        return self._has_failed if (cause := self._causes.get(name)) is None else bool(self.is_removed(cause))
 
     def has_lost_after(self, position: int) -> bool:
         """Whether the loser of a race has cleaned up after a position, in a step that is still unmet."""
