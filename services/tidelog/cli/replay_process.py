@@ -12,6 +12,7 @@ import os
 import signal
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
@@ -23,6 +24,7 @@ from tidelog.admin.check.replay import ReplayRunner
 from tidelog.app import App, _without_lifespan
 from tidelog.cli.loading import load_app
 from tidelog.client.client import Client
+from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.exchange import Exchange
 from tidelog_events.errors import TidelogError
 from tidelog_projections.projection import Projection
@@ -80,6 +82,13 @@ class ReplayProcess:
         return problem
 
 
+def _close_stores(client: ClientBase, refuse: Callable[..., NoReturn]) -> None:
+    """A client writes data keys and large values before it sends a command."""
+    vars(client._key_store).update(add=refuse, erase=refuse)  # noqa: SLF001
+    if client.large_values is not None:
+        vars(client.large_values).update(put=refuse)
+
+
 async def _serve(pipe: Connection, app: App, seconds: float, with_lifespan: bool) -> None:
     """Replay jobs until the pipe is closed. The client can read, but it can write nowhere."""
     settings, refused = app.settings, list[object]()
@@ -93,9 +102,7 @@ async def _serve(pipe: Connection, app: App, seconds: float, with_lifespan: bool
     async with Client.using(
         exchange, 1, projection=projection, encryption=app.encryption, large_values=settings
     ) as client:
-        vars(client._key_store).update(add=refuse, erase=refuse)  # noqa: SLF001
-        if client.large_values is not None:
-            vars(client.large_values).update(put=refuse)
+        _close_stores(client, refuse)
         app.override_client(client)
         async with app.lifespan(app) if with_lifespan else nullcontext() as state:
             runner = ReplayRunner(app.registry, client, state)
