@@ -12,9 +12,9 @@ from functools import cache, partial
 from typing import Any, Final, Self
 
 _NOT_CODE: Final = re.compile(
-    r"""(?P<string>(?<!q)'(?:[^'\\]|\\[^'])*+')
-    | (?P<name>"(?:[^"\\]|\\[^"])*+" | `[^`]*+`)
-    | (?P<comment>--++(?!\S)[^\r\n]*+(?=\r?\n|\Z) | /\*(?!M?!)(?:(?!/\*|\*/).)*+\*/)
+    r"""(?P<string>(?<!q)'(?:[^'\\]|\\[^'])*')
+    | (?P<name>"(?:[^"\\]|\\[^"])*" | `[^`]*+`)
+    | (?P<comment>--++(?!\S)[^\r\n]*+(?=\r?\n|\Z) | /\*(?!M?!)(?:(?!/\*|\*/).)*\*/)
     | (?:['"`$\#\[] | -- | /\*).*""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
@@ -22,6 +22,7 @@ _NOT_CODE: Final = re.compile(
 
 The last branch takes the rest of a statement in which the dialects differ, as after a backslash before a
 quote, a dollar quote or a nested comment. That rest counts as code, so it cannot hide a write.
+No group is possessive, because Python 3.11.2 matches such groups wrongly.
 """
 _STAND_INS: Final[dict[str | None, str]] = {"string": "''", "name": '"name"', "comment": " "}
 _READ: Final = re.compile(
