@@ -16,6 +16,7 @@ from tidelog.client.client import Client
 from tidelog.client.errors import BatchIncomplete, ClientClosed, NotSent, ReplyTimeout, SendUnconfirmed
 from tidelog.client.sending.sender import MAX_APPEND_RECORDS, Sender
 from tidelog.log.port import LogError, LogUnavailable, NewRecord, OutcomeUnknown, UnknownTopic
+from tidelog_events.codec import values_in
 from tidelog_events.identity import partition_of
 
 RECORD = NewRecord(TOPICS.commands, 0, b"q", b"{}")
@@ -256,4 +257,18 @@ async def test_append_size_is_limited(log: ProbedLog) -> None:
     half = [RECORD] * (MAX_APPEND_RECORDS // 2)
     await asyncio.gather(*(sender.send(f"call {n}", half, timeout=5) for n in range(5)))
     assert log.appends == [MAX_APPEND_RECORDS, MAX_APPEND_RECORDS, MAX_APPEND_RECORDS // 2]
+    await sender.close()
+
+
+async def test_the_commands_of_one_call_stay_in_one_record_beside_large_ones(log: ProbedLog) -> None:
+    """An append may fail in part, and the later records of a strict job must not arrive without the first."""
+    sizes = []
+
+    async def count(records):
+        sizes.extend(len(values_in(record.value)) for record in records)
+
+    log.before_append, sender = count, Sender(await log.producer())
+    large = RECORD._replace(value=b'"%b"' % (b"x" * 100_000))
+    await asyncio.gather(*(sender.send("call", [large] * n, timeout=5) for n in (4, 3, 1)))
+    assert sizes == [4, 4]
     await sender.close()

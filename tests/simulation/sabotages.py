@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass, replace
 
 from msgspec import structs
@@ -12,6 +13,7 @@ from tests.simulation.ledger import Invariant
 from tests.simulation.machine import replaced
 
 from tidelog.client.client import Client
+from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog.client.sending.exchange import Request
 from tidelog.core import changelog
 from tidelog.core.decision import Decision
@@ -26,6 +28,7 @@ from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.branches import RaceDecision
 from tidelog.handler.durable.strict.steps import StrictSteps
 from tidelog.handler.durable.strict.tries import StepOperation
+from tidelog.handler.durable.strict.waves import Waves
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
@@ -248,10 +251,16 @@ async def step_returns_before_its_commit(real, attempt, name, text, kind=StepKin
     attempt.records._add(StepValue(name=name, kind=kind, value=text))  # noqa: SLF001
 
 
-@_sabotage(StrictAttempt, "record", {Invariant.REPLAY})
-async def records_overtake_each_other(_real, attempt, *args, **options):
-    options.pop("step", None)
-    await attempt.records.record(*args, **options)
+@_sabotage(Waves, "record", {Invariant.REPLAY})
+async def records_overtake_each_other(real, waves, *args, **options):
+    alone = copy(waves)
+    vars(alone).update(_ready={}, _turn=asyncio.Lock())
+    await real(alone, *args, **options)
+
+
+@_sabotage(Dispatcher, "execute_in_order", {Invariant.REPLAY})
+async def wave_is_decided_backwards(real, dispatcher, commands, timeout):
+    return (await real(dispatcher, commands[::-1], timeout))[::-1]
 
 
 @_sabotage(StepRecords, "poll", {Invariant.REPLAY})

@@ -11,6 +11,7 @@ from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 from tests.torture import encrypted
 from tests.torture.journal import Journal, record_step, recorded
@@ -82,7 +83,7 @@ class Kind(StrEnum):
     CALLING = "calling"
     """It calls jobs side by side, in its own queue and the next. One fails, and one calls jobs itself."""
     STRICT = "strict"
-    """A strict handler with a fallback, branches that share a list, a race and calls behind a limit."""
+    """A strict handler with a fallback, many branches that share a list, a race and calls behind a limit."""
     STEERED = "steered"
     """An operator may do anything to it. Only the simulation has such jobs."""
 
@@ -246,9 +247,16 @@ async def run_strictly(ctx: StrictContext, seconds: float) -> int:
         call = ctx.call("rival", run_async.job(seconds), queue=_next_queue(ctx.queue), timeout=86_400)
         order.append((await ctx.race(RACE, call=call, nap=ctx.sleep("nap", seconds + 0.1)))[0])
 
+    async def wide(number: int) -> None:
+        if number % 4 == 0:
+            await ctx.call(f"child-{number}", run_async.job(0.0), queue=ctx.queue)
+        await step(f"wide-{number}")
+
     with recorded(_journal(), ctx):
         await ctx.gather(step("a"), step("b"), pay(), race())
         await step("-".join(order))
+        await ctx.gather(*map(wide, range(24)))
+        await step(f"after-{crc32(str(order).encode())}")
         queues = enumerate([ctx.queue, _next_queue(ctx.queue)] * 2)
         await ctx.gather(
             *(ctx.call(f"part-{n}", run_async.job(seconds), queue=q) for n, q in queues), limit=2

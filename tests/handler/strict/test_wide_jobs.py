@@ -21,9 +21,9 @@ def commands(monkeypatch):
     """Lets the harness linger as a worker does, and collects the names of all records. A poll repeats one."""
     record, poll, names = WorkerStepHost.record, WorkerStepHost.poll, []
 
-    def collect(host, name, *args, **kwargs):
-        names.append(name)
-        return record(host, name, *args, **kwargs)
+    def collect(host, name, steps):
+        names.extend(step.known.name for step in steps)
+        return record(host, name, steps)
 
     let_workers_linger(monkeypatch)
     monkeypatch.setattr(WorkerStepHost, "record", collect)

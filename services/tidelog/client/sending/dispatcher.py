@@ -33,7 +33,7 @@ from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.util.formatting import plural
 from tidelog.util.shell import suggest
 from tidelog.values.codec import PLAIN, ValueCodec
-from tidelog_events.codec import encode_command
+from tidelog_events.codec import arrays_of, encode_command, values_in
 from tidelog_events.commands import (
     CloseBatch,
     Command,
@@ -42,6 +42,7 @@ from tidelog_events.commands import (
     JobCommand,
     ScheduleCommand,
     SendSignal,
+    StepCommand,
     WatchJob,
 )
 from tidelog_events.identity import CommandId, JobId, Partition, QueueName, partition_of
@@ -105,7 +106,7 @@ class Dispatcher:
         return reply if isinstance(reply, WatchReply) else None
 
     async def execute_all(
-        self, verb: str, commands: Sequence[Enqueue | GuardedCommand], timeout: float, *, atomic: bool = False
+        self, verb: str, commands: Sequence[Enqueue | JobCommand], timeout: float, *, atomic: bool = False
     ) -> list[Reply]:
         """Send idempotent commands that have ids, and return the replies in order. Raises `ReplyTimeout`."""
         what = f"{verb} of {plural(len(commands), 'job')}"
@@ -115,6 +116,19 @@ class Dispatcher:
             if command_id not in replies:
                 raise self._no_reply(what, command, command.job_id, timeout, _SAFE_TO_REPEAT)
         return [replies[command_id] for command_id in by_id]
+
+    async def execute_in_order(self, commands: Sequence[StepCommand], timeout: float) -> list[Reply]:
+        """Send commands about the steps of one job, so that none is decided before all earlier ones.
+
+        A failed append may leave any of its records in the log. So each request fits into one record.
+        """
+        reply_to, replies = self.channel.client_id, []
+        left = [replace(each, command_id=CommandId(new_id()), reply_to=reply_to) for each in commands]
+        for array in list(arrays_of(map(encode_command, left))):
+            count = len(values_in(array))
+            replies += await self.execute_all(left[0].TYPE, left[:count], timeout)
+            del left[:count]
+        return replies
 
     async def expect(
         self, command: Command, what: str, timeout: float, *accepted: Result, repeat: bool = False
@@ -223,7 +237,10 @@ class Dispatcher:
             return self._record(replace(command, reply_to=reply_to), _queue_of(command))
 
         if not atomic:
-            in_order = len(commands) > 1 and any(getattr(each, "order_key", None) for each in commands)
+            in_order = len(commands) > 1 and (
+                isinstance(commands[0], StepCommand)
+                or any(getattr(each, "order_key", None) for each in commands)
+            )
             request = Request(what, by_id, encode, timeout, repeat=repeat, in_order=in_order)
             return await self.channel.request(request)
         if (jobs := sum(not isinstance(command, CloseBatch) for command in commands)) > MAX_ATOMIC_JOBS:

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 from tidelog.client.errors import ClientClosed
 from tidelog.log.port import Fenced, LogUnavailable, NewRecord, OutcomeUnknown, Writer, join_commands
 from tidelog.util.formatting import three_digits
+from tidelog_events.bounds import MAX_REPLY_BYTES
 
 _logger = logging.getLogger("tidelog.client.sender")
 
@@ -62,6 +63,20 @@ class _PendingSend:
             self.done.set_result(None)
         else:
             self.done.set_exception(error)
+
+
+def _joined(sends: list[_PendingSend]) -> list[NewRecord]:
+    """Put commands into arrays. Those of one call and partition stay in one array, if they fit into one."""
+    groups: list[list[NewRecord]] = [[]]
+    size = 0
+    for pending in sends:
+        with_commas = pending.size + len(pending.records)
+        if size + with_commas >= MAX_REPLY_BYTES:
+            groups.append([])
+            size = 0
+        groups[-1] += pending.records
+        size += with_commas
+    return [record for group in groups for record in join_commands(group)]
 
 
 class Sender:
@@ -172,7 +187,7 @@ class Sender:
 
     async def _append(self, sends: list[_PendingSend]) -> bool:
         """Append once. If the log is unavailable, requeue the records to retry and return False."""
-        records = join_commands(record for pending in sends for record in pending.records)
+        records = _joined(sends)
         is_durable = any(pending.is_durable for pending in sends)
         error: Exception | None = None
         try:

@@ -12,7 +12,7 @@ from tidelog_events.bounds import MAX_CALL_NAME_CHARS
 from tidelog_events.calls import CallFailure, Child, last_try, start_name
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
-from tidelog_events.steps import NamedWait, StepMark, StepValue, WaitKind
+from tidelog_events.steps import NamedWait, StepValue, WaitKind
 from tidelog_events.wire import decode
 
 
@@ -54,10 +54,10 @@ class CallTries:
             return None
         return end.child if end.child.wire_name == self.request.wire_name else None
 
-    async def begin(self, end: StepValue | None, marks: tuple[StepMark, ...] = ()) -> None:
+    async def begin(self, end: StepValue | None) -> None:
         """Begin the next try. `end` is the failure of the previous try, or None for the first try."""
         name = start_name(self._name, self.number + 1)
-        await self._records.begin_call(self._name, name, self.child(end), self.request, marks)
+        await self._records.begin_call(name, self.child(end), self.request)
 
     def child(self, end: StepValue | None) -> NewJob:
         """Build the child for the try that follows the failure `end`, or for the first try."""

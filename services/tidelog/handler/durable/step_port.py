@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from dataclasses import dataclass
 from typing import Any, NoReturn, Protocol, TypeAlias, TypeVar
 
 from tidelog.client.building.job_request import JobRequest
@@ -26,6 +27,19 @@ OnPath: TypeAlias = Callable[[str, Callable[[], Any] | None], str | None]
 
 It takes a description of the request and, for a step, the bound function. It returns the difference or None.
 """
+
+
+@dataclass(slots=True)
+class UnsentStep:
+    """A record on its way to the engine. `known` is what the attempt keeps, the rest as in `RecordStep`."""
+
+    known: StepValue
+    value: JsonBytes
+    digest: str | None = None
+    cancels: tuple[str, ...] = ()
+    marks: tuple[StepMark, ...] = ()
+    drops: tuple[str, ...] = ()
+    notes: tuple[StepNote, ...] = ()
 
 
 class StepHost(Protocol):
@@ -77,19 +91,11 @@ class StepHost(Protocol):
     def is_group_stop(self, error: BaseException) -> bool:
         """Whether the error comes from a program that got the same stop signal as the worker."""
 
-    async def record(
-        self,
-        name: str,
-        kind: StepKind,
-        value: JsonBytes,
-        digest: str | None = None,
-        cancels: tuple[str, ...] = (),
-        *,
-        marks: tuple[StepMark, ...] = (),
-        drops: tuple[str, ...] = (),
-        notes: tuple[StepNote, ...] = (),
-    ) -> StepReply:
-        """Send `record_step` until an engine replies. Raises `CancelledError` if the attempt is over."""
+    async def record(self, name: str, steps: Sequence[UnsentStep]) -> list[StepReply]:
+        """Send `record_step` for each step until an engine replies. Messages call them by `name`.
+
+        The engine decides none before all earlier ones. Raises `CancelledError` if the attempt is over.
+        """
 
     async def poll(self, drops: tuple[str, ...]) -> StepReply:
         """As `record`, for `poll_steps`."""

@@ -11,7 +11,7 @@ from typing import Any, Final, NoReturn
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob, follow_up_entry
 from tidelog.handler.durable.errors import SignalTimeout, StepChanged
-from tidelog.handler.durable.step_port import StepHost, StepOwner
+from tidelog.handler.durable.step_port import StepHost, StepOwner, UnsentStep
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.rows import attempt_refusal, raise_error
 from tidelog.values.typed.hints import UnfitValue, ValueType
@@ -22,7 +22,6 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Grant, Result, StepReply
-from tidelog_events.step_notes import StepNote
 from tidelog_events.steps import StepKind, StepMark, StepValue
 
 FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
@@ -86,46 +85,46 @@ class StepRecords:
         self._check_size(name, text)
         return text
 
-    async def record(
-        self,
-        name: str,
-        text: JsonBytes,
-        kind: StepKind = StepKind.STEP,
-        cancels: tuple[str, ...] = (),
-        *,
-        marks: tuple[StepMark, ...] = (),
-        drops: tuple[str, ...] = (),
-        notes: tuple[StepNote, ...] = (),
-    ) -> None:
-        """Record a value in place of `drops`, and add the records that this attempt had missed before it.
+    async def record(self, name: str, text: JsonBytes, kind: StepKind = StepKind.STEP) -> None:
+        """Record a value. If the name already has a value, the earlier value stays."""
+        unsent = await self.prepare(name, text, kind)
+        [reply] = await self._host.record(name, [unsent])
+        await self.accept(unsent, reply)
 
-        If the name already has a value, the earlier value stays.
-        """
+    async def begin_call(self, name: str, child: NewJob, job: JobRequest) -> None:
+        """Record a try of a call under `name`, which starts the child."""
+        async with nullcontext() if child.order_key is None else self._in_order:
+            unsent = await self.prepare_call(name, child, job)
+            [reply] = await self._host.record(name, [unsent])
+        await self.accept(unsent, reply)
+
+    async def prepare(self, name: str, text: JsonBytes, kind: StepKind, **fields: Any) -> UnsentStep:
+        """Check, encrypt and store a value. The fields are those of `UnsentStep`."""
         self._check_size(name, text)
         text, stored = await self.codec.encode_step(name, kind, text)
-        reply = await self._host.record(
-            name, kind, stored, cancels=cancels, marks=marks, drops=drops, notes=notes
-        )
-        self._forget(drops)
-        if reply.result is Result.PAYLOAD_TOO_LARGE:
-            self._refuse_size(name, reply.message)
-        await self._add_after_missed(StepValue(name=name, kind=kind, value=text), reply)
+        return UnsentStep(StepValue(name=name, kind=kind, value=text), stored, **fields)
 
-    async def begin_call(
-        self, call: str, name: str, child: NewJob, job: JobRequest, marks: tuple[StepMark, ...]
-    ) -> None:
-        """Record a try of a call under `name`, which starts the child."""
+    async def prepare_call(
+        self, name: str, child: NewJob, job: JobRequest, marks: tuple[StepMark, ...] = ()
+    ) -> UnsentStep:
+        """As `prepare`, for a try of a call."""
         digest = self._host.digest(job)
-        async with nullcontext() if child.order_key is None else self._in_order:
-            reply = await self._host.record(
-                name, StepKind.CALL, await self._entry_of(child), digest, marks=marks
-            )
-        if reply.result is Result.PAYLOAD_TOO_LARGE:
-            self._owner.refuse(f"The call {call!r} is refused: {reply.message}. {_FEWER_CALLS}")
-        if reply.result is Result.CALL_REFUSED:
-            self._owner.refuse(f"The call {call!r} is refused: {reply.message}.")
         begun = Child(job_id=JobId(child.job_id), wire_name=job.wire_name, began=Sequence(0), digest=digest)
-        await self._add_after_missed(StepValue(name=name, kind=StepKind.CALL, value=NULL, child=begun), reply)
+        entry = follow_up_entry(await self.codec.store_child(await self.encrypted_child(child)))
+        known = StepValue(name=name, kind=StepKind.CALL, value=NULL, child=begun)
+        return UnsentStep(known, entry, digest, marks=marks)
+
+    async def accept(self, sent: UnsentStep, reply: StepReply) -> None:
+        """Add a record in place of its `drops`, after the records that this attempt had missed before it."""
+        self._forget(sent.drops)
+        if reply.result in (Result.PAYLOAD_TOO_LARGE, Result.CALL_REFUSED):
+            if not sent.known.child:
+                self._refuse_size(sent.known.name, reply.message)
+            remedy = f" {_FEWER_CALLS}" * (reply.result is Result.PAYLOAD_TOO_LARGE)
+            self._owner.refuse(f"The call {sent.known.origin[0]!r} is refused: {reply.message}.{remedy}")
+        async with self._adding:
+            await self._add_stored(reply.missed if reply.step is None else (*reply.missed, reply.step))
+            self._add(sent.known)
 
     async def poll(self, drops: tuple[str, ...] = ()) -> bool:
         """Drop records, ask for those that this attempt has missed, and return whether there were any.
@@ -143,9 +142,6 @@ class StepRecords:
             del self.positions[name]
             self.on_drop(self.steps.pop(name))
 
-    async def _entry_of(self, child: NewJob) -> JsonBytes:
-        return follow_up_entry(await self.codec.store_child(await self.encrypted_child(child)))
-
     async def encrypted_child(self, child: NewJob) -> NewJob:
         """Encrypt the payload of a child, if the application uses encryption.
 
@@ -155,11 +151,6 @@ class StepRecords:
             return await self.codec.encrypt_child(child)
         except (ValueUnreadable, StoreUnavailable) as error:
             (attempt_refusal.get() or raise_error)(error)
-
-    async def _add_after_missed(self, sent: StepValue, reply: StepReply) -> None:
-        async with self._adding:
-            await self._add_stored(reply.missed if reply.step is None else (*reply.missed, reply.step))
-            self._add(sent)
 
     async def _add_stored(self, steps: Iterable[StepValue]) -> None:
         for step in steps:

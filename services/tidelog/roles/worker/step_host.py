@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ from tidelog.client.building.job_request import JobRequest
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout, unexpected_reply
 from tidelog.handler.durable.cursor import ReadCursor
-from tidelog.handler.durable.step_port import OnPath, ReadNotes
+from tidelog.handler.durable.step_port import OnPath, ReadNotes, UnsentStep
 from tidelog.handler.failure import failure_text, next_due
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.log.port import LogUnavailable
@@ -33,10 +33,8 @@ from tidelog_events.calls import Child
 from tidelog_events.commands import PollSteps, RecordStep, StepCommand
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant
-from tidelog_events.jsontext import JsonBytes, loads
-from tidelog_events.replies import Grant, Result, StepReply
-from tidelog_events.step_notes import StepNote
-from tidelog_events.steps import StepKind, StepMark
+from tidelog_events.jsontext import loads
+from tidelog_events.replies import Grant, Reply, Result, StepReply
 
 T = TypeVar("T")
 
@@ -155,34 +153,27 @@ class WorkerStepHost:
     def is_group_stop(self, error: BaseException) -> bool:
         return next_due(error, self.now()) is BY_POLICY and is_group_stop(error)
 
-    async def record(
-        self,
-        name: str,
-        kind: StepKind,
-        value: JsonBytes,
-        digest: str | None = None,
-        cancels: tuple[str, ...] = (),
-        *,
-        marks: tuple[StepMark, ...] = (),
-        drops: tuple[str, ...] = (),
-        notes: tuple[StepNote, ...] = (),
-    ) -> StepReply:
-        command = RecordStep(
-            **self._fence,
-            name=name,
-            value=value,
-            kind=kind,
-            digest=digest,
-            handler_version=self.version,
-            cancels=cancels,
-            marks=marks,
-            drops=drops,
-            notes=notes,
-        )
-        return await self._send(command, f"the step {name!r}")
+    async def record(self, name: str, steps: Sequence[UnsentStep]) -> list[StepReply]:
+        commands = [
+            RecordStep(
+                **self._fence,
+                name=step.known.name,
+                value=step.value,
+                kind=step.known.kind,
+                digest=step.digest,
+                handler_version=self.version,
+                cancels=step.cancels,
+                marks=step.marks,
+                drops=step.drops,
+                notes=step.notes,
+            )
+            for step in steps
+        ]
+        return await self._send(commands, f"the step {name!r}")
 
     async def poll(self, drops: tuple[str, ...]) -> StepReply:
-        return await self._send(PollSteps(**self._fence, drops=drops), "a poll for new steps")
+        [reply] = await self._send([PollSteps(**self._fence, drops=drops)], "a poll for new steps")
+        return reply
 
     @property
     def _fence(self) -> dict[str, Any]:
@@ -194,15 +185,20 @@ class WorkerStepHost:
             "lease": grant.lease,
         }
 
-    async def _send(self, command: StepCommand, what: str) -> StepReply:
+    async def _send(self, commands: Sequence[StepCommand], what: str) -> list[StepReply]:
         """Retries while the lease may still hold, since the work of a step would be lost."""
         while True:
             with suppress(LogUnavailable, ReplyTimeout):
-                reply = await self.client.execute(command, timeout=_REPLY_SECONDS)
-                break
+                if len(commands) == 1:
+                    replies = [await self.client.execute(commands[0], timeout=_REPLY_SECONDS)]
+                else:
+                    replies = await self.client.execute_in_order(commands, _REPLY_SECONDS)
+                return [self._checked(reply, what) for reply in replies]
             if self.stop_reason() not in (None, StopReason.CANCELLED):
                 raise self._cancellation()
             await asyncio.sleep(_RETRY_SECONDS)
+
+    def _checked(self, reply: Reply, what: str) -> StepReply:
         if not isinstance(reply, StepReply):
             raise unexpected_reply(reply, what)
         if reply.result is Result.STALE_LEASE:

@@ -20,6 +20,7 @@ from tidelog.handler.durable.strict.cursors import Cursors
 from tidelog.handler.durable.strict.notes import Notes
 from tidelog.handler.durable.strict.room import Room
 from tidelog.handler.durable.strict.versions import AFTER_UNDO, REMEDY, Past
+from tidelog.handler.durable.strict.waves import Waves
 from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant
@@ -34,8 +35,6 @@ class StrictAttempt:
         ending: what the attempt ends with. None while it goes on.
         interrupted: what the handler was awaiting when a cancellation reached it, if one has.
         failure_records: for each step or call, the records of its failed tries and of their pauses.
-        writing: held while a record is sent. Because only one is in flight, the attempt learns of all
-            records in the engine's order and without gaps. Every replay sees that same order.
         on_record: called with the handler's name for each record that the attempt learns of or drops.
         on_begin: called with the name of new work before it begins. `tidelog check` ends its replays there.
         last_step: the name of the step or call that the handler has reached last.
@@ -48,7 +47,6 @@ class StrictAttempt:
         self.ending: BaseException | None = None
         self.interrupted: str | None = None
         self.failure_records: defaultdict[str, dict[str, StepValue]] = defaultdict(dict)
-        self.writing = asyncio.Lock()
         self.on_record: Callable[[str], None] = lambda _: None
         self.on_begin: Callable[[str], None] = lambda _: None
         self._used: set[str] = set()
@@ -58,6 +56,7 @@ class StrictAttempt:
         self.room = Room(grant, self.records, self._used)
         self.cursors = Cursors(grant, host, self.records)
         self.notes = Notes(host.now)
+        self.waves = Waves(host, self.records, self.room, self.notes)
         host.send_notes(self.notes.for_heartbeat)
         for position, step in enumerate(grant.steps or ()):
             self.recorded(step, position)
@@ -163,9 +162,9 @@ class StrictAttempt:
 
         `step` names the step whose value or failure this is.
         """
-        async with self.writing:
-            drops, notes = self.room.drops(step), self.notes.take(step or name)
-            await self.records.record(name, text, kind, cancels, marks=marks, drops=drops, notes=notes)
+        await self.waves.record(
+            lambda: self.records.prepare(name, text, kind, cancels=cancels, marks=marks), step
+        )
 
     def last_notes(self) -> tuple[StepNote, ...]:
         """The notes for a suspension. They withdraw the errors of steps that a deploy has removed."""
@@ -173,11 +172,6 @@ class StrictAttempt:
             if f"call#1:{name}" not in self.records.steps:
                 self.notes.add(name, OperationKind.STEP, error="")
         return self.notes.take()
-
-    async def poll(self, drops: tuple[str, ...] = ()) -> bool:
-        """As `StepRecords.poll`."""
-        async with self.writing:
-            return await self.records.poll(drops)
 
     async def make_room(self, places: int) -> None:
         """Drop the superseded records if the job is short of room. No record may be in flight."""

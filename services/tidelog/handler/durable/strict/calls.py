@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from tidelog.client.building.newjob import CallOptions, follow_up_entry
 from tidelog.handler.durable.calls import CallTries
+from tidelog.handler.durable.step_port import UnsentStep
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.operations import AT_ONCE, MAX_NAME_CHARS, StrictOperation
 from tidelog.handler.durable.strict.versions import REMEDY
@@ -151,10 +152,9 @@ class CallOperation(StrictOperation):
 
     async def advance(self) -> None:
         if not self._tries.number or self._is_retried:
-            async with self.attempt.writing:
-                await self.attempt.make_room(2)
-                if not self.is_abandoned and not self.attempt.is_aborted:
-                    await self._tries.begin(self._end, self.marks)
+            await self.attempt.waves.record(
+                self._prepare_try, is_wanted=lambda: not self.is_abandoned and not self.attempt.is_aborted
+            )
         elif (end := self._end) is not None:
             self.records.check_kind(end.name, StepKind.CALL_FAILED)
             self._tries.failure(end)  # a lost result stops the job
@@ -164,6 +164,10 @@ class CallOperation(StrictOperation):
             kind, value = self.waits[-1].ending()
             self._has_cancelled = True
             await self.attempt.record(self._timer_name, value, kind, cancels=(self.name,))
+
+    async def _prepare_try(self) -> UnsentStep:
+        name, child = start_name(self.name, self._tries.number + 1), self._tries.child(self._end)
+        return await self.records.prepare_call(name, child, self._tries.request, self.marks)
 
     def result(self) -> Any:
         if (end := self._end) is None or self.position == self.records.positions.get(self.name):

@@ -85,6 +85,12 @@ class Room:
             return ()
         return tuple(name for name in (*self._superseded, failure) if name and name not in self._own_names)
 
+    def may_drop(self, replaced: str | None, *, places: int) -> bool:
+        """Whether `drops` could name a record, once the records in flight have superseded others."""
+        return bool(self._superseded or replaced in self._newest_failures) and (
+            self._is_short(places) or sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2
+        )
+
     def allow_message(self, step: str, message: str) -> bool:
         """Whether a failed try that is not the last one may keep its message. Many may be unsent."""
         self._messages[step] = 0

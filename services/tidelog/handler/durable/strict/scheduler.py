@@ -232,7 +232,7 @@ class BranchScheduler:
         attempt.check_running()
         self._changed.clear()
         if void := tuple(race.name for race in self._races if race.is_void()):
-            await attempt.poll(drops=void)
+            await attempt.waves.poll(drops=void)
             attempt.end_with(Snooze(0))
         if attempt.wants_replay and not self._working and not self._timeouts():  # it must not change a race
             attempt.end_with(Snooze(0))
@@ -267,7 +267,7 @@ class BranchScheduler:
             if not any(each.waits and not isinstance(each, StepOperation) for each in awaited):
                 return
             try:
-                has_news = await self._attempt.poll()
+                has_news = await self._attempt.waves.poll()
             except asyncio.CancelledError:
                 raise
             except BaseException as error:  # noqa: BLE001  the handler's task raises it
@@ -332,7 +332,7 @@ class BranchScheduler:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds_left):
                     await asyncio.sleep(pause)
-                    return await self._attempt.poll()
+                    return await self._attempt.waves.poll()
         return False
 
     def _timeouts(self) -> list[NamedWait]:
