@@ -75,6 +75,20 @@ groups:
           description: "Run `tidelog doctor`, and check that `tidelog engine` runs."
           runbook: "docs/runbooks/engine-is-down.md"
 
+      - alert: TidelogEngineMemoryHigh
+        # 1.5 GiB is three quarters of the limit in deploy/kubernetes/engine.yaml. Change both numbers to suit your engines.
+        # The second part is what each engine would need after it has taken its share of a lost one.
+        expr: |
+          max(process_resident_memory_bytes and on (job, instance) tidelog_engine_jobs) > 1.5 * 2^30
+          or sum(process_resident_memory_bytes and on (job, instance) tidelog_engine_jobs)
+             / clamp_min(count(tidelog_engine_jobs) - 1, 1) > 1.5 * 2^30
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "An engine needs {{ $value | humanize1024 }}B of memory, now or after a takeover"
+          description: "Engines keep unfinished jobs in memory. Run `tidelog queues` to see where they wait."
+          runbook: "docs/runbooks/engine-is-down.md#an-engine-is-short-of-memory"
+
       - alert: TidelogProjectionBehind
         expr: max(tidelog_projection_behind_seconds) > 60 or absent(tidelog_projection_behind_seconds)
         for: 1m

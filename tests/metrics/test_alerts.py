@@ -17,7 +17,10 @@ def check(promtool, tmp_path):
         query = f'count by (observer) (ALERTS{{alertname="{alert}", alertstate="firing"}})'
         test = {
             "interval": "1m",
-            "input_series": [{"series": f"tidelog_{name}", "values": each} for name, each in series.items()],
+            "input_series": [
+                {"series": name if name.startswith("process_") else f"tidelog_{name}", "values": each}
+                for name, each in series.items()
+            ],
             "promql_expr_test": [
                 {
                     "expr": query,
@@ -97,3 +100,15 @@ def test_only_a_lasting_halt_of_a_source_raises_an_alert(check, alert, name) -> 
 def test_only_several_new_failures_of_steps_raise_an_alert(check, failures, slots, fires) -> None:
     series = {'step_failures_total{wire_name="ship"}': failures, "worker_slots": slots}
     check("TidelogStepsFail", series, {18: [], 25: ["{}"] * fires, 45: []})
+
+
+@pytest.mark.parametrize(
+    ("gibibytes", "fires"),
+    [([1.4], False), ([1.6], True), ([0.9, 0.9], True), ([0.9, 0.9, 0.9], False), ([1.6, 0.1, 0.1], True)],
+)
+def test_an_alert_comes_before_an_engine_or_its_successor_is_full(check, gibibytes, fires) -> None:
+    series = {'process_resident_memory_bytes{instance="worker"}': f"{2**33}x10"}
+    for number, size in enumerate(gibibytes):
+        series[f'process_resident_memory_bytes{{instance="{number}"}}'] = f"{size * 2**30}x10"
+        series[f'engine_jobs{{instance="{number}"}}'] = "1x10"
+    check("TidelogEngineMemoryHigh", series, {5: ["{}"] * fires})
