@@ -211,6 +211,8 @@ class Claim(Command):
 
     `policies` are the retry policies of the worker's handlers, by wire name. Once a claim has sent them with
     a `policies_id`, later claims may send only that id.
+
+    The claim gets up to `prefetch` jobs beyond `max_jobs`, as long as all of its jobs may wait in the worker.
     """
 
     TYPE = "claim"
@@ -223,6 +225,7 @@ class Claim(Command):
     slots: SlotsField | None = None
     policies: Annotated[dict[str, RetryPolicy], map_of(shared(object_of(RetryPolicy)))] | None = None
     policies_id: Annotated[str, text(1, bounds.MAX_COMMAND_ID_CHARS)] | None = None
+    prefetch: Annotated[int, whole_number(0, bounds.MAX_CLAIMED_JOBS)] = 0
 
     def routing_keys(self) -> Iterable[QueueName]:
         return (self.queue,)

@@ -40,6 +40,7 @@ class Coverage:
             days=result.seconds / _DAY,
             suspended=result.suspended / _DAY,
             takeovers=result.takeovers,
+            prefetched=result.prefetched,
             cpu=result.cpu_seconds,
         )
 
@@ -58,6 +59,7 @@ class Coverage:
         cpu = totals["cpu"] / max(totals["runs"], 1)
         paragraphs.append(
             f"Seeds: {totals['runs']}. Failed: {totals['failed']}. Takeovers checked: {totals['takeovers']}."
+            f" Jobs prefetched: {totals['prefetched']}."
             f" {totals['days']:.1f} simulated days, of which all processes were suspended for"
             f" {totals['suspended']:.1f}. {cpu:.3f} s of CPU for each seed."
         )

@@ -182,6 +182,7 @@ class Installation:
         settings = WorkerSettings(
             queues=tuple(self._queues),
             concurrency=self.setup.concurrency,
+            prefetch=self.setup.prefetch,
             lease_seconds=self.setup.lease,
             wait_seconds=self.setup.lease,
             grace_seconds=1.0,

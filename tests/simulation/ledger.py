@@ -19,6 +19,7 @@ from tests.simulation.calls import CallMessages
 from tests.simulation.promises import Backlog, CallOrder, Cursors
 from tests.simulation.replays import Replays, is_strict
 from tests.torture.audit import Audit
+from tests.torture.prefetched import PrefetchCount
 
 from tidelog.core.changelog import POSITION_KEY, dirty_range, positions_in
 from tidelog.observer.dead_letters import DeadLetter
@@ -141,6 +142,7 @@ class Ledger:
         self.occurred = {"events": set(), "changes of state": set(), "commands": set(), "steps": set()}
         self.unanswered = Counter()
         self.may_be_lost, self.revived, self.restarted, self.abandoned = set(), set(), set(), set()
+        self.prefetched = PrefetchCount()
         self.call_order, self.cursors = CallOrder(), Cursors()
         self.handlers, self._observers = _Journal(), _Journal()
         self.audit = Audit(
@@ -231,6 +233,7 @@ class Ledger:
     def _take_commands(self, record):
         for command in map(orjson.loads, values_in(record.value)):
             self.occurred["commands"].add(command["type"])
+            self.prefetched.take(command)
             self.folds[record.partition].backlog.sent(command)
             if command["type"] == "poll_steps":
                 self.replays.occurred.add("lingering")
@@ -255,6 +258,7 @@ class Ledger:
     def _take_event(self, record):
         event, fold = decode_transition(record.value), self.folds[record.partition]
         self.occurred["events"].add(event.TYPE)
+        self.prefetched.take(orjson.loads(record.value))
         if isinstance(event, JobTransition):
             job = fold.checker.jobs.get(event.job_id)
             self.occurred["changes of state"].add(f"{job and job.record.state} to {event.state}")

@@ -381,6 +381,21 @@ async def long_line(actor):
     await actor.enqueue(*(actor.job(Kind.ASYNC, "work", order_key=key, seconds=0) for key in keys))
 
 
+async def backlog(actor):
+    """Short jobs, which workers prefetch. Some are slow, have any features, or are cancelled."""
+    rng = actor.rng
+    jobs = [
+        actor.mixed()
+        if rng.random() < 0.05
+        else actor.job(Kind.ASYNC, "work", seconds=seconds, order_key=rng.choice([None] * 6 + ["a", "b"]))
+        for seconds in rng.choices([0, 0.02, 1], [12, 6, 1], k=rng.randint(15, 35))
+    ]
+    jobs.insert(12, cancelled := actor.job(Kind.STEERED, "work", seconds=0))
+    await actor.enqueue(*jobs)
+    await asyncio.sleep(rng.random() / 4)
+    await insist(actor.client.cancel, cancelled.job_id)
+
+
 async def changed_line(actor):
     """A job stops its key. An operator skips and requeues it, so it is behind jobs that came later."""
     key = actor.key("line")
@@ -469,7 +484,7 @@ ACTIONS = {
         *(job_with_steps, job_with_signal, cancelled_job, unroutable_job),
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
-        *(strict_job, wide_strict_job, steered_strict_job),
+        *(strict_job, wide_strict_job, steered_strict_job, backlog),
     )
 }
 

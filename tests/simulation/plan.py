@@ -70,6 +70,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
     min_stale: int = 64
     observer_cycle: int = 16
     linger: int = 100
+    prefetch: int = 0
 
     @property
     def hosts(self):
@@ -112,12 +113,13 @@ def plan_of(seed, size=1):
     """Each plan uses only some actions and faults, so that those meet each other often.
 
     `size` multiplies its time and its steps. One plan in 200 is five times as large anyway. One in 16 is
-    dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs.
+    dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs, and one
+    in four gets a backlog for workers that prefetch.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
-    names = [name for name in ACTIONS if name not in _STRICT_ACTIONS]
+    names = [name for name in ACTIONS if name not in (*_STRICT_ACTIONS, "backlog")]
     names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
     bursts, actions = rng.randint(2, 6), rng.randint(2, 6)
@@ -137,6 +139,11 @@ def plan_of(seed, size=1):
     setup.linger = rng.choice([3, 3, 3, 100])
     for number in range(rng.choice([0, 1, 2, 2, 3, 3]) * size):
         steps += _strict_job(rng, rng.choice(times), actions * size + 1 + number)
+    if rng.random() < 0.25:
+        setup.prefetch, at = rng.choice([3, 100]), rng.choice(times)
+        host, fault = rng.choice([each for each in _STRICT_FAULTS if each[1] is not Fault.CRASH_AFTER_STEP])
+        steps.append(Action(at, "backlog", (actions + 3) * size + 1))
+        steps.append(Injection(round(at + rng.random() / 2, 2), fault, host, 2.0, rng.randint(1, 80)))
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 

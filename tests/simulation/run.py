@@ -61,6 +61,7 @@ class Result:
     suspended: float
     cpu_seconds: float
     takeovers: int
+    prefetched: int
     occurred: dict[str, list[str]]
 
 
@@ -138,6 +139,7 @@ class _Run(logging.Handler):
                 "seconds": scheduler.now,
                 "suspended": installation.suspended_seconds,
                 "takeovers": self._takeovers,
+                "prefetched": ledger.prefetched.by_queue.total(),
                 "occurred": {group: sorted(names) for group, names in occurred.items()},
             }
 

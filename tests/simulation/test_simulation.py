@@ -76,6 +76,7 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
         assert result.violation is None, f'Shrink it with: make simulate ARGS="--from {seed} --seeds 1"'
         coverage.add(result)
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
+    assert sum(result.prefetched for result in results.values()) >= 20
     assert set(FEATURES).isdisjoint(coverage.missing)
     assert len(coverage.missing) <= 6, (
         "so few seeds may lack only some rare events, changes of state and faults"

@@ -66,11 +66,13 @@ class Mix:
         long: the share of jobs that take one to four seconds, which is longer than a lease. So workers are
             also killed in the middle of jobs, and while they renew leases.
         delayed: the share of jobs that are due up to five seconds later.
+        bursts: the share of batches that come with 60 empty jobs for a queue without limits, beyond the rate.
     """
 
     batch: int = 6
     long: float = 0.3
     delayed: float = 0.0
+    bursts: float = 0.0
 
 
 class LoadClient:
@@ -104,7 +106,7 @@ class LoadClient:
         next_at = time.monotonic()
         while not stop.is_set():
             batch = self._new_batch()
-            await self._enqueue(batch)
+            await self._enqueue([*batch, *self._burst()])
             for job in batch:
                 if f"/{Kind.CANCELLED}." in job.job_id:
                     await self._control(self._client.cancel, job.job_id)
@@ -193,6 +195,12 @@ class LoadClient:
         if self._rng.random() < 0.1:
             batch.append(self._job(queue, Kind.STRICT))
         return batch
+
+    def _burst(self) -> list[NewJob]:
+        if not self._mix.bursts or self._rng.random() >= self._mix.bursts:
+            return []
+        keys = (f"{Kind.ASYNC}.{self._name}-{self._jobs}-{number}" for number in range(60))
+        return [NewJob(Kind.ASYNC.value, {"seconds": 0}, queue=self._queues[-1], key=key) for key in keys]
 
     def _queue_of_child(self, queue: str) -> str:
         return queue if self._rng.random() < 0.5 else self._rng.choice(self._queues)

@@ -29,6 +29,7 @@ from tests.torture.jobs import HANDLER_JOURNAL, OBSERVER_JOURNAL, PIPED, PIPING,
 from tests.torture.journal import Journal
 from tests.torture.load import LoadClient, Mix, call_jobs, operator
 from tests.torture.piping import Pipe
+from tests.torture.prefetched import prefetched_in
 from tests.torture.tables import Tables
 from tests.torture.targets import Kafka, Postgres, Role, running, running_postgres
 
@@ -85,6 +86,7 @@ class Options:
         retention: seconds for which ended jobs are kept.
         repacks: whether further cleaners repack a log in Postgres all the time, and are killed doing it.
         pipes: whether, on Kafka, a source and a sink run too, with `rate` records a second.
+        prefetch: that of the workers.
     """
 
     seed: int
@@ -98,6 +100,7 @@ class Options:
     retention: float = 24 * 3_600.0
     repacks: bool = False
     pipes: bool = False
+    prefetch: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +259,9 @@ async def run_audited(
             await following
             await _wait_for_postgres(deployment, options.settle_seconds)
             audit.finish(await Tables.read(settings.postgres))
+            if options.prefetch:
+                for queue, jobs in (await prefetched_in(log, settings.topics)).items():
+                    audit.counts.update({"jobs prefetched": jobs, f"jobs prefetched: {queue}": jobs})
     if pipe is not None:
         audit.counts["records from topic to topic"], broken = await asyncio.to_thread(pipe.check)
         audit.problems += broken
@@ -293,6 +299,7 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
         **({PIPING: "1"} if pipes else {}),
     }
     limits = ("--concurrency", str(options.slots), "--lease-seconds", "3", "--grace-seconds", "5")
+    limits += ("--prefetch", str(options.prefetch))
     arguments = {
         "engine": ["engine"],
         "projector": ["projector"],

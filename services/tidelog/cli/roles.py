@@ -64,6 +64,9 @@ WeightsOption = Annotated[
     str | None, typer.Option(metavar="A=6,B=3", help="Queues to serve, each with its share of the work.")
 ]
 ConcurrencyOption = Annotated[int, typer.Option(help="Maximum number of jobs that run at the same time.")]
+PrefetchOption = Annotated[
+    int, typer.Option(help="In a backlog of short jobs, lease up to this many beyond the free slots.")
+]
 LeaseOption = Annotated[
     float, duration_option("--lease-seconds", help="Seconds until the jobs of a crashed worker run again.")
 ]
@@ -148,6 +151,7 @@ async def worker(
     queues: QueuesOption = None,
     weights: WeightsOption = None,
     concurrency: ConcurrencyOption = 10,
+    prefetch: PrefetchOption = 0,
     processes: Annotated[
         int | None, typer.Option(min=1, help="Number of worker processes. Default: only this one.")
     ] = None,
@@ -194,7 +198,9 @@ async def worker(
     options = locals() | {"max_memory": max_memory and f"{max_memory / 1_000:f}kB"}
     set_up_logging(log_level or LogLevel.INFO, log_format)
     guard_logging()
-    settings = _worker_settings(queues, weights, concurrency, lease_seconds, grace_seconds, quarantine_after)
+    settings = _worker_settings(
+        queues, weights, concurrency, lease_seconds, grace_seconds, quarantine_after, prefetch
+    )
     if reload:
         await _run_and_reload("worker", options, lifeline)
         return
@@ -251,6 +257,7 @@ async def up(
     queues: QueuesOption = None,
     weights: WeightsOption = None,
     concurrency: ConcurrencyOption = 10,
+    prefetch: PrefetchOption = 0,
     lease_seconds: LeaseOption = 60.0,
     grace_seconds: GraceOption = 30.0,
     quarantine_after: QuarantineOption = 600.0,
@@ -288,6 +295,7 @@ async def up(
         lease_seconds,
         grace_seconds,
         quarantine_after,
+        prefetch,
         max_hanging=_MAX_HANGING_IN_UP,
     )
     app = _load(target, prune=prune_schedules)
@@ -451,6 +459,7 @@ def _worker_settings(
     lease_seconds: float,
     grace_seconds: float,
     quarantine_after: float,
+    prefetch: int,
     max_hanging: int = 16,
 ) -> WorkerSettings:
     from tidelog.roles.worker.settings import WorkerSettings
@@ -465,4 +474,5 @@ def _worker_settings(
         grace_seconds=grace_seconds,
         quarantine_after=quarantine_after,
         max_hanging=max_hanging,
+        prefetch=prefetch,
     )

@@ -71,7 +71,7 @@ def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Gr
     jobs = sorted((decision.state.jobs[job_id] for job_id in granted), key=lambda job: job.lease or 0)
     expiry = later(decision.now, command.lease_seconds)
     grants: list[Grant] = []
-    for job in jobs[: command.max_jobs or None]:
+    for job in jobs[: command.max_jobs + command.prefetch or None]:
         if job.lease_expiry is None or job.lease_expiry <= decision.now:
             continue  # it has expired, but its timer has not fired yet
         if job.lease_expiry < expiry:
@@ -125,7 +125,12 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
     expiry = later(decision.now, command.lease_seconds)
     grants: list[Grant] = []
     step_bytes = 0
-    for _ in range(min(command.max_jobs, MAX_CLAIMED_JOBS, queue.room_at(decision.now))):
+    prefetch = command.prefetch if command.prefetch and queue.settings.is_default else 0
+    for number in range(min(command.max_jobs + prefetch, MAX_CLAIMED_JOBS, queue.room_at(decision.now))):
+        if prefetch and not _may_wait(queue.peek_due(decision.now), command):
+            prefetch = 0
+        if not prefetch and number >= command.max_jobs:
+            break
         job = queue.take_due(decision.now)
         if job is not None and job.deadline is not None:
             job = _first_in_time(decision, queue, job)
@@ -150,6 +155,17 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
         if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
             break
     return grants
+
+
+def _may_wait(job: Job | None, command: Claim) -> bool:
+    """Whether a job can bear a lease under which it never starts. That happens once, and never ends the job.
+
+    A unique key treats a leased job as one that has begun, and could cancel it when it is returned.
+    """
+    if job is None or job.attempt or job.deadline is not None or job.unique_key is not None:
+        return False
+    retry = job.retry if job.has_own_retry else (command.policies or {}).get(job.wire_name, job.retry)
+    return retry.max_attempts > 1 and retry.max_expiries != 0
 
 
 def _first_in_time(decision: Decision, queue: Queue, job: Job) -> Job | None:

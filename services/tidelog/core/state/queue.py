@@ -196,6 +196,11 @@ class Queue:
         ready = self._find_due(now)
         return None if ready is None else self._jobs[heappop(ready)[2]]
 
+    def peek_due(self, now: Instant) -> Job | None:
+        """The job that `take_due` would remove, in a queue without turns."""
+        ready = self._find_due(now)
+        return None if ready is None else self._jobs[ready[0][2]]
+
     def has_due_work(self, now: Instant) -> bool:
         """Whether a claim would be granted a job now."""
         return self.room_at(now) > 0 and self._has_due_job(now)

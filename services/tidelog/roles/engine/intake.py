@@ -124,7 +124,7 @@ class Intake:
             if record.offset < self._claims_from:
                 if command.wait_seconds:
                     return
-                command = replace(command, max_jobs=0)
+                command = replace(command, max_jobs=0, prefetch=0)
         position = (source, record.offset) if index is None else (source, record.offset, index)
         decision = decide(self._state, command, now, position)
         if waits and not decision.outputs:

@@ -1,4 +1,4 @@
-"""Claims jobs. Each free slot is claimed once, so the engines never grant more jobs than can run.
+"""Claims jobs. Each free slot is claimed once, so only prefetched jobs are granted without a slot.
 
 A queue without due jobs is long-polled: one claim waits at the engine. When a reply says that more jobs are
 due, the queue has a *backlog*: claims for it do not wait, and several may be open, so that new jobs arrive
@@ -70,6 +70,7 @@ class _OpenClaim:
     wait_seconds: float
     sent_at: float
     reply_by: float
+    prefetch: int
     is_abandoned: bool = False
 
 
@@ -83,6 +84,7 @@ class Claims:
         partitions: the partition count of the commands topic.
         next_id: creates command ids.
         retries: the retry policies of the handlers, by wire name.
+        prefetch: says how many jobs a claim from a backlog may get beyond its slots.
     """
 
     def __init__(
@@ -93,7 +95,9 @@ class Claims:
         partitions: int,
         next_id: Callable[[], CommandId],
         retries: dict[str, RetryPolicy],
+        prefetch: Callable[[QueueName], int],
     ) -> None:
+        self._prefetch = prefetch if settings.prefetch else None
         self._worker_id = worker_id
         self._concurrency = settings.concurrency
         self._lease_seconds = settings.lease_seconds
@@ -139,18 +143,21 @@ class Claims:
             return self._end_polls(now)
         return []
 
-    def complete(self, reply: ClaimReply, now: float) -> float | None:
-        """Take a reply. Returns when the claim was sent, or None if it is unknown."""
+    def complete(self, reply: ClaimReply, now: float) -> tuple[float, int] | None:
+        """Take a reply. Returns when its claim was sent and how many jobs are prefetched; None if unknown."""
         if reply.command_id is None or reply.command_id not in self._open:
             return None
         claim = self._open[reply.command_id]
         granted = min(claim.slots, len(reply.jobs))
         claim.slots -= granted
+        if prefetched := min(claim.prefetch, len(reply.jobs) - granted):
+            backlog = [name for name, queue in self._queues.items() if queue.has_backlog]
+            self._policy.charge(claim.queue.name, prefetched, backlog)
         if not claim.is_abandoned:
             self._reserved -= granted
         if reply.more:
             claim.reply_by = now + _REPLY_SECONDS
-            return claim.sent_at
+            return claim.sent_at, prefetched
         self._close(reply.command_id, claim)
         if reply.needs_policies:
             self._informed.discard(claim.queue.partition)
@@ -160,7 +167,7 @@ class Claims:
             came_at_once = not self._wait_seconds or now < claim.sent_at + claim.wait_seconds / 2
             if not reply.jobs and came_at_once:
                 queue.retry_at = now + _EMPTY_BACKOFF_SECONDS
-        return claim.sent_at
+        return claim.sent_at, prefetched
 
     def fail(self, command_id: CommandId, now: float) -> bool:
         """A claim was rejected or not sent. Returns False if the id is unknown."""
@@ -244,7 +251,13 @@ class Claims:
         if slots := sum(shares.values()):
             queue = self._queues[self._policy.take_turn(shares, now)]
             for first in range(0, slots, MAX_CLAIMED_JOBS):
-                yield self._send(queue, min(slots - first, MAX_CLAIMED_JOBS), 0.0, now)
+                yield self._send(queue, min(slots - first, MAX_CLAIMED_JOBS), 0.0, now, self._ahead(queue))
+
+    def _ahead(self, queue: _Queue) -> int:
+        """How many jobs to prefetch. Only one open claim asks for any."""
+        if self._prefetch is None or any(c.prefetch and not c.is_abandoned for c in self._open.values()):
+            return 0
+        return self._prefetch(queue.name)
 
     def _poll(self, free: int, now: float) -> Iterator[Outgoing]:
         idle = [queue for queue in self._queues.values() if not queue.open_claims and now >= queue.retry_at]
@@ -256,10 +269,12 @@ class Claims:
         for queue in idle[:free]:
             yield self._send(queue, slots, wait, now)
 
-    def _send(self, queue: _Queue, slots: int, wait_seconds: float, now: float) -> Outgoing:
+    def _send(
+        self, queue: _Queue, slots: int, wait_seconds: float, now: float, prefetch: int = 0
+    ) -> Outgoing:
         command_id = self._next_id()
         reply_by = now + wait_seconds + _REPLY_SECONDS
-        self._open[command_id] = _OpenClaim(queue, slots, wait_seconds, now, reply_by)
+        self._open[command_id] = _OpenClaim(queue, slots, wait_seconds, now, reply_by, prefetch)
         self._reserved += slots
         queue.open_claims += 1
         queue.claimed_at = now
@@ -274,6 +289,7 @@ class Claims:
             wait_seconds=from_seconds(wait_seconds),
             slots=self._concurrency,
             policies_id=self._retries_id,
+            prefetch=prefetch,
         )
         if self._retries and queue.partition not in self._informed:
             self._informed.add(queue.partition)

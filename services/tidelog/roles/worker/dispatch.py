@@ -35,6 +35,9 @@ class DispatchPolicy(ABC):
     def take_turn(self, shares: Mapping[QueueName, int], now: float) -> QueueName:
         """Choose the queue with a backlog that gets all these shares, in one claim."""
 
+    def charge(self, queue: QueueName, jobs: int, candidates: Collection[QueueName]) -> None:  # noqa: B027
+        """Count prefetched jobs of a queue, in which all `candidates` would have had a share."""
+
 
 class Strict(DispatchPolicy):
     """Queues in order: one gets a slot only if those before it have no due jobs.
@@ -110,6 +113,11 @@ class Weighted(DispatchPolicy):
             self._turn = queue, now + _TURN_SECONDS * self._weights[queue] / heaviest
         self._owed[queue] -= sum(shares.values())
         return queue
+
+    def charge(self, queue: QueueName, jobs: int, candidates: Collection[QueueName]) -> None:
+        for name, share in self.share(jobs, candidates).items():
+            self._owed[name] += share
+            self._owed[queue] -= share
 
 
 def _checked(queue: str) -> QueueName:

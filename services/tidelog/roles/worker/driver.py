@@ -36,15 +36,18 @@ from tidelog.roles.worker.driver_port import (
 )
 from tidelog.roles.worker.leases import Heartbeats
 from tidelog.roles.worker.outcomes import job_fields, logger
+from tidelog.roles.worker.prefetch import Prefetched
 from tidelog.roles.worker.reports import Reports
 from tidelog.roles.worker.settings import WorkerRetired, WorkerSettings
 from tidelog.util.formatting import plural
+from tidelog_events.commands import Outcome
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import CommandId, JobId, WorkerId
 from tidelog_events.replies import (
     AnyReply,
     CancelRequestedPush,
     ClaimReply,
+    Grant,
     HeartbeatReply,
     Hello,
     InvalidReply,
@@ -110,8 +113,11 @@ class Driver:
         self._last_id = 0
         self._now = -inf
         self._max_batch = max(_MIN_BATCH, ceil(settings.concurrency / 2))
-        self._claims = Claims(worker_id, settings, policy, partitions, self._next_id, retries or {})
         self._reports = Reports(worker_id, partitions, self._next_id)
+        self._prefetched = Prefetched(settings, self._reports)
+        self._claims = Claims(
+            worker_id, settings, policy, partitions, self._next_id, retries or {}, self._prefetched.wanted
+        )
         heartbeats = Heartbeats(worker_id, settings, self._next_id)
         self._attempts = Attempts(self._reports, heartbeats, settings, partitions, hard_timeout=hard_timeout)
         self._hard_timeout = hard_timeout
@@ -166,10 +172,15 @@ class Driver:
         reason = self._attempts.check(now)
         if reason is not None and (self._hard_timeout or not self.is_draining):
             self._drain_for_restart(reason, now)
+        if self._settings.prefetch:
+            self._start_prefetched(now)
         if self._retirement is not None and not (self.is_draining or self.running) and self._reports.is_empty:
             self.failure = self._retirement
             self._drain(self._settings.grace_seconds, now)
-        return self._attempts.take_actions()
+        actions = self._attempts.take_actions()
+        if self._settings.prefetch:
+            self._prefetched.count_starts(actions, now)
+        return actions
 
     def take_commands(self) -> list[Outgoing]:
         """The commands to send now, as one batch. Call this when the previous batch was appended.
@@ -185,7 +196,10 @@ class Driver:
             if self._max_jobs is not None:
                 free = min(free, self._max_jobs - self._attempts.started)
             claims = self._claims.take(free - self._claims.reserved, self._max_batch, now)
-        return [*self._attempts.take_heartbeats(now), *self._reports.take(self._max_batch, now), *claims]
+        commands = self._attempts.take_heartbeats(now)
+        if self._prefetched.return_at == inf or not self._reports.can_wait(self._prefetched.delays, now):
+            commands += self._reports.take(self._max_batch + self._settings.prefetch, now)
+        return commands + claims
 
     def next_wake(self) -> float:
         """When to call `advance` again even if nothing happens; `inf` for never."""
@@ -194,7 +208,7 @@ class Driver:
         if self.is_draining:
             deadlines = (self._drain_from + WITHDRAW_SECONDS, self._grace_ends, self._closes_at)
             wake = min([wake, *(deadline for deadline in deadlines if deadline > now)])
-        return wake
+        return min(wake, self._prefetched.return_at)
 
     @property
     def _takes_jobs(self) -> bool:
@@ -221,7 +235,7 @@ class Driver:
             case HasNotes(key, read):
                 self._attempts.notes(key, read)
             case Ended(key, outcome):
-                self._attempts.end(key, outcome)
+                self._end(key, outcome, now)
             case SendFailed(command_ids):
                 for command_id in command_ids:
                     if not self._claim_or_heartbeat_failed(command_id, now):
@@ -235,13 +249,19 @@ class Driver:
             case _:
                 assert_never(event)
 
+    def _end(self, key: LeaseKey, outcome: Outcome | None, now: float) -> None:
+        self._attempts.end(key, outcome)
+        if self._settings.prefetch:
+            self._prefetched.count_end(key, outcome, now)
+
     def _take_answer(self, answer: AnyReply, now: float) -> None:
         match answer:
             case Hello():
                 self._claims.taken_over(answer.partition, now)
             case CancelRequestedPush():
                 if answer.worker_id == self._worker_id:
-                    self._attempts.cancel(LeaseKey(answer.job_id, answer.lease))
+                    self._attempts.cancel(key := LeaseKey(answer.job_id, answer.lease))
+                    self._prefetched.cancel(key, now)
             case InvalidReply():
                 self._take_rejection(answer, now)
             case ClaimReply():
@@ -254,15 +274,27 @@ class Driver:
             case _:
                 logger.warning("Ignored a reply of type %r: workers send no such command.", answer.type)
 
+    def _start(self, grant: Grant, sent_at: float, now: float) -> None:
+        self._attempts.add(grant, sent_at, now, may_start=self._takes_jobs)
+        if self._attempts.started == self._max_jobs:
+            self._retire(f"it has started {plural(self._attempts.started, 'job')}, which is its limit")
+
+    def _start_prefetched(self, now: float) -> None:
+        slots = self._settings.concurrency - self._claims.reserved
+        while self._takes_jobs and now < self._prefetched.return_at:
+            if self.running >= slots or (held := self._prefetched.take()) is None:
+                return
+            self._start(*held, now)
+        self._prefetched.return_all(now)
+
     def _take_grants(self, reply: ClaimReply, now: float) -> None:
-        sent_at = self._claims.complete(reply, now)
-        if sent_at is not None:
-            for grant in reply.jobs:
-                self._attempts.add(grant, sent_at, now, may_start=self._takes_jobs)
-                if self._attempts.started == self._max_jobs:
-                    self._retire(
-                        f"it has started {plural(self._attempts.started, 'job')}, which is its limit"
-                    )
+        if (claim := self._claims.complete(reply, now)) is not None:
+            sent_at, prefetched = claim
+            with_slot = len(reply.jobs) - prefetched
+            for grant in reply.jobs[:with_slot]:
+                self._start(grant, sent_at, now)
+            if prefetched:
+                self._prefetched.add(reply.jobs, with_slot, sent_at, now)
             return
         for grant in reply.jobs:
             logger.warning(

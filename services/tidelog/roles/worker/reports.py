@@ -75,6 +75,11 @@ class Reports:
             sent.is_stored and sent.sent_at <= since for sent in self._sent.values()
         )
 
+    def can_wait(self, delays: Callable[[Outcome], bool], now: float) -> bool:
+        """Whether `take` would return only outcomes that `delays` accepts."""
+        rows = (row for rows in self._waiting.values() for row in rows)
+        return not self._alone and now < self.next_wake() and all(delays(row.outcome) for row in rows)
+
     def add(self, outcome: Outcome, *, give_up_at: float, alone: bool = False) -> None:
         """Report an outcome with the next batch.
 
