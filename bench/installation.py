@@ -64,6 +64,7 @@ class RunningRole:
     def __init__(self, process: RoleProcess, stderr: IO[bytes]) -> None:
         self._process = process
         self._stderr = stderr
+        self.was_ended = False
 
     @property
     def cpu_seconds(self) -> float:
@@ -84,6 +85,14 @@ class RunningRole:
     def check(self) -> None:
         """Raise `MeasureFailed` if the process has ended."""
         if self._process.returncode is not None:
+            raise self.failure()
+
+    async def end(self, *, kill: bool = False) -> None:
+        """End the process. Raises `MeasureFailed` if it has ended early, or does not stop gracefully."""
+        self.check()
+        self.was_ended = True
+        (self._process.kill if kill else self._process.request_stop)()
+        if await self._process.end(timeout=_STOP_SECONDS) != 0 and not kill:
             raise self.failure()
 
     def failure(self) -> MeasureFailed:
@@ -280,10 +289,8 @@ async def running(
         role = RunningRole(process, stderr)
         try:
             yield role
-            role.check()
-            process.request_stop()
-            if await process.end(timeout=_STOP_SECONDS) != 0:
-                raise role.failure()
+            if not role.was_ended:
+                await role.end()
         finally:
             process.kill()
             await process.end(timeout=_STOP_SECONDS)

@@ -1,4 +1,4 @@
-"""Restate in the scenario `steps` of `make bench-peers`. `python -m bench.restate_peer` serves its handlers.
+"""Restate in `make bench-peers`. `python -m bench.restate_peer` serves its handlers.
 
 Restate's server asks the internet for its latest release at each start. So the server, its handlers and its
 callers run in a network namespace that has only the loopback interface, where all ports are free too.
@@ -99,7 +99,7 @@ async def _serve_handlers() -> None:
     from hypercorn.asyncio import serve
     from hypercorn.config import Config
 
-    from bench.workflows import STEPS, add_one
+    from bench.workflows import STEPS, WIDTH, add_one
 
     async def plain(_ctx: Any, number: int) -> int:
         return number + 1
@@ -112,8 +112,19 @@ async def _serve_handlers() -> None:
     async def one_call(ctx: Any, number: int) -> int:
         return int(await ctx.service_call(child, number))
 
+    async def add_all(number: int, futures: list[Any]) -> int:
+        return number + sum([int(await future) for future in await restate.gather(*futures)])
+
+    async def hundred_steps(ctx: Any, number: int) -> int:
+        return await add_all(number, [ctx.run_typed(f"step-{n}", add_one, number=0) for n in range(WIDTH)])
+
+    async def hundred_calls(ctx: Any, number: int) -> int:
+        return await add_all(number, [ctx.service_call(child, 0) for _ in range(WIDTH)])
+
     service = restate.Service("bench")
-    child, *_ = (service.handler()(handler) for handler in (plain, three_steps, one_call))
+    child, *_ = (
+        service.handler()(handler) for handler in (plain, three_steps, one_call, hundred_steps, hundred_calls)
+    )
     config = Config.from_mapping(
         bind=[_HANDLERS],
         loglevel="ERROR",

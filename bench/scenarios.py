@@ -47,7 +47,7 @@ IDLE = Figure("idle", "% of a core")
 IDLE_REQUESTS = Figure("idle: requests to Kafka", "1/s")
 
 STEPS_ONLY: Final = ("restate", "dbos", "absurd")
-"""The tools that are only in the scenario `steps`."""
+"""The tools that are only in the scenarios `steps` and `wide`."""
 
 _AT_ONCE: Final = 10_000
 _AT_ONCE_WHILE_RUNNING: Final = 500
@@ -266,6 +266,8 @@ class Scenario:
         """Whether the tool can run it."""
         if self.run is None:
             return tool in {"tidelog", "tidelog-kafka", *STEPS_ONLY}
+        if tool.endswith("-prefetch"):
+            return isinstance(self.run, partial)  # a backlog with ten slots
         if self.run is _crowd:
             return tool.startswith("tidelog-kafka")
         if tool == "tidelog-kafka-256":
@@ -282,6 +284,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     "quiet": Scenario(_quiet, _PICKUP_JOBS, scales=False),
     "idle": Scenario(_idle, 1, scales=False),
     "steps": Scenario(None, 1_000, slots=50),
+    "wide": Scenario(None, 10, scales=False, slots=50),
     "crowd": Scenario(_crowd, 3_000),
 }
 

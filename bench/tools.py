@@ -169,6 +169,7 @@ class Tidelog(Tool):
     _ENDED = "SELECT coalesce(sum(count), 0) FROM tidelog.queue_depths WHERE state = 'Succeeded'"
     has_queues = True
     init_options: Sequence[str] = ()
+    worker_options: Sequence[str] = ()
     _producer: Client
     _engine: AsyncExitStack
 
@@ -186,7 +187,15 @@ class Tidelog(Tool):
         if self._setup.scenario == "idle":
             return role("up", "bench.tools:app", "--no-monitor")
         shares = ",".join(f"{queue}=1" for queue in self._setup.queue_names)  # as for declared queues
-        return role("worker", "bench.tools:app", "--concurrency", str(self._setup.slots), "--weights", shares)
+        return role(
+            "worker",
+            "bench.tools:app",
+            "--concurrency",
+            str(self._setup.slots),
+            "--weights",
+            shares,
+            *self.worker_options,
+        )
 
     @classmethod
     @asynccontextmanager
@@ -258,6 +267,16 @@ class TidelogKafka(Tidelog):
 
     guarantees = f"{Tidelog.guarantees} {_WITHOUT_REPLICAS}"
     uses_kafka = True
+
+
+class TidelogPrefetch(Tidelog):
+    """With a worker that leases up to 100 jobs ahead."""
+
+    worker_options = ("--prefetch", "100")
+
+
+class TidelogKafkaPrefetch(TidelogPrefetch, TidelogKafka):
+    """The same with its log in Kafka."""
 
 
 class TidelogKafkaSized(TidelogKafka):
@@ -487,7 +506,9 @@ TOOLS: Final[Mapping[str, type[Tool]]] = {
     "pgqueuer": Pgqueuer,
     "tidelog": Tidelog,
     "tidelog-send": TidelogSend,
+    "tidelog-prefetch": TidelogPrefetch,
     "tidelog-kafka": TidelogKafka,
+    "tidelog-kafka-prefetch": TidelogKafkaPrefetch,
     "tidelog-kafka-256": TidelogKafkaSized,
     "procrastinate": Procrastinate,
     "taskiq-kafka": Taskiq,

@@ -1,4 +1,4 @@
-"""Durable jobs in Tidelog, Restate, DBOS and Absurd: the scenario `steps` of `make bench-peers`.
+"""Durable jobs in Tidelog, Restate, DBOS and Absurd: the scenarios `steps` and `wide` of `make bench-peers`.
 
 Each step is recorded before the next one starts, and each caller waits for its result. Earlier releases run
 this file too, so it does without strict handlers and `client.call` where they are missing.
@@ -34,6 +34,9 @@ Calls: TypeAlias = Mapping[str, Call]
 STEPS: Final = ("first", "second", "third")
 _ADDS: Final = {"plain": 1, "three_steps": len(STEPS), "one_call": 1}
 """What each job adds to its number."""
+WIDTH: Final = 100
+_WIDE: Final = ("hundred_steps", "hundred_calls")
+"""The jobs of the scenario `wide`. They add `WIDTH`."""
 _ALONE_JOBS: Final = 100
 _SETTLE_SECONDS: Final = 0.6
 """A projector writes its rows up to half a second after the results, and that work must count too."""
@@ -68,6 +71,20 @@ async def one_call(ctx: Context, number: int) -> int:
     return await ctx.call("child", plain.job(number))
 
 
+@app.job("hundred-steps", queue="bench")
+async def hundred_steps(ctx: Context, number: int) -> int:
+    """A job with steps side by side."""
+    gather: Any = getattr(ctx, "gather", asyncio.gather)
+    return number + int(sum(await gather(*(ctx.step(f"step-{n}", add_one, 0) for n in range(WIDTH)))))
+
+
+@app.job("hundred-calls", queue="bench")
+async def hundred_calls(ctx: Context, number: int) -> int:
+    """A job with children side by side."""
+    gather: Any = getattr(ctx, "gather", asyncio.gather)
+    return number + int(sum(await gather(*(ctx.call(f"child-{n}", plain.job(0)) for n in range(WIDTH)))))
+
+
 @asynccontextmanager
 async def _tidelog(setup: Setup, database: Any) -> AsyncIterator[Calls]:
     """With engine, projector and worker in their own processes."""
@@ -80,15 +97,17 @@ async def _tidelog(setup: Setup, database: Any) -> AsyncIterator[Calls]:
             job = await client.wait(await client.enqueue(handler.job(number)), timeout=60)
             return int(str(job.output_value))
 
-        calls = {"plain": partial(call, plain), "three_steps": partial(call, three_steps)}
-        yield calls | {"one_call": partial(call, one_call)} if hasattr(Context, "call") else calls
+        jobs = {"plain": plain, "three_steps": three_steps, "hundred_steps": hundred_steps}
+        if hasattr(Context, "call"):
+            jobs |= {"one_call": one_call, "hundred_calls": hundred_calls}
+        yield {name: partial(call, job) for name, job in jobs.items()}
 
 
 @asynccontextmanager
 async def _restate(setup: Setup, _database: Any) -> AsyncIterator[Calls]:
     """With the server and the handlers in their own processes."""
     async with running_restate(setup.folder) as call:
-        yield {name: partial(call, name) for name in _ADDS}
+        yield {name: partial(call, name) for name in (*_ADDS, *_WIDE)}
 
 
 @asynccontextmanager
@@ -160,18 +179,19 @@ async def measure_steps(setup: Setup, meter: Meter) -> Mapping[Figure, float]:
     values: dict[Figure, float] = {}
     async with WORKFLOW_TOOLS[setup.tool](setup, meter.database) as calls:
         for name, call in calls.items():
-            values |= await _measure_job(name, call, setup, meter)
+            if (name in _WIDE) == (setup.scenario == "wide"):
+                values |= await _measure_job(name, call, setup, meter)
     return values
 
 
 async def _measure_job(name: str, call: Call, setup: Setup, meter: Meter) -> Mapping[Figure, float]:
-    """Run a job with as many callers as slots, and then with a single one."""
+    """Run a job with as many callers as slots, and then with a single one. A wide job has only one."""
 
     async def run(jobs: int) -> list[float]:
         times = []
         for number in range(jobs):
             began = time.perf_counter()
-            if await call(number) != number + _ADDS[name]:
+            if await call(number) != number + _ADDS.get(name, WIDTH):
                 raise MeasureFailed(f"the job {name} gave a wrong result")
             times.append(1_000 * (time.perf_counter() - began))
         return times
@@ -180,21 +200,25 @@ async def _measure_job(name: str, call: Call, setup: Setup, meter: Meter) -> Map
         await asyncio.sleep(_SETTLE_SECONDS)
         return await meter.read(())
 
-    await asyncio.gather(*(run(4) for _ in range(setup.slots)))
+    title, values = name.replace("_", " "), {}
+    await asyncio.gather(*(run(4) for _ in range(1 if name in _WIDE else setup.slots)))
     await meter.database.execute("ANALYZE")
-    each, before, began = max(1, setup.jobs // setup.slots), await usage(), time.perf_counter()
-    await asyncio.gather(*(run(each) for _ in range(setup.slots)))
-    seconds, between = time.perf_counter() - began, await usage()
-    times, used = await run(_ALONE_JOBS), await usage() - between
-    jobs, title = each * setup.slots, name.replace("_", " ")
-    many, alone = f"{title}, {setup.slots} at once", f"{title}, one at a time"
-    values = {
-        Figure(many, "jobs/s"): jobs / seconds,
-        Figure(f"{many}: CPU", "µs/job"): 1_000_000 * (between - before).cpu / jobs,
+    before = await usage()
+    if name not in _WIDE:
+        each, began = max(1, setup.jobs // setup.slots), time.perf_counter()
+        await asyncio.gather(*(run(each) for _ in range(setup.slots)))
+        seconds, after = time.perf_counter() - began, await usage()
+        jobs, many = each * setup.slots, f"{title}, {setup.slots} at once"
+        values[Figure(many, "jobs/s")] = jobs / seconds
+        values[Figure(f"{many}: CPU", "µs/job")] = 1_000_000 * (after - before).cpu / jobs
+        before = after
+    jobs, alone = setup.jobs if name in _WIDE else _ALONE_JOBS, f"{title}, one at a time"
+    times, used = await run(jobs), await usage() - before
+    values |= {
         Figure(f"{alone}: call to result, p50", "ms"): median(times),
-        Figure(f"{alone}: CPU", "µs/job"): 1_000_000 * used.cpu / _ALONE_JOBS,
-        Figure(f"{alone}: transactions", "/job"): used.transactions / _ALONE_JOBS,
-        Figure(f"{alone}: requests to Kafka", "/job"): used.requests / _ALONE_JOBS,
+        Figure(f"{alone}: CPU", "µs/job"): 1_000_000 * used.cpu / jobs,
+        Figure(f"{alone}: transactions", "/job"): used.transactions / jobs,
+        Figure(f"{alone}: requests to Kafka", "/job"): used.requests / jobs,
     }
     return {figure: value for figure, value in values.items() if value}
 
