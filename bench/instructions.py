@@ -1,4 +1,4 @@
-"""Counts the instructions of a plain job here and in a commit: `python -m bench.instructions COMMIT`.
+"""Counts the instructions of a job here and in a commit: `python -m bench.instructions COMMIT`.
 
 Times vary by far more than 1 % from run to run, and the counts of Valgrind by less. Both trees run with the
 same Python and libraries. A short run is subtracted from a long one, which leaves out the start.
@@ -29,6 +29,7 @@ _HARNESS = """
 import asyncio
 import gc
 
+import tidelog
 from tidelog import App
 from tidelog.testing import Harness, WorkerSettings
 
@@ -38,6 +39,16 @@ app = App()
 @app.job("noop")
 async def noop() -> None:
     pass
+
+
+@app.job("steps")
+async def steps(ctx: getattr(tidelog, "StrictContext", tidelog.JobContext)) -> None:
+    for name in "abc":
+        await ctx.step(name, one)
+
+
+async def one() -> int:
+    return 1
 
 
 async def main():
@@ -51,17 +62,19 @@ async def main():
 asyncio.run(main())
 """
 _PROGRAMS = {"client, engine and worker in the harness": _HARNESS, "the engine's rules alone": _RULES}
+_WITH_STEPS = {"three steps in the harness": _HARNESS.replace("noop.job()", "steps.job()")}
 
 
 def compare(
     commit: Annotated[str, typer.Argument(help="The commit to compare this tree with.")],
     jobs: Annotated[int, typer.Option(min=1, help="How many jobs are counted.")] = 4_000,
+    steps: Annotated[bool, typer.Option(help="Count a job with three steps instead.")] = False,
 ) -> None:
     """Count the instructions from the enqueue of a job that does nothing to its success."""
     if (valgrind := find_program("valgrind")) is None:
         raise typer.BadParameter("this needs valgrind, which is not installed")
     with tree_of(commit) as earlier:
-        for name, program in _PROGRAMS.items():
+        for name, program in (_WITH_STEPS if steps else _PROGRAMS).items():
             before, now = (_per_job(valgrind, tree, program, jobs) for tree in (earlier, ROOT))
             typer.echo(f"{name}: {before:,} in {commit}, {now:,} here, {now / before - 1:+.2%}")
 

@@ -88,8 +88,11 @@ def is_failure_record(name: str, kind: str) -> bool:
     A signal may have such a name, too. The record of a cancelled wait is a `Timeout`, so that it does not
     make its job half done. The pause before the next try of a step is a `Sleep`.
     """
-    kinds = StepKind.STEP, StepKind.TIMEOUT, StepKind.SLEEP
-    return kind in kinds and FAILURE_NAME.fullmatch(name) is not None
+    return (
+        "#" in name
+        and kind in (StepKind.STEP, StepKind.TIMEOUT, StepKind.SLEEP)
+        and FAILURE_NAME.fullmatch(name) is not None
+    )
 
 
 class StepValue(Message):
@@ -112,6 +115,8 @@ class StepValue(Message):
 
         The number is None unless this step records the start of a call, or a failure.
         """
+        if "#" not in self.name:
+            return self.name, None
         parts = None
         if self.kind in (StepKind.CALL, StepKind.CALL_FAILED):
             parts = CALL_NAME.fullmatch(self.name)

@@ -33,6 +33,8 @@ class Notes:
 
     def take(self, first: str | None = None) -> tuple[StepNote, ...]:
         """Remove and return as many notes as fit into a command, beginning with that of `first`."""
+        if len(self._unsent) <= 1:  # one note always fits
+            return (_aged(*self._unsent.popitem()[1], self._now()),) if self._unsent else ()
         names = dict.fromkeys(chain([first or ""], islice(self._unsent, MAX_NOTES)))
         notes = self._fitting(filter(None, map(self._unsent.get, names)))
         for note in notes:
@@ -47,7 +49,11 @@ class Notes:
     def _fitting(self, unsent: Iterable[tuple[StepNote, Instant | None]]) -> tuple[StepNote, ...]:
         notes, now, size = [], self._now(), 0
         for note, began in islice(unsent, MAX_NOTES):
-            notes.append(note if began is None else replace(note, age=max(now - began, 0)))
+            notes.append(_aged(note, began, now))
             if (size := size + len(encode(notes[-1]))) > _MAX_BYTES:
                 return tuple(notes[:-1])
         return tuple(notes)
+
+
+def _aged(note: StepNote, began: Instant | None, now: Instant) -> StepNote:
+    return note if began is None else replace(note, age=max(now - began, 0))

@@ -142,6 +142,8 @@ class StepOperation(StrictOperation):
     @property
     def marks(self) -> tuple[StepMark, ...]:
         cursors = self.attempt.cursors
+        if self.name not in (cursors.saved_by, cursors.cleared_by):
+            return super().marks
         authors = {StepMark.CURSOR: cursors.saved_by, StepMark.CLEARED: cursors.cleared_by}
         return (*super().marks, *(mark for mark, step in authors.items() if step == self.name))
 
