@@ -60,6 +60,31 @@ async def test_a_forked_process_does_not_stop_the_server_of_its_parent(folder: P
     assert not (folder / "data" / "postmaster.pid").exists()
 
 
+def test_a_script_with_a_missing_locale_and_an_open_client_prints_no_error(folder: Path) -> None:
+    environment = {"LANG": "xx_XX.UTF-8", "TIDELOG_PARTITIONS": "1", "PATH": os.environ["PATH"]}
+    script = "from tidelog import App; client = App().sync_client(); client.send('greet')"
+    for arguments in (("-m", "tidelog", "init"), ("-c", script)):
+        command = [sys.executable, *arguments]
+        done = subprocess.run(
+            command, cwd=folder, env=environment, capture_output=True, text=True, timeout=120
+        )
+        assert done.returncode == 0, done.stderr
+        assert "initdb" not in done.stderr
+    assert done.stderr == ""
+
+
+@pytest.mark.long
+async def test_data_keeps_the_locale_that_it_was_created_with(monkeypatch, folder: Path) -> None:
+    for locale in ("C.UTF-8", "xx_XX.UTF-8"):
+        monkeypatch.setenv("LC_ALL", locale)
+        server = await EmbeddedPostgres.start(folder)
+        connection = await asyncpg.connect(server.dsn)
+        upper = await connection.fetchval("SELECT upper('é')")
+        await connection.close()
+        await server.stop()
+        assert upper == "É"
+
+
 async def test_the_last_process_stops_the_server(folder: Path) -> None:
     # The path of a socket may have about a hundred characters, that of a folder more.
     folder /= "long-" * 30

@@ -115,6 +115,7 @@ class _EmbeddedServer:
 
     def __init__(self, folder: Path) -> None:
         self.users = 0
+        self._is_released = False
         self._pid = os.getpid()
         self._folder = ServerFolder(folder)
         import fcntl  # Windows lacks it, and its clients import this module
@@ -150,8 +151,9 @@ class _EmbeddedServer:
         import fcntl
 
         atexit.unregister(self.release)
-        if self.is_inherited:
+        if self.is_inherited or self._is_released:  # during its exit, Python 3.14 ignores `unregister`
             return
+        self._is_released = True
         try:
             fcntl.flock(self._lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             self._folder.stop()
