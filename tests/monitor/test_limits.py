@@ -94,6 +94,15 @@ def monitor(site: Site) -> Iterator[Monitor]:
         process.stop()
 
 
+def test_the_type_of_an_error_is_the_same_on_every_python(monitor):
+    for name, request in {
+        "ContentTooLarge": ("GET", "/api/v1/jobs", JSON, b" " * 2_000),
+        "URITooLong": ("GET", "/api/v1/jobs?" + "a&" * 5_000),
+        "UnprocessableContent": ("GET", "/api/v1/jobs?colour=red"),
+    }.items():
+        assert f'"type":"urn:tidelog:problem:{name}"' in monitor.send(*request)[1]
+
+
 def routes(folder):
     """The method and an address of every route."""
     app = monitor_app(Settings(monitor_access=f"{folder}/monitor.toml"))

@@ -24,6 +24,13 @@ _logger = logging.getLogger(__name__)
 
 MEDIA_TYPE: Final = "application/problem+json"
 _TYPE: Final = "urn:tidelog:problem:"
+_TITLES: Final = {
+    413: "Content Too Large",
+    414: "URI Too Long",
+    416: "Range Not Satisfiable",
+    422: "Unprocessable Content",
+}
+"""The names of RFC 9110. Python has other names for these statuses before 3.13."""
 _MAX_ERRORS: Final = 20
 STATUS_OF_RESULT: Final = {
     Result.PAYLOAD_TOO_LARGE: 413,
@@ -66,7 +73,7 @@ class Problem(TidelogError):
     @property
     def title(self) -> str:
         """The name of the status."""
-        return HTTPStatus(self.status).phrase
+        return _TITLES.get(self.status) or HTTPStatus(self.status).phrase
 
     def response(self) -> Response:
         """The problem document."""
