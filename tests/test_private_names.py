@@ -53,8 +53,8 @@ PINNED = {
 """Each library with an upper bound, and how the modules begin that may use its private names."""
 TESTED_ELSEWHERE = ("tidelog.handler.durable.lenient.awaiting",)
 """The tests of handlers cover the names of asyncio in these modules."""
-DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace", "_typeshed"}
-"""The members of named tuples, `os._exit` and the module of type checkers are public."""
+DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_make", "_replace", "_typeshed"}
+"""Members of named tuples, `os._exit`, `sys._current_frames` and the module of type checkers are public."""
 OURS = {"_cursor", "_json_value", "_tidelog_copy"}
 """Tidelog defines these attributes with `setattr` or `vars`, which the scan cannot tell from a patch."""
 COVERED: set[str] = set()

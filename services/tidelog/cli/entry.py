@@ -122,7 +122,9 @@ def _run(coroutine: Coroutine[None, None, None]) -> None:
 
 def end_process(code: int) -> NoReturn:
     """Exit now, without waiting for threads and tasks that hang."""
-    logging.shutdown()
+    from tidelog.runtime.stopping import flush_logs
+
+    flush_logs()
     os._exit(code)
 
 

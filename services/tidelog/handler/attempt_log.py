@@ -40,7 +40,10 @@ _Line: TypeAlias = tuple[Instant, str, str, str]
 class AttemptLog:
     """Remembers what one attempt logs. Nothing is redacted or joined unless the attempt fails."""
 
-    __slots__ = ("_clock", "_lines", "_newest", "_redact")
+    __slots__ = ("_clock", "_lines", "_newest", "_redact", "read_stack")
+
+    read_stack: Callable[[], str]
+    """Returns where the handler stands. It is set only with a scoreboard."""
 
     def __init__(self, redact: Redact, clock: Callable[[], Instant]) -> None:
         self._redact = redact

@@ -7,28 +7,55 @@ If the reports are lost on the way, the leases expire.
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import logging
 import os
+import signal
+import socket
 import threading
 from concurrent.futures import Future
-from typing import Final
+from contextlib import suppress
+from typing import Final, cast
 
 from msgspec import DecodeError, msgpack
 
-from tidelog.log.port import NewRecord
+from tidelog.app import App
+from tidelog.client.sending.inbox import Inbox
+from tidelog.log.port import Log, NewRecord
 from tidelog.roles.worker.driver import WorkerHangs
+from tidelog.roles.worker.outcomes import returned
+from tidelog.roles.worker.scoreboard import Scoreboard
 from tidelog.runtime.connections import open_log
-from tidelog.runtime.supervisor import EXIT_RETIRED
+from tidelog.runtime.stopping import flush_logs
+from tidelog.runtime.supervisor import EXIT_RETIRED, READY, RoleProcess
+from tidelog.runtime.watchdog import kill_if_stuck
 from tidelog.settings import Settings
 from tidelog_events.codec import encode_command
+from tidelog_events.commands import Claim, Report
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import JobId, QueueName, partition_of
+from tidelog_events.identity import ClientId, JobId, QueueName, partition_of, queue_of
+from tidelog_events.parsing import parse_command, read_object
+from tidelog_events.replies import ClaimReply
 
 logger = logging.getLogger("tidelog.cli")
 
 _REPORT_SECONDS: Final = 10.0
 _EXIT_SECONDS: Final = 2.0
 """The limit for flushing the logs, whose locks a hanging handler may hold."""
+
+
+def share_scoreboard(lifeline: int, ended: Future[list[JobId]]) -> Scoreboard | None:
+    """Pass a scoreboard and a file for stacks to the supervisor. Only Linux has what the watchdog needs."""
+    if not hasattr(os, "memfd_create"):
+        return None
+    files = [os.memfd_create("tidelog-scoreboard"), os.memfd_create("tidelog-stacks")]
+    faulthandler.register(signal.SIGRTMAX, files[1], chain=True)  # the signal then ends the process
+    with suppress(OSError), socket.socket(fileno=os.dup(lifeline)) as parent:  # the parent may have ended
+        parent.setblocking(True)
+        socket.send_fds(parent, [READY], files)
+    scoreboard = Scoreboard(files[0])
+    ended.add_done_callback(lambda _: scoreboard.put("tick", None))
+    return scoreboard
 
 
 def exit_if_hanging(lifeline: int, ended: Future[list[JobId]]) -> None:
@@ -40,21 +67,52 @@ def exit_if_hanging(lifeline: int, ended: Future[list[JobId]]) -> None:
                 with os.fdopen(lifeline, "wb", closefd=False) as parent:
                     parent.write(msgpack.encode(reports))
             threading.Timer(_EXIT_SECONDS, os._exit, [EXIT_RETIRED]).start()
-            logging.shutdown()
+            flush_logs()
         finally:
             os._exit(EXIT_RETIRED)
 
 
 async def send_reports(settings: Settings, message: bytes) -> None:
     """Append the reports that a worker has passed on. Call this once its process group was killed."""
-    topic = settings.topics.commands
     try:
         reports = msgpack.decode(message, type=list[tuple[QueueName, bytes]])
         async with asyncio.timeout(_REPORT_SECONDS), open_log(settings) as log:
-            count, producer = await log.partitions(topic), await log.producer()
-            records = [NewRecord(topic, partition_of(q, count), q.encode(), value) for q, value in reports]
-            await producer.append(records, timeout=_REPORT_SECONDS)
+            await _append(log, settings.topics.commands, reports)
     except (TidelogError, TimeoutError, DecodeError) as error:
         logger.warning(
             "Could not report the attempts of a replaced worker, so their leases expire: %r", error
         )
+
+
+async def watch_worker(app: App, worker: RoleProcess) -> bool:
+    """Kill a worker if it is stuck, and report its attempts. Returns whether it was killed."""
+    if (left := await kill_if_stuck(worker, app.registry.redact)) is None:
+        return False
+    outcomes, claims = left[0], [cast("Claim", parse_command(read_object(claim))) for claim in left[1]]
+    worker_id, topics = claims[0].worker_id, app.settings.topics
+    rows, unanswered = (
+        {(row.job_id, row.lease): row for row in outcomes},
+        {claim.command_id for claim in claims},
+    )
+    # The repeats show the jobs that the worker has never seen. They also end its parked claims, which would
+    # get the jobs that are reported here. If this fails, those leases expire.
+    with suppress(TidelogError, TimeoutError):
+        async with asyncio.timeout(_REPORT_SECONDS), open_log(app.settings) as log:
+            await (inbox := Inbox(log, topics, ClientId(worker_id))).start()
+            await _append(log, topics.commands, [(claim.queue, encode_command(claim)) for claim in claims])
+            while unanswered:
+                for reply in await inbox.read(timeout=_REPORT_SECONDS):
+                    if isinstance(reply, ClaimReply):
+                        rows = {(job.job_id, job.lease): returned(job) for job in reply.jobs} | rows
+                        unanswered -= set() if reply.more else {reply.command_id}
+    reports = [(queue_of(row.job_id), Report(worker_id=worker_id, outcomes=[row])) for row in rows.values()]
+    await send_reports(
+        app.settings, msgpack.encode([(queue, encode_command(each)) for queue, each in reports])
+    )
+    return True
+
+
+async def _append(log: Log, topic: str, commands: list[tuple[QueueName, bytes]]) -> None:
+    count, producer = await log.partitions(topic), await log.producer()
+    records = [NewRecord(topic, partition_of(q, count), q.encode(), value) for q, value in commands]
+    await producer.append(records, timeout=_REPORT_SECONDS)

@@ -6,9 +6,10 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import cache
 from typing import Final
 
@@ -88,6 +89,13 @@ async def stop_on_signals(lifeline: int | None = None) -> AsyncIterator[StopRequ
             loop.remove_signal_handler(number)
         if lifeline is not None:
             loop.remove_reader(lifeline)
+
+
+def flush_logs() -> None:
+    """Call this before `os._exit`. Sentry's log handler has no `flush`, and relies on an exit handler."""
+    logging.shutdown()
+    with suppress(Exception):  # the application may not use Sentry
+        sys.modules["sentry_sdk"].flush(timeout=2)
 
 
 @cache

@@ -19,7 +19,7 @@ from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.cli")
 
-_READY: Final = b"+"
+READY: Final = b"+"
 _FIRST_PAUSE_SECONDS: Final = 1.0
 _MAX_PAUSE_SECONDS: Final = 60.0
 """Backoff before a process is restarted. It is reset if the process ran for longer than the maximum."""
@@ -46,7 +46,7 @@ class RoleProcess:
 
     It has its own process group, so that Ctrl-C reaches only the parent. It also has one end of a socket
     pair: when the parent ends, even by SIGKILL, the socket closes and the child stops. A worker also uses
-    the socket to report that it is ready, and may then leave a message.
+    the socket to report that it is ready, and may then leave a message. It may also pass `files`.
     """
 
     def __init__(self, name: str, process: asyncio.subprocess.Process, lifeline: socket.socket) -> None:
@@ -54,12 +54,14 @@ class RoleProcess:
         self._process = process
         self._lifeline = lifeline
         self._received = bytearray()
+        self.files: list[int] = []
         asyncio.get_running_loop().add_reader(lifeline, self._receive)
 
     def _receive(self) -> None:
         with suppress(BlockingIOError):
-            while chunk := self._lifeline.recv(65_536):
-                self._received += chunk
+            while (received := socket.recv_fds(self._lifeline, 65_536, 2))[0]:
+                self._received += received[0]
+                self.files[:0] = received[1]  # the newest come first, since a worker may be opened again
             asyncio.get_running_loop().remove_reader(self._lifeline)
 
     @classmethod
@@ -113,7 +115,7 @@ class RoleProcess:
 
     def message(self) -> bytes:
         """What the process has written after `report_ready`. Call this after `end`."""
-        return bytes(self._received).lstrip(_READY)
+        return bytes(self._received).lstrip(READY)
 
     async def wait(self) -> int:
         """Wait until the process has ended, and return its exit code."""
@@ -161,7 +163,7 @@ def report_ready(lifeline: int | None) -> None:
     """Tell the parent process, if there is one, that this process has started successfully."""
     if lifeline is not None:
         with suppress(OSError):  # the parent has ended, which `stop_on_signals` notices
-            os.write(lifeline, _READY)
+            os.write(lifeline, READY)
 
 
 async def keep_running(
@@ -173,6 +175,7 @@ async def keep_running(
     kill_groups: bool,
     on_message: Callable[[bytes], Awaitable[None]],
     metrics_folder: Path | None = None,
+    watch: Callable[[RoleProcess], Awaitable[bool]] | None = None,
 ) -> None:
     """Run `count` processes of a role until `stop` is set, then stop them gracefully.
 
@@ -187,6 +190,7 @@ async def keep_running(
         kill_groups: whether the programs that a process has started end with it.
         on_message: gets the message of a process that has ended, if it has left one.
         metrics_folder: Prometheus's multiprocess directory; None without `--metrics`.
+        watch: runs until a process has ended, and returns whether it has killed that process.
 
     Raises:
         ProcessFailed: a process exited before it was ready.
@@ -201,6 +205,7 @@ async def keep_running(
         while not stop.is_set():
             started_at = time.monotonic()
             role = await RoleProcess.start([*arguments, *metrics])
+            watching = None if watch is None else asyncio.ensure_future(watch(role))
             stopped = asyncio.ensure_future(stop.wait())
             ended = asyncio.ensure_future(role.wait())
             try:
@@ -217,13 +222,16 @@ async def keep_running(
             was_ready = was_ready or role.was_ready()
             if message := role.message():
                 await on_message(message)
+            was_killed = watching is not None and await watching
+            for file in role.files:
+                os.close(file)
             if stop.is_set():
                 return
             if code >= 0 and not was_ready:
                 failed.append(code)
                 stop.set()
                 return
-            if code == EXIT_RETIRED:
+            if code == EXIT_RETIRED or was_killed:
                 backoff.reset()
                 continue
             if time.monotonic() - started_at > _MAX_PAUSE_SECONDS:

@@ -22,7 +22,7 @@ from tidelog.roles.worker.lifespan import Lifespan
 from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.roles.worker.worker import Worker
 from tidelog.runtime.connections import open_client, open_log
-from tidelog.runtime.hard_timeout import exit_if_hanging
+from tidelog.runtime.hard_timeout import exit_if_hanging, share_scoreboard
 from tidelog.runtime.roles import Role, beside, on_own_loop, require_topics
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.supervisor import report_ready
@@ -86,15 +86,17 @@ async def open_worker(
         )
         lifespan.task.add_done_callback(lambda _: worker.request_stop())
         stop.add_listener(worker.request_stop)
+        scoreboard = None
         if limits.hard_timeout and lifeline is not None:
             worker.ended.add_done_callback(partial(exit_if_hanging, lifeline))
+            scoreboard = share_scoreboard(lifeline, worker.ended)
         worker.ended.add_done_callback(partial(give_up_if_blocked, asyncio.get_running_loop(), give_up))
 
         async def work(stopped: asyncio.Event) -> None:
             gc.freeze()  # so that collections skip everything that was imported
             report_ready(lifeline)
             async with _declared_schedules(app, prune=prune):
-                await worker.run(stopped)
+                await worker.run(stopped, scoreboard)
             await lifespan.leave()  # here, because `tidelog up` now stops the engine
 
         with nullcontext() if probe is None else expected(probe), watch_for_stop(lambda: stop.was_signalled):

@@ -369,9 +369,11 @@ class Attempts:
             lease.abandon_at = inf
             if lease.stop is StopReason.TIMED_OUT:
                 failure = outcomes.timed_out(lease.grant, lease.timeout, hangs=True)
+                stack = getattr(lease.log, "read_stack", str)()
+                failure.failure_detail = failure.error + stack
                 if lease.log is not None:
                     outcomes.add_log(failure, lease.log)
-                log_failure(lease.grant, failure.error)
+                log_failure(lease.grant, failure.error, stack=stack)
                 self._report(lease, failure, withhold=self._hard_timeout)
                 return self._mark_hanging(lease, now)
             logger.warning(

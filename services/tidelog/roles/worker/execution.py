@@ -40,13 +40,13 @@ class HandlerExecutor:
         self, grant: Grant, loop: asyncio.AbstractEventLoop, handler: Coroutine[Any, Any, T]
     ) -> asyncio.Task[T]:
         """Start an async handler. Called on its loop."""
-        return loop.create_task(handler, name=_thread_name(grant), context=Context())
+        return loop.create_task(handler, name=thread_name(grant), context=Context())
 
     def submit(self, grant: Grant, work: Work) -> None:
         """Run a plain function in a thread soon."""
 
         def run() -> None:
-            threading.current_thread().name = _thread_name(grant)
+            threading.current_thread().name = thread_name(grant)
             work()
 
         self._threads.submit(run)
@@ -110,6 +110,6 @@ class HandlerRun:
     task: asyncio.Task[None] | None = None
 
 
-def _thread_name(grant: Grant) -> str:
+def thread_name(grant: Grant) -> str:
     """Names the thread or task of an attempt, for debuggers and `StallWatch`."""
     return f"{THREAD_PREFIX}{grant.wire_name} ({grant.job_id})"

@@ -53,6 +53,7 @@ def log_failure(
     due: NextDue = BY_POLICY,
     exception: BaseException | None = None,
     redact: Redact = DEFAULT_REDACTOR,
+    stack: str = "",
 ) -> None:
     """Log a failed attempt: the last one as an error with its traceback, others as a warning.
 
@@ -73,7 +74,7 @@ def log_failure(
     # Log handlers are the application's code. They must not prevent the report.
     with suppress(Exception):
         path, line, function, _ = logger.findCaller()
-        arguments += (escape(error),)
+        arguments += (escape(error) + stack,)
         record = logger.makeRecord(
             logger.name, level, path, line, message, arguments, None, function, job_fields(grant)
         )

@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
+from msgspec.structs import replace
+
 from tidelog.client.sending.inbox import Inbox
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
@@ -41,7 +43,9 @@ from tidelog.util.formatting import byte_size
 from tidelog.util.liveness import report_liveness
 from tidelog.util.threads import CallQueue, LoopThread
 from tidelog_events.codec import encode_command
+from tidelog_events.commands import Claim
 from tidelog_events.identity import ClientId, JobId, WorkerId, partition_of
+from tidelog_events.instants import Micros
 from tidelog_events.retry import RetryPolicy
 
 _logger = logging.getLogger("tidelog.worker")
@@ -172,6 +176,8 @@ class Pump:
     ) -> None:
         sending: asyncio.Task[SendFailed | Stored | None] | None = None
         has_waited = False
+        if (scoreboard := runner.scoreboard) is not None:
+            scoreboard.tick()
         while True:
             self._wake.clear()
             if sending is not None and sending.done():
@@ -192,6 +198,10 @@ class Pump:
                 continue
             has_waited = False
             if sending is None and (batch := driver.take_commands()):
+                if scoreboard is not None:
+                    for claim in (each.command for each in batch if isinstance(each.command, Claim)):
+                        repeat = replace(claim, wait_seconds=Micros(0), policies=None)
+                        scoreboard.put((Claim, claim.queue), encode_command(repeat))
                 # A stopping worker appends durably. If the log crashed and lost these commands, the worker
                 # might exit before it could resend them.
                 send = sender.send(batch, is_durable=driver.is_draining)

@@ -52,6 +52,7 @@ from tidelog.roles.worker.endings import Endings, stopped_outcome
 from tidelog.roles.worker.execution import EncryptedAttemptLog, HandlerExecutor, HandlerRun
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
+from tidelog.roles.worker.scoreboard import Scoreboard
 from tidelog.roles.worker.step_host import WorkerStepHost
 from tidelog.roles.worker.tracing import tracing_middleware
 from tidelog.topics.source_record import StoredRecord
@@ -120,6 +121,7 @@ class Runner:
         self._on_event = on_event
         self._state = state
         self._executor = executor or HandlerExecutor()
+        self.scoreboard = executor if isinstance(executor, Scoreboard) else None
         self._endings = Endings(
             registry.redact, self._executor, quarantine_after, client.codec.bound(MAX_OUTPUT_BYTES)
         )
@@ -275,11 +277,15 @@ class Runner:
         if self._metrics is not None:
             self._metrics.begin(run.grant)
             run.began_at = time.monotonic()
+        if self.scoreboard is not None:
+            self.scoreboard.begin(run)
         self._on_event(Began(run.key, run.definition.timeout, run.log))
         return True
 
     def _end(self, run: HandlerRun, outcome: Outcome | None) -> None:
         if self._runs.pop(run.key, None) is not None:
+            if self.scoreboard is not None:
+                self.scoreboard.put(run.key, None)
             if run.codec is not None:
                 run.codec.close()
             if isinstance(outcome, Failure):

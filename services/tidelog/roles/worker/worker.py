@@ -19,6 +19,7 @@ from tidelog.roles.worker.driver_port import Drain
 from tidelog.roles.worker.pump import LogFactory, Pump
 from tidelog.roles.worker.registry import JobRegistry
 from tidelog.roles.worker.runner import Runner
+from tidelog.roles.worker.scoreboard import Scoreboard
 from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.util.formatting import first_few
 from tidelog_events.errors import TidelogError
@@ -106,7 +107,7 @@ class Worker:
         grace = self._settings.grace_seconds if grace_seconds is None else grace_seconds
         self._pump.add_event(Drain(grace))
 
-    async def run(self, stop: asyncio.Event) -> None:
+    async def run(self, stop: asyncio.Event, scoreboard: Scoreboard | None = None) -> None:
         """Run jobs until `stop` is set or `request_stop` is called. Call this once.
 
         Running jobs may then finish within the grace time. The others are returned to their queues, and their
@@ -130,6 +131,7 @@ class Worker:
             on_event=self._pump.add_event,
             quarantine_after=self._settings.quarantine_after,
             metrics=self._metrics,
+            executor=scoreboard,
             may_linger=True,
             slots=self._settings.concurrency,
         )
