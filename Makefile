@@ -1,5 +1,5 @@
 # Everything that a developer does, by name. `make` alone lists it.
-# PYTHON=… names the interpreter that the virtualenv is made from; the default is the first 3.11+ on the PATH.
+# PYTHON=… names the interpreter that the virtualenv is made from; the default is the first of 3.11 to 3.14 on the PATH.
 
 .DEFAULT_GOAL := help
 .PHONY: help venv lock check lowest django newest compatible test test-system test-long test-all programs kafka demo bench bench-peers queries docs pictures schemas reference format clean simulate mutants torture outages soak takeover fuzz image upgrade release
@@ -39,7 +39,7 @@ lowest: $(READY) ## Install the lowest versions that pyproject.toml allows, and 
 django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PYTHON=… names a Python 3.12+; ARGS="-k wheel"
 	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
-newest: $(READY) ## Test handlers and the harness on the newest Python; NEWEST_PYTHON=… names one; ARGS="-k steps"
+newest: $(READY) ## Test handlers, the harness, the README and the tutorial on the newest Python; NEWEST_PYTHON=… names one; ARGS="-k steps"
 	@scripts/check-newest $(VENV) .cache/newest $(ARGS)
 
 compatible: $(READY) ## Run the tests of earlier releases against this tree; ARGS="--release 0.3.0 -k steps"

@@ -32,16 +32,6 @@ from threading import Lock
 from typing import Any, Final, TypeAlias, cast
 
 import msgspec
-from rocksdict import (
-    BlockBasedOptions,
-    Cache,
-    DbClosedError,
-    DBCompressionType,
-    Options,
-    Rdict,
-    ReadOptions,
-    WriteBatch,
-)
 
 from tidelog.core.changelog import (
     POSITION_KEY,
@@ -61,6 +51,23 @@ from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
 from tidelog_events.wire import decode
+
+try:
+    from rocksdict import (
+        BlockBasedOptions,
+        Cache,
+        DbClosedError,
+        DBCompressionType,
+        Options,
+        Rdict,
+        ReadOptions,
+        WriteBatch,
+    )
+except ModuleNotFoundError as error:
+    raise TidelogError(
+        "An engine needs the package rocksdict, which comes with Tidelog only on Python 3.11 to 3.14. Run "
+        "this command with one of those. Clients and workers may use a later Python."
+    ) from error
 
 logger = logging.getLogger("tidelog.engine")
 

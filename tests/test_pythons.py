@@ -1,0 +1,55 @@
+"""What happens on a Python for which rocksdict has no wheel."""
+
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+NEWEST = max(int(each.rpartition(".")[2]) for each in PROJECT["classifiers"] if "Python :: 3." in each)
+SUPPORTED = f"Python 3.11 to 3.{NEWEST}"
+
+
+def run(*command, **options):
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, **options)
+
+
+def test_only_supported_pythons_require_rocksdict():
+    [marker] = [each.marker for each in map(Requirement, PROJECT["dependencies"]) if each.name == "rocksdict"]
+    assert marker.evaluate({"python_version": f"3.{NEWEST}"})
+    assert not marker.evaluate({"python_version": f"3.{NEWEST + 1}"})
+
+
+def test_without_rocksdict_workers_are_imported_and_an_engine_names_its_pythons(tmp_path):
+    script = (
+        "import sys; sys.modules['rocksdict'] = None\n"
+        "import tidelog.testing, tidelog.runtime.worker_role, tidelog.cli; tidelog.cli.main()"
+    )
+    done = run(sys.executable, "-c", script, "engine", cwd=tmp_path)
+    [line] = done.stderr.splitlines()
+    assert done.returncode == 1
+    assert SUPPORTED in line
+
+
+@pytest.mark.parametrize("has_supported", [True, False])
+def test_make_passes_over_pythons_that_do_not_work(tmp_path, has_supported):
+    pythons = {
+        "python3": f"sys.version_info = (3, {NEWEST + 1}, 0)",
+        "python3.13": "sys.modules['ensurepip'] = None",
+        "python3.11": f"sys.version_info = (3, {11 if has_supported else 10}, 0)",
+    }
+    for name, change in pythons.items():
+        (tmp_path / name).write_text(
+            f"#!{sys.executable}\nimport ensurepip, sys, venv\n{change}\n"
+            f"exec(sys.argv[-1]) if '-c' in sys.argv else sys.exit('chose {name}')"
+        )
+        (tmp_path / name).chmod(0o700)
+    (tmp_path / "rm").symlink_to(shutil.which("rm"))
+    done = run(shutil.which("bash"), ROOT / "scripts/make-venv", cwd=tmp_path, env={"PATH": str(tmp_path)})
+    [line] = done.stderr.splitlines()
+    assert ("chose python3.11" if has_supported else f"install {SUPPORTED}") in line
