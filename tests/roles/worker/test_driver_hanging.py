@@ -130,3 +130,13 @@ def test_with_a_hard_timeout_the_lease_is_renewed_while_other_jobs_finish(stops_
     assert sim.driver.is_done()
     (report,) = sim.driver.failure.reports
     assert [(row.job_id, type(row)) for row in report.command.outcomes] == [("q/hangs", Failure)]
+
+
+def test_after_a_suspension_a_handler_gets_its_time_to_stop() -> None:
+    sim = Simulation(concurrency=1, hard_timeout=True)
+    begin(sim, *sim.run("a"))
+    sim.now += 3_600
+    sim.advance(4)
+    assert sim.driver.failure is None
+    sim.advance(1)
+    assert "does not stop" in str(sim.driver.failure)

@@ -336,6 +336,9 @@ class Attempts:
         for lease in list(self._held.values()):
             if lease.phase is Phase.RUNNING:
                 restart = self._check_running(lease, now) or restart
+            elif lease.occupies_slot and now >= lease.timeout_at >= lease.abandon_at:
+                # The lease was lost. The time to stop counts from now, since the process may have stalled.
+                lease.timeout_at, lease.abandon_at = inf, now + CANCEL_SECONDS
             elif lease.occupies_slot and now >= lease.abandon_at:
                 restart = self._mark_hanging(lease, now) or restart
         return restart
@@ -474,7 +477,7 @@ class Attempts:
         log_lost_lease(lease.grant, why)
         if lease.occupies_slot:
             self._stop(lease, StopReason.LEASE_LOST)
-            lease.abandon_at = min(lease.abandon_at, lease.timeout_at + CANCEL_SECONDS)
+            lease.abandon_at = min(lease.abandon_at, lease.timeout_at)
         self._close(lease)
         self._schedule_check(lease)
 
