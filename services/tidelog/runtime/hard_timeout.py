@@ -39,6 +39,7 @@ from tidelog_events.replies import ClaimReply
 
 logger = logging.getLogger("tidelog.cli")
 
+_CLOSE_ON_EXEC: Final = 1
 _REPORT_SECONDS: Final = 10.0
 _EXIT_SECONDS: Final = 2.0
 """The limit for flushing the logs, whose locks a hanging handler may hold."""
@@ -46,9 +47,12 @@ _EXIT_SECONDS: Final = 2.0
 
 def share_scoreboard(lifeline: int, ended: Future[list[JobId]]) -> Scoreboard | None:
     """Pass a scoreboard and a file for stacks to the supervisor. Only Linux has what the watchdog needs."""
-    if not hasattr(os, "memfd_create"):
+    import ctypes  # conda's builds of Python lack `os.memfd_create`
+
+    create = getattr(ctypes.CDLL(None), "memfd_create", lambda *_: -1)
+    if -1 in (files := [create(name, _CLOSE_ON_EXEC) for name in (b"tidelog-scoreboard", b"tidelog-stacks")]):
+        logger.warning("On this system, --hard-timeout cannot end a handler that holds the interpreter lock.")
         return None
-    files = [os.memfd_create("tidelog-scoreboard"), os.memfd_create("tidelog-stacks")]
     faulthandler.register(signal.SIGRTMAX, files[1], chain=True)  # the signal then ends the process
     with suppress(OSError), socket.socket(fileno=os.dup(lifeline)) as parent:  # the parent may have ended
         parent.setblocking(True)
