@@ -25,12 +25,13 @@ def test_only_supported_pythons_require_rocksdict():
     assert not marker.evaluate({"python_version": f"3.{NEWEST + 1}"})
 
 
-def test_without_rocksdict_workers_are_imported_and_an_engine_names_its_pythons(tmp_path):
+@pytest.mark.parametrize("command", ["engine", "demo"])
+def test_without_rocksdict_workers_are_imported_and_an_engine_names_its_pythons(tmp_path, command):
     script = (
         "import sys; sys.modules['rocksdict'] = None\n"
         "import tidelog.testing, tidelog.runtime.worker_role, tidelog.cli; tidelog.cli.main()"
     )
-    done = run(sys.executable, "-c", script, "engine", cwd=tmp_path)
+    done = run(sys.executable, "-c", script, command, cwd=tmp_path)
     [line] = done.stderr.splitlines()
     assert done.returncode == 1
     assert SUPPORTED in line

@@ -109,6 +109,8 @@ async def demo(
         raise UsageError("--log takes an address such as kafka://localhost:9092, and excludes --incident.")
     if port is not None and not incident:
         raise UsageError("--port needs --incident: only that demonstration has a dashboard.")
+    import tidelog.roles.engine  # noqa: F401  it refuses a Python that cannot run an engine
+
     ignore_django_project()
     if incident:
         from tidelog.cli.demo.incident import run_incident
