@@ -211,7 +211,7 @@ async def worker(
     app = _load(target, prune=prune_schedules)
     supervise = (supervise or hard_timeout) and not is_child
     if supervise or (processes is not None and (processes > 1 or max_jobs or max_memory)):
-        from tidelog.runtime.hard_timeout import send_reports
+        from tidelog.runtime.hard_timeout import send_reports, watch_worker
 
         options |= {"processes": None, "metrics": None, "is_child": supervise}
         arguments = _command_line("worker", options)
@@ -225,6 +225,7 @@ async def worker(
                     kill_groups=supervise,
                     on_message=lambda message: send_reports(app.settings, message),
                     metrics_folder=folder,
+                    watch=(lambda child: watch_worker(app, child)) if hard_timeout else None,
                 )
         return
     if processes == 1:
