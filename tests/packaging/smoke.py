@@ -132,7 +132,7 @@ async def kafka():
 
     import_module("tidelog.log.kafka.log")
     for name in ("lz4", "snappy", "zstd"):
-        assert getattr(codec, f"{name}_decode")(getattr(codec, f"{name}_encode")(b"job")) == b"job"
+        assert bytes(getattr(codec, f"{name}_decode")(getattr(codec, f"{name}_encode")(b"job"))) == b"job"
 
 
 async def faust():

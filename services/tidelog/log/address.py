@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from tidelog.log.kafka.options import KafkaOptions
+from tidelog.log.kafka.versions import check_aiokafka
 from tidelog.log.port import Log, LogError
 from tidelog_events.errors import install_hint
 from tidelog_projections.postgres.address import is_postgres
@@ -41,6 +42,7 @@ async def open_log(address: str, *, kafka: KafkaOptions | None = None, create: b
         return await PostgresLog.open(address, create=create)
     if scheme == "kafka" and _BROKERS.fullmatch(rest) is not None:
         try:
+            check_aiokafka()
             from tidelog.log.kafka.log import KafkaLog
         except ModuleNotFoundError as error:
             if error.name is None or error.name.partition(".")[0] != "aiokafka":

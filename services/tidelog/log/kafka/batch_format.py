@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from collections.abc import Iterator
 from struct import pack_into, unpack_from
 from typing import Final
@@ -13,6 +14,7 @@ from aiokafka.record.util import calc_crc32c, decode_varint
 _LENGTH_AT, _MAGIC_AT, _CRC_AT, ATTRIBUTES_AT, RECORDS_AT = 8, 16, 17, 21, 61
 """Where the fields of a record batch begin, in Kafka's format 2."""
 _FORMAT: Final = 2
+_GZIP: Final = 1
 _CODEC_BITS: Final = 0b111
 _DECOMPRESS: Final = (bytes, codec.gzip_decode, codec.snappy_decode, codec.lz4_decode, codec.zstd_decode)
 
@@ -21,6 +23,14 @@ def mend_header_names(fetched: Response) -> None:
     """Replace each byte of a header name that is not UTF-8 with a question mark."""
     for _, partitions in fetched.topics:
         partitions[:] = [(*fields, b"".join(_batches(data or b""))) for *fields, data in partitions]
+
+
+def gzip_batch(plain: bytearray) -> bytearray:
+    """Compress a batch at the fastest level, unless that makes it no smaller."""
+    batch = bytearray(plain[:RECORDS_AT]) + gzip.compress(plain[RECORDS_AT:], 1, mtime=0)
+    batch[ATTRIBUTES_AT + 1] |= _GZIP
+    seal_batch(batch)
+    return batch if len(batch) < len(plain) else plain
 
 
 def seal_batch(batch: bytearray) -> None:

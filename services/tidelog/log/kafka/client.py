@@ -1,4 +1,6 @@
-"""What Tidelog changes in aiokafka's clients.
+"""What Tidelog changes in aiokafka's clients. No other module uses its private names.
+
+No supported version of aiokafka has a public interface for any of these changes.
 
 A host that loses its power or its network sends no reset: its connections stay open, and nothing comes back.
 Kafka notices that within about ten seconds, elects other leaders, and no longer lists the broker. A client
@@ -35,7 +37,7 @@ from typing import Any, Final, TypeAlias, cast
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
-from aiokafka.conn import AIOKafkaConnection, CloseReason
+from aiokafka.conn import AIOKafkaConnection, CloseReason, OAuthAuthenticator
 from aiokafka.consumer.fetcher import PartitionRecords
 from aiokafka.errors import (
     ConcurrentTransactions,
@@ -46,6 +48,7 @@ from aiokafka.errors import (
     RequestTimedOutError,
     for_code,
 )
+from aiokafka.producer.message_accumulator import BatchBuilder
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.fetch import FetchRequest
@@ -53,10 +56,10 @@ from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.transaction import AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest
 from aiokafka.structs import TopicPartition as KafkaPartition
 
-from tidelog.log.kafka.batch_format import mend_header_names
+from tidelog.log.kafka.batch_format import gzip_batch, mend_header_names
 from tidelog.log.kafka.refusals import BrokerAnswer, error_code
 from tidelog.log.kafka.requests import OffsetForLeaderEpochRequest
-from tidelog.log.kafka.tokens import CheckedConnection, NoToken
+from tidelog.log.kafka.tokens import NoToken
 from tidelog.log.port import TopicPartition
 
 _UNREACHABLE_SECONDS: Final = 0.2
@@ -306,7 +309,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         self.force_metadata_update()
 
     async def _open(self, host: str, port: int, on_close: object = None) -> AIOKafkaConnection:
-        connection = CheckedConnection(
+        connection = _CheckedConnection(
             host,
             port,
             on_close=on_close,
@@ -388,6 +391,39 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
                         self._connecting[key].cancel()
                     else:
                         self._conns[key].close(CloseReason.CONNECTION_TIMEOUT)
+
+
+class _CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka ships no types
+    """A connection that notices a rejected token. aiokafka takes the broker's error for a success."""
+
+    def close(self, reason: CloseReason | None = None, exc: Exception | None = None) -> asyncio.Future[None]:
+        """Close without waiting for the broker to take unsent bytes, or to end TLS."""
+        if self._writer is not None:
+            self._writer.transport.abort()
+        closed: asyncio.Future[None] = super().close(reason, exc)
+        return closed
+
+    def authenticator_oauth(self) -> OAuthAuthenticator:
+        """The client's side of OAUTHBEARER."""
+        return _Authenticator(sasl_oauth_token_provider=self._sasl_oauth_token_provider)
+
+
+class _Authenticator(OAuthAuthenticator):  # type: ignore[misc] # aiokafka ships no types
+    async def step(self, payload: bytes | None) -> object:
+        if payload and b'"status"' in payload:  # RFC 7628, section 3.2.2
+            raise NoToken(f"the broker rejected its token with {payload.decode(errors='replace')}")
+        return await super().step(payload)
+
+
+class GzipBatchBuilder(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
+    """Compresses at gzip's fastest level. aiokafka always takes the slowest."""
+
+    _compressed: bytearray | None = None
+
+    def _build(self) -> bytearray:
+        if self._compressed is None:
+            self._compressed = gzip_batch(super()._build())
+        return self._compressed
 
 
 async def _first_response(requests: Iterable[Callable[[], Coroutine[Any, Any, Response]]]) -> Response:
@@ -518,6 +554,11 @@ async def cancel_tasks(client: Client) -> None:
     for part in parts:
         if isinstance(part, BrokerClient):
             await part.close()
+
+
+def rejoin_group(consumer: AIOKafkaConsumer) -> None:
+    """Start a rebalance. aiokafka's public way is a new subscription, which drops the assignment at once."""
+    consumer._coordinator.request_rejoin()  # noqa: SLF001
 
 
 def end_transactions(producer: AIOKafkaProducer) -> None:

@@ -14,7 +14,7 @@ from aiokafka.errors import KafkaError, OffsetMetadataTooLargeError
 
 from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
-from tidelog.log.kafka.client import last_refusal
+from tidelog.log.kafka.client import last_refusal, rejoin_group
 from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connection, logger, stop
 from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError, TopicPartition
 from tidelog.util.threads import LoopThread
@@ -206,7 +206,7 @@ class KafkaMember(SignalledMember):
 
     def _announce_declines(self) -> None:
         if self._assignor.declined != self._assignor.announced:
-            self._client._coordinator.request_rejoin()  # noqa: SLF001  it has no public name
+            rejoin_group(self._client)
 
     async def _read_committed(self, partition: int) -> int | None:
         async with self._connection.request(f"reading the offset of the group {self._group!r}"):

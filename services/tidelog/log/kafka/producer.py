@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
@@ -22,8 +21,7 @@ from aiokafka.structs import RecordMetadata
 
 from tidelog.log.adapter import check_sizes
 from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.batch_format import ATTRIBUTES_AT, RECORDS_AT, seal_batch
-from tidelog.log.kafka.client import end_transactions, last_refusal
+from tidelog.log.kafka.client import GzipBatchBuilder, end_transactions, last_refusal
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
 from tidelog.log.kafka.options import Compression
 from tidelog.log.kafka.refusals import known_answer
@@ -35,7 +33,7 @@ MAX_BATCH_BYTES = 1_000_000
 MAX_REQUEST_BYTES = 16 * 1024 * 1024
 _COMPRESSED_BYTES = 4_096
 """Smaller batches are not compressed: that would delay single commands, and save only a quarter."""
-_NO_CODEC, _GZIP = 0, 1
+_NO_CODEC = 0
 
 Batches: TypeAlias = "list[asyncio.Future[RecordMetadata]]"
 """Batches that were handed to aiokafka."""
@@ -55,7 +53,7 @@ class KafkaProducer(Producer):
         self._connection = connection
         self._admin = admin
         self._client: AIOKafkaProducer | None = None
-        # One append at a time hands over its records. aiokafka starts the timeout of waiting appends again
+        # One append at a time hands over its records. aiokafka 0.14 counts the time of waiting appends again
         # whenever one of them gets its turn, and so fails some of them at once.
         self._turn = asyncio.Lock()
         self._stopping: set[asyncio.Task[None]] = set()
@@ -180,23 +178,8 @@ async def send(
 def _new_batch(producer: AIOKafkaProducer, compression: Compression, is_transactional: bool) -> BatchBuilder:
     if compression not in {"none", "gzip"}:
         return producer.create_batch()
-    builder = _GzipBatchBuilder if compression == "gzip" else BatchBuilder
+    builder = GzipBatchBuilder if compression == "gzip" else BatchBuilder
     return builder(MAX_BATCH_BYTES, _NO_CODEC, is_transactional=is_transactional)
-
-
-class _GzipBatchBuilder(BatchBuilder):  # type: ignore[misc]  # aiokafka has no types
-    """Compresses at gzip's fastest level. aiokafka always takes the slowest."""
-
-    _compressed: bytearray | None = None
-
-    def _build(self) -> bytearray:
-        if self._compressed is None:
-            plain = super()._build()
-            batch = bytearray(plain[:RECORDS_AT]) + gzip.compress(plain[RECORDS_AT:], 1, mtime=0)
-            batch[ATTRIBUTES_AT + 1] |= _GZIP
-            seal_batch(batch)
-            self._compressed = batch if len(batch) < len(plain) else plain
-        return self._compressed
 
 
 async def confirm(batches: Batches) -> None:

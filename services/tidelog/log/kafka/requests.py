@@ -8,11 +8,12 @@ from __future__ import annotations
 import struct
 from base64 import urlsafe_b64encode
 from collections.abc import Mapping, Sequence
+from io import BytesIO
 from typing import Final
 
 from aiokafka.admin.config_resource import ConfigResourceType
 from aiokafka.protocol.admin import AlterConfigsResponse_v0
-from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.api import Request, RequestHeader_v2, RequestStruct, Response, ResponseHeader_v1
 from aiokafka.protocol.types import (
     Array,
     Boolean,
@@ -24,13 +25,40 @@ from aiokafka.protocol.types import (
     Int64,
     Schema,
     String,
-    TaggedFields,
+    UnsignedVarInt32,
 )
 
 _TEXT: Final = String("utf-8")
 _COMPACT_TEXT: Final = CompactString("utf-8")
 _UUID: Final = Schema(("high", Int64), ("low", Int64))
 _SET: Final = 0
+
+
+class _Tags:
+    """The optional fields that end a structure (KIP-482). Tidelog sends none, and skips those it gets.
+
+    aiokafka 0.14 and 0.15 declare them in incompatible ways. This class and the next work with both.
+    """
+
+    @staticmethod
+    def encode(_: object) -> bytes:
+        return b"\0"
+
+    @staticmethod
+    def decode(data: BytesIO) -> None:
+        for _ in range(UnsignedVarInt32.decode(data)):
+            UnsignedVarInt32.decode(data)  # the tag, which is followed by the length of its value
+            data.read(UnsignedVarInt32.decode(data))
+
+
+class _TaggedHeaders:
+    """Selects the headers for a request that has `_Tags`."""
+
+    def build_request_header(self, correlation_id: int, client_id: str) -> RequestHeader_v2:
+        return RequestHeader_v2(self, correlation_id, client_id)
+
+    def parse_response_header(self, read_buffer: BytesIO) -> ResponseHeader_v1:
+        return ResponseHeader_v1.decode(read_buffer)
 
 
 class _AlterResponse(Response):
@@ -141,11 +169,7 @@ class _TopicIdsResponse(Response):
     API_KEY = 3
     API_VERSION = 10
     _BROKERS = CompactArray(
-        ("id", Int32),
-        ("host", _COMPACT_TEXT),
-        ("port", Int32),
-        ("rack", _COMPACT_TEXT),
-        ("tags", TaggedFields),
+        ("id", Int32), ("host", _COMPACT_TEXT), ("port", Int32), ("rack", _COMPACT_TEXT), ("tags", _Tags)
     )
     _PARTITIONS = CompactArray(
         ("error_code", Int16),
@@ -155,7 +179,7 @@ class _TopicIdsResponse(Response):
         ("replicas", CompactArray(Int32)),
         ("in_sync", CompactArray(Int32)),
         ("offline", CompactArray(Int32)),
-        ("tags", TaggedFields),
+        ("tags", _Tags),
     )
     _TOPICS = CompactArray(
         ("error_code", Int16),
@@ -164,7 +188,7 @@ class _TopicIdsResponse(Response):
         ("is_internal", Boolean),
         ("partitions", _PARTITIONS),
         ("operations", Int32),
-        ("tags", TaggedFields),
+        ("tags", _Tags),
     )
     SCHEMA = Schema(
         ("throttle_time_ms", Int32),
@@ -173,21 +197,20 @@ class _TopicIdsResponse(Response):
         ("controller_id", Int32),
         ("topics", _TOPICS),
         ("operations", Int32),
-        ("tags", TaggedFields),
+        ("tags", _Tags),
     )
 
 
-class _TopicIdsStruct(RequestStruct):
+class _TopicIdsStruct(_TaggedHeaders, RequestStruct):
     API_KEY = 3
     API_VERSION = 10
-    FLEXIBLE_VERSION = True
     RESPONSE_TYPE = _TopicIdsResponse
     SCHEMA = Schema(
-        ("topics", CompactArray(("id", _UUID), ("name", _COMPACT_TEXT), ("tags", TaggedFields))),
+        ("topics", CompactArray(("id", _UUID), ("name", _COMPACT_TEXT), ("tags", _Tags))),
         ("allow_auto_topic_creation", Boolean),
         ("include_cluster_operations", Boolean),
         ("include_topic_operations", Boolean),
-        ("tags", TaggedFields),
+        ("tags", _Tags),
     )
 
 
@@ -213,34 +236,28 @@ class _StableOffsetsResponse(Response):
         ("leader_epoch", Int32),
         ("note", _COMPACT_TEXT),
         ("error_code", Int16),
-        ("tags", TaggedFields),
+        ("tags", _Tags),
     )
     SCHEMA = Schema(
         ("throttle_time_ms", Int32),
-        (
-            "topics",
-            CompactArray(("name", _COMPACT_TEXT), ("partitions", _PARTITIONS), ("tags", TaggedFields)),
-        ),
+        ("topics", CompactArray(("name", _COMPACT_TEXT), ("partitions", _PARTITIONS), ("tags", _Tags))),
         ("error_code", Int16),
-        ("tags", TaggedFields),
+        ("tags", _Tags),
     )
 
 
-class _StableOffsetsStruct(RequestStruct):
+class _StableOffsetsStruct(_TaggedHeaders, RequestStruct):
     API_KEY = 9
     API_VERSION = 7
-    FLEXIBLE_VERSION = True
     RESPONSE_TYPE = _StableOffsetsResponse
     SCHEMA = Schema(
         ("group", _COMPACT_TEXT),
         (
             "topics",
-            CompactArray(
-                ("name", _COMPACT_TEXT), ("partitions", CompactArray(Int32)), ("tags", TaggedFields)
-            ),
+            CompactArray(("name", _COMPACT_TEXT), ("partitions", CompactArray(Int32)), ("tags", _Tags)),
         ),
         ("require_stable", Boolean),
-        ("tags", TaggedFields),
+        ("tags", _Tags),
     )
 
 
