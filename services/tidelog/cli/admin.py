@@ -62,6 +62,7 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
     """
     from tidelog.admin.move.target import check_complete, check_moved, check_ready, copy_lock
     from tidelog.log.port import TopicMismatch
+    from tidelog.log.topics import topic_retention
     from tidelog.util.private import protect_own_folder
     from tidelog_projections.postgres.embedded import embedded_folder
 
@@ -93,6 +94,9 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
                 specs = settings.topics.specs_beside(existing, settings.partitions, reply_partitions)
             if settings.log != settings.postgres:
                 await create_outbox(settings)
+            if settings.log_retention is not None:  # a cluster may refuse to keep records forever
+                kept, history = topic_retention(settings.log_retention), settings.topics.history
+                specs = [replace(s, retention_seconds=kept) if s.name in history else s for s in specs]
             created = await log.create_topics(specs)
             if settings.log_retention is not None:
                 await set_retention(log, settings, settings.log_retention)

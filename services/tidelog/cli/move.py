@@ -64,7 +64,7 @@ async def move_log(
         # The lock is released before the forwarding begins. New processes start during the forwarding, and
         # their `init --move-log` must not wait for the lock.
         async with await Projection.connect(old) as database, copy_lock(database) as lock:
-            await _move(source, CopyTarget(target, new.topics, lock), new)
+            await _move(source, CopyTarget(target, new.topics, lock, new.log_retention), new)
         print_line(f"The log has moved from {without_password(old)} to {target.address}.")
         print_message(
             f"Now set TIDELOG_LOG={target.address} for every process, and restart them: engines, projectors"
@@ -123,7 +123,7 @@ async def move_if_in_postgres(settings: Settings) -> None:
             await MovingLog.open(settings.postgres, create=False) as source,
         ):
             try:
-                await _move(source, CopyTarget(target, topics, lock), settings)
+                await _move(source, CopyTarget(target, topics, lock, settings.log_retention), settings)
             except (MoveRefused, TargetInUse):
                 is_used = positions and await has_engine_run(target, topics)
                 if not is_used or await is_of_another_log(projection, target, topics):

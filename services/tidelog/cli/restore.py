@@ -70,7 +70,7 @@ async def restore(
         open_projection(settings, create=True) as projection,
         copy_lock(projection) as lock,
     ):
-        new = CopyTarget(target, settings.topics, lock)
+        new = CopyTarget(target, settings.topics, lock, settings.log_retention)
         work = Restore(source, Topics(prefix), new, projection, settings.partitions, print_message, if_unsure)
         report = await work.run(observers or ())
         print_table(

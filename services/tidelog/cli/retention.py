@@ -71,7 +71,9 @@ async def retention(
 
 async def set_retention(log: Log, settings: Settings, wanted: float) -> None:
     """Set the retention of the history in seconds; `inf` for none. Only what differs is changed."""
-    value = None if wanted == inf else round(wanted)
+    from tidelog.log.topics import topic_retention
+
+    value = topic_retention(wanted)
     for name, topic in (await log.describe_topics(settings.topics.history)).items():
         if topic.retention_seconds != value:
             await log.set_retention(name, value)

@@ -140,12 +140,16 @@ class Cleanup(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TopicSpec:
-    """A topic to create. `retention_seconds` applies to `Cleanup.DELETE`; None keeps records forever."""
+    """A topic to create. `retention_seconds` applies to `Cleanup.DELETE`; None keeps records forever.
+
+    If the log refuses that retention, the topic gets the first of `fallback_retentions` that it accepts.
+    """
 
     name: str
     partitions: int
     cleanup: Cleanup = Cleanup.DELETE
     retention_seconds: float | None = None
+    fallback_retentions: tuple[float | None, ...] = ()
 
 
 class NewRecord(NamedTuple):

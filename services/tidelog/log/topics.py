@@ -22,6 +22,8 @@ DEFAULT_PREFIX = "tidelog"
 DEFAULT_PARTITIONS = 12
 _HOUR = 3_600.0
 _WEEK = 7 * 24 * _HOUR
+_USUAL_HOURS = (1, 2, 3, 6, 12, *(24 * days for days in (1, 2, 3, 4, 5, 6, 7, 10, 14, 21, 30, 90)))
+"""Retentions to offer to a cluster with a policy. Kafka has no request that returns a policy's bounds."""
 _CHECK_SECONDS = 0.5
 """The interval between checks: a request after each read would slow every job down. A topic that is deleted,
 created and filled beyond the reader's offset within this time is noticed at the next check."""
@@ -128,14 +130,26 @@ class Topics:
     ) -> list[TopicSpec]:
         """All topics. `commands`, `links`, `transitions` and `state` have the same partition count."""
         return [
-            TopicSpec(self.commands, partitions, retention_seconds=_WEEK),
-            TopicSpec(self.links, partitions, retention_seconds=_WEEK),
+            _expiring(self.commands, partitions, _WEEK),
+            _expiring(self.links, partitions, _WEEK),
             TopicSpec(self.transitions, partitions),
             TopicSpec(self.state, partitions, cleanup=Cleanup.COMPACT),
-            TopicSpec(self.replies, reply_partitions, retention_seconds=_HOUR),
-            TopicSpec(self.rejects, 1, retention_seconds=4 * _WEEK),
+            _expiring(self.replies, reply_partitions, _HOUR),
+            _expiring(self.rejects, 1, 4 * _WEEK),
             TopicSpec(self.observer_dead_letters, 1),
         ]
+
+
+def _expiring(name: str, partitions: int, seconds: float) -> TopicSpec:
+    """A topic without history. Its retention is shortened only if the cluster accepts no longer one."""
+    usual = [hours * _HOUR for hours in _USUAL_HOURS]
+    usual.sort(key=lambda other: (other < seconds, abs(other - seconds)))
+    return TopicSpec(name, partitions, retention_seconds=seconds, fallback_retentions=tuple(usual))
+
+
+def topic_retention(log_retention: float) -> int | None:
+    """Convert the setting `log_retention` to the `retention_seconds` of a topic."""
+    return None if log_retention == inf else round(log_retention)
 
 
 class TopicSetting(Enum):

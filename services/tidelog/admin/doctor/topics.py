@@ -42,7 +42,10 @@ _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
     ),
     TopicSetting.RETENTION: (
         Health.WARNING,
-        "The log may delete records before they are processed. Raise the retention {place}.",
+        (
+            "The log may delete records before they are processed. Raise the retention {place}. If a policy"
+            " forbids that, keep every outage of the engines shorter than the retention."
+        ),
     ),
     TopicSetting.RETENTION_BYTES: (
         Health.WARNING,

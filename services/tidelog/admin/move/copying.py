@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidelog.log.port import Isolation, Log, NewRecord, Record, TopicPartition, record_size
 from tidelog.log.scan import scan
+from tidelog.log.topics import topic_retention
 from tidelog_events.errors import TidelogError
 
 if TYPE_CHECKING:
@@ -28,18 +29,19 @@ class MoveRefused(TidelogError):
 
 
 async def create_for_copy(
-    source: Log, old: Topics, target: Log, new: Topics, specs: Iterable[TopicSpec]
+    source: Log, old: Topics, target: Log, new: Topics, specs: Iterable[TopicSpec], fallback: float | None
 ) -> None:
-    """Create all topics except `replies`, for which engines wait. The history keeps its retention."""
+    """Create all topics except `replies`, for which engines wait.
+
+    The history keeps its retention. If the target refuses that, it gets the `fallback`, if there is one.
+    """
     found = await source.describe_topics(old.history)
-    kept = {name: found[was] for was, name in zip(old.history, new.history, strict=True) if was in found}
-    await target.create_topics(
-        [
-            replace(spec, retention_seconds=kept[spec.name].retention_seconds) if spec.name in kept else spec
-            for spec in specs
-            if spec.name != new.replies
-        ]
-    )
+    wanted = {spec.name: spec for spec in specs if spec.name != new.replies}
+    fallbacks = () if fallback is None else (topic_retention(fallback),)
+    for was, name in zip(old.history, new.history, strict=True):
+        kept = found[was].retention_seconds if was in found else None
+        wanted[name] = replace(wanted[name], retention_seconds=kept, fallback_retentions=fallbacks)
+    await target.create_topics(list(wanted.values()))
 
 
 class PartitionCopy:

@@ -113,7 +113,7 @@ class _Move:
         )
         await self._check([*events, letters])
         specs = topics.specs(partitions, await self._source.partitions(topics.replies))
-        await create_for_copy(self._source, topics, self._target, topics, specs)
+        await create_for_copy(self._source, topics, self._target, topics, specs, self._guard.log_retention)
         for _ in range(_MAX_PASSES):
             if await self._copy([*events, letters]) <= _FEW_RECORDS:
                 break

@@ -148,7 +148,8 @@ class Restore:
         commands, links = [await self._begins(name, cuts) for name in (self.old.commands, self.old.links)]
         await self._save_lost(served, self._input(self.old.commands, new.commands, commands))
 
-        await create_for_copy(self.source, self.old, target.log, new, new.specs(self.partitions))
+        specs = new.specs(self.partitions)
+        await create_for_copy(self.source, self.old, target.log, new, specs, target.log_retention)
         async with target.producer() as producer:
             await self._check_empty()  # reading the source may have taken hours
             for partition, cut in enumerate(served):

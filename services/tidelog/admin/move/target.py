@@ -103,6 +103,8 @@ class CopyTarget:
     log: Log
     topics: Topics
     lock: ExclusiveLock
+    log_retention: float | None = None
+    """The setting. It applies only if the cluster refuses the retention of the old history."""
 
     async def check_unused(self) -> dict[int, SavedPosition]:
         """Raise `TargetInUse` if an engine has run. Returns the positions that earlier copies have left."""

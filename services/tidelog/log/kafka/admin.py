@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple, TypeAlias, TypedDict, TypeVar
 
 from aiokafka.admin.config_resource import ConfigResourceType
@@ -78,6 +79,7 @@ from tidelog.log.port import (
     TopicSpec,
 )
 from tidelog.util.clock import gather
+from tidelog.util.formatting import seconds as format_seconds
 
 _RETRY_SECONDS: Final = 0.05
 _FENCED: Final = "currently fenced"
@@ -331,16 +333,46 @@ class KafkaAdmin:
     async def _create(self, specs: Sequence[TopicSpec]) -> list[str]:
         factor, min_insync = await self._choose_replication(specs)
         configs = {spec: topic_configs(spec, min_insync) for spec in specs}
-        results = await self._request_topics(configs, factor)
-        if refused := {spec: configs[spec] for spec in specs if results[spec.name].code in _REFUSED}:
-            results |= await self._request_topics(await self._keep_accepted(refused, factor), factor)
-        for name, (code, message) in results.items():
-            if code not in (_NO_ERROR, TopicAlreadyExistsError.errno):
-                raise LogError(
-                    f"{self._connection.address} could not create the topic {name!r}:"
-                    f" {message or for_code(code).__name__}."
+        # Validate first, so that a policy does not leave an installation with only some of its topics.
+        results = await self._request_topics(configs, factor, validate_only=True)
+        refused = [spec for spec in specs if results[spec.name].code in _REFUSED]
+        fitted = {spec: await self._fit_retention(spec, factor, min_insync) for spec in refused}
+        for spec, seconds in fitted.items():
+            if seconds != spec.retention_seconds:
+                configs[spec] = topic_configs(replace(spec, retention_seconds=seconds), min_insync)
+                logger.warning(
+                    "%s refuses to keep the records of %s %s, so they are kept %s.",
+                    *(self._connection.address, spec.name, _period(spec.retention_seconds), _period(seconds)),
                 )
+        configs |= await self._keep_accepted({spec: configs[spec] for spec in refused}, factor)
+        results = await self._request_topics(configs, factor)
+        for name, result in results.items():
+            if result.code not in (_NO_ERROR, TopicAlreadyExistsError.errno):
+                raise LogError(self._not_created(name, result))
         return [spec.name for spec in specs if results[spec.name].code == _NO_ERROR]
+
+    async def _fit_retention(self, spec: TopicSpec, factor: int, min_insync: int) -> float | None:
+        """The first of a topic's retentions that the cluster accepts. Raises `LogError`."""
+        results: list[_Result] = []
+        for seconds in dict.fromkeys((spec.retention_seconds, *spec.fallback_retentions)):
+            configs = self._required(topic_configs(replace(spec, retention_seconds=seconds), min_insync))
+            results += (await self._request_topics({spec: configs}, factor, validate_only=True)).values()
+            if results[-1].code not in _REFUSED:
+                return seconds
+        raise LogError(
+            f"{self._not_created(spec.name, results[0])} If the cluster limits retention, run this command"
+            " with a TIDELOG_LOG_RETENTION that it allows, such as 30d. Events are then deleted at that age."
+            " You can also create the topics yourself (docs/managed-kafka.md). No topic was created."
+        )
+
+    def _not_created(self, name: str, result: _Result) -> str:
+        reason = (result.message or for_code(result.code).__name__).rstrip(".")
+        return f"{self._connection.address} could not create the topic {name!r}: {reason}."
+
+    def _required(self, configs: Mapping[str, str]) -> dict[str, str]:
+        """The settings that must not be left to the cluster's defaults."""
+        required = {CLEANUP, RETENTION} | ({MIN_INSYNC} if self._replication.min_insync else set())
+        return {key: value for key, value in configs.items() if key in required}
 
     async def _choose_replication(self, specs: Sequence[TopicSpec]) -> tuple[int, int]:
         """The replication factor and `min.insync.replicas` of new topics.
@@ -357,15 +389,9 @@ class KafkaAdmin:
 
     async def _keep_accepted(self, wanted: _NewTopics, factor: int) -> _NewTopics:
         """Drop the topic settings that the cluster refuses, as managed services often do."""
-        required = {CLEANUP, RETENTION} | ({MIN_INSYNC} if self._replication.min_insync else set())
-        accepted = {
-            spec: {key: value for key, value in configs.items() if key in required}
-            for spec, configs in wanted.items()
-        }
+        accepted = {spec: self._required(configs) for spec, configs in wanted.items()}
         dropped: list[str] = []
-        for key in dict.fromkeys(
-            key for configs in wanted.values() for key in configs if key not in required
-        ):
+        for key in dict.fromkeys(key for spec in wanted for key in wanted[spec] if key not in accepted[spec]):
             trial = {
                 spec: accepted[spec] | {key: wanted[spec][key]} for spec in wanted if key in wanted[spec]
             }
@@ -494,6 +520,10 @@ class KafkaAdmin:
                     await asyncio.sleep(_RETRY_SECONDS)
         except TimeoutError:
             raise self._connection.unavailable(action, last) from last
+
+
+def _period(seconds: float | None) -> str:
+    return "forever" if seconds is None else f"for {format_seconds(seconds)}"
 
 
 def _raise_for(code: int, detail: object) -> None:
