@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import re
@@ -76,6 +77,8 @@ _SWITCH: Final = {"on": True, "true": True, "off": False, "false": False}
 _TOPIC_PREFIX: Final = re.compile(r"[A-Za-z0-9._-]{1,100}", re.ASCII)
 _PATH: Final = re.compile(r"(/[A-Za-z0-9._~-]+)+", re.ASCII)
 _FUNCTION: Final = re.compile(r"[\w.]+:[\w.]+")
+_EXTENSION: Final = re.compile(r"""\s*(?!auth\b)([A-Za-z]+)\s*=\s*(["']?+)([!-~][ -~]*?)\2\s*""")
+"""A SASL extension, with the characters that brokers accept (RFC 7628). The value may be in quotes."""
 _POSTGRES_SCHEMES: Final = ("embedded:",)
 _LOG_SCHEMES: Final = (*_POSTGRES_SCHEMES, KAFKA_SCHEME)
 _SQLITE_SCHEME: Final = "sqlite:"
@@ -84,6 +87,7 @@ _MIN_LOG_RETENTION: Final = 3_600
 _MAX_REPLICAS: Final = 32_767
 _SECRET: Final = frozenset(
     {"postgres", "log", "outbox", "large_values", "kafka_sasl_password", "kafka_sasl_token_provider"}
+    | {"kafka_sasl_extensions"}
 )
 """Settings that may contain a password. Their values never appear in messages."""
 
@@ -236,6 +240,23 @@ def _check_token_provider(value: object) -> object:
     raise ValueError("must name a function that returns the token, such as shop.kafka:token")
 
 
+def _read_extensions(value: object) -> tuple[tuple[str, str], ...]:
+    with suppress(TypeError, ValueError):
+        if isinstance(value, str):
+            pairs = [each.split("=", 1) for each in value.split(",") if each.strip()]
+            value = json.loads(value) if value.lstrip().startswith("{") else pairs
+        given = TypeAdapter(list[tuple[str, str | int]]).validate_python(
+            value.items() if isinstance(value, Mapping) else value or ()
+        )
+        found = {each[1]: each[3] for name, text in given if (each := _EXTENSION.fullmatch(f"{name}={text}"))}
+        if len(found) == len(given):
+            return tuple(found.items())
+    raise ValueError(
+        "must be pairs such as logicalCluster=lkc-1,identityPoolId=pool-2, with values in ASCII and with"
+        " different names that have only letters and are not `auth`"
+    )
+
+
 def _read_names(value: object) -> object:
     return tuple(filter(None, re.split(r"[\s,]+", value))) if isinstance(value, str) else value
 
@@ -353,6 +374,8 @@ class Settings(BaseSettings):
         kafka_sasl_password: SASL password.
         kafka_sasl_token_provider: for OAUTHBEARER: a function that returns a valid token, as
             `module:function`. In Python it may be the function itself.
+        kafka_sasl_extensions: for OAUTHBEARER: what is sent with each token, as `name=value,name=value` or
+            as a table. Confluent Cloud needs `logicalCluster` and `identityPoolId`.
         kafka_replication_factor: replication factor of new topics. Default: 3, or the number of brokers if
             there are fewer.
         kafka_min_insync_replicas: `min.insync.replicas` of new topics. Default: the replication factor minus
@@ -421,6 +444,9 @@ class Settings(BaseSettings):
     kafka_sasl_token_provider: Annotated[
         str | TokenProvider | None, BeforeValidator(_check_token_provider), Field(repr=False)
     ] = None
+    kafka_sasl_extensions: Annotated[
+        tuple[tuple[str, str], ...], NoDecode, BeforeValidator(_read_extensions), Field(repr=False)
+    ] = ()
     kafka_replication_factor: ReplicaCount | None = None
     kafka_min_insync_replicas: ReplicaCount | None = None
     kafka_compression: Annotated[Compression, BeforeValidator(lambda value: str(value).strip().lower())] = (
@@ -464,6 +490,7 @@ class Settings(BaseSettings):
                 username=self.kafka_sasl_username,
                 password=self.kafka_sasl_password,
                 token_provider=self.kafka_sasl_token_provider,
+                extensions=self.kafka_sasl_extensions,
             ),
             KafkaReplication(self.kafka_replication_factor, self.kafka_min_insync_replicas),
             self.kafka_compression,
@@ -648,7 +675,7 @@ def _check_sign_in_proxy(settings: Settings) -> None:
 _JWT_FIELDS: Final = ("monitor_jwt_keys", "monitor_jwt_issuer", "monitor_jwt_audience")
 _TLS_FILES: Final = ("kafka_ca_file", "kafka_certificate_file", "kafka_key_file")
 _PASSWORD_FIELDS: Final = ("kafka_sasl_username", "kafka_sasl_password")
-_TOKEN_FIELDS: Final = ("kafka_sasl_token_provider",)
+_TOKEN_FIELDS: Final = ("kafka_sasl_token_provider", "kafka_sasl_extensions")
 _SASL_FIELDS: Final = ("kafka_sasl_mechanism", *_PASSWORD_FIELDS, *_TOKEN_FIELDS)
 
 

@@ -42,6 +42,7 @@ class KafkaSecurity:
         mechanism, username, password: for the SASL protocols.
         token_provider: for OAUTHBEARER, instead of user name and password: a function that returns a valid
             token, or its name as `module:function`. It is called for each new connection.
+        extensions: for OAUTHBEARER: names and values that are sent with each token (KIP-342).
     """
 
     protocol: Protocol = "PLAINTEXT"
@@ -52,6 +53,7 @@ class KafkaSecurity:
     username: str | None = None
     password: str | None = field(default=None, repr=False)
     token_provider: TokenProvider | str | None = field(default=None, repr=False)
+    extensions: tuple[tuple[str, str], ...] = field(default=(), repr=False)
 
     def __post_init__(self) -> None:
         if self.uses_sasl and self.mechanism == "OAUTHBEARER":

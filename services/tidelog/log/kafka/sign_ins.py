@@ -12,6 +12,7 @@ from aiokafka.errors import SaslAuthenticationFailed, UnsupportedSaslMechanismEr
 
 from tidelog.log.kafka.options import KafkaSecurity
 from tidelog.log.kafka.tokens import NoToken
+from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_projections.postgres.tls_errors import explain_tls
 
 _RECENT_SECONDS: Final = 5.0
@@ -56,7 +57,10 @@ class SignIns:
             return f"it does not offer {security.mechanism}. Check TIDELOG_KAFKA_SASL_MECHANISM"
         if isinstance(error, SaslAuthenticationFailed):
             if security.mechanism == "OAUTHBEARER":
-                return "authentication failed with the token. Check TIDELOG_KAFKA_SASL_TOKEN_PROVIDER"
+                return (
+                    f"authentication failed with the token ({DEFAULT_REDACTOR(str(error))}). Check"
+                    " TIDELOG_KAFKA_SASL_TOKEN_PROVIDER and TIDELOG_KAFKA_SASL_EXTENSIONS"
+                )
             password = security.password or ""
             slip = "" if password == password.strip() else ", which begins or ends with whitespace"
             return (

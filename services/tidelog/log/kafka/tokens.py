@@ -28,8 +28,13 @@ class NoToken(KafkaError):  # type: ignore[misc] # aiokafka ships no types
 class Tokens(AbstractTokenProvider):  # type: ignore[misc] # aiokafka ships no types
     """Calls a token provider for each new connection. A plain function runs in a thread."""
 
-    def __init__(self, provider: TokenProvider) -> None:
+    def __init__(self, provider: TokenProvider, extensions: dict[str, str]) -> None:
         self._provider = provider
+        self._extensions = extensions
+
+    def extensions(self) -> dict[str, str]:
+        """The SASL extensions that aiokafka sends with the token."""
+        return self._extensions
 
     async def token(self) -> str:
         """The token. Raises `NoToken`."""
@@ -57,7 +62,7 @@ def tokens_for(security: KafkaSecurity) -> Tokens | None:
     provider = security.token_provider
     if provider is None or not security.uses_sasl or security.mechanism != "OAUTHBEARER":
         return None
-    return Tokens(_load(provider) if isinstance(provider, str) else provider)
+    return Tokens(_load(provider) if isinstance(provider, str) else provider, dict(security.extensions))
 
 
 def _load(name: str) -> TokenProvider:
