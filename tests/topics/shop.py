@@ -72,7 +72,7 @@ class Shop:
 
     async def produce(self, *records: tuple[object, object], **options: object) -> None:
         """Write keys and values to `orders`. A value that is not bytes or None becomes JSON."""
-        producer, errors = self.producer(**{"enable.idempotence": True}), []
+        producer, errors = self.producer(**{"enable.idempotence": True, "message.max.bytes": 10**8}), []
         for key, value in records:
             data = value if isinstance(value, bytes | None) else orjson.dumps(value)
             producer.produce(

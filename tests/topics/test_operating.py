@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import os
+import re
 import shlex
 import struct
 from datetime import UTC, datetime, timedelta
@@ -13,6 +15,7 @@ import orjson
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.record.util import calc_crc32c
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from tests.metrics.test_engine import value
 from tests.topics.shop import Shop, until
 from tests.topics.test_sink import echo, run
@@ -341,3 +344,24 @@ async def test_a_sink_does_not_search_the_log_for_each_purged_job(shop: Shop, mo
 def test_a_range_without_again_is_refused(site) -> None:
     with site.start("observers", "seek", "source:a", "beginning", "--until", HOUR_AGO.isoformat()) as seek:
         assert seek.end() == 2
+
+
+@pytest.mark.parametrize("size", [2_000_000, pytest.param(20_000_000, marks=pytest.mark.long)])
+async def test_a_dead_letter_may_be_as_large_as_its_topic_allows(shop: Shop, size: int) -> None:
+    """Both topics begin with the same limit, which the letter exceeds only by the headers that it gains."""
+
+    @shop.job(source=Source(shop.orders, dead_letter_topic=shop.shipments))
+    async def ship(order: int) -> None:
+        raise GiveUp(f"{order} is unknown")
+
+    for topic in (shop.orders, shop.shipments):
+        await shop.create(topic, **{"max.message.bytes": str(size + 100)})
+    await shop.start()
+    values = [b"1", os.urandom(size), b"2"]
+    await shop.produce(*((b"k", each) for each in values))
+    finding = await shop.finding(f"{shop.sink}:dead-letters", "the dead letter of")
+    [advised] = re.findall(r"Set max.message.bytes of the topics to (\d+)", finding.error)
+    entry = ConfigEntry("max.message.bytes", advised, incremental_operation=AlterConfigOpType.SET)
+    change = ConfigResource("topic", shop.shipments, incremental_configs=[entry])
+    await asyncio.wrap_future(shop.admin.incremental_alter_configs([change])[change])
+    assert [each.value() for each in await shop.written(3)] == values

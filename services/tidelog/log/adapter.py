@@ -38,14 +38,14 @@ _NOT_IN_CLIENT_IDS: Final = re.compile(r"[^A-Za-z0-9._-]+", re.ASCII)
 _MAX_HOST_CHARS: Final = 100
 
 
-def check_sizes(records: Sequence[NewRecord]) -> None:
-    """Raise `RecordTooLarge` for the first record over `MAX_RECORD_BYTES`."""
+def check_sizes(records: Sequence[NewRecord], limit: int = MAX_RECORD_BYTES) -> None:
+    """Raise `RecordTooLarge` for the first record over the limit."""
     for topic, partition, key, value, headers, _ in records:
         size = record_size(key, value, headers)
-        if size > MAX_RECORD_BYTES:
+        if size > limit:
             raise RecordTooLarge(
                 f"A record for {topic}[{partition}] has {size} bytes. The log takes at most"
-                f" {MAX_RECORD_BYTES}. Nothing was appended."
+                f" {limit}. Nothing was appended."
             )
 
 

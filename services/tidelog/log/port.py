@@ -354,7 +354,8 @@ class Writer(ABC):
     ) -> None:
         """As `append`, and commit offsets of a group in the same transaction, whoever its members are.
 
-        Only a log that `is_shared` has this.
+        Only a log that `is_shared` has this. It writes to the application's topics, so their own size limits
+        apply instead of `MAX_RECORD_BYTES`.
         """
         raise NotImplementedError
 

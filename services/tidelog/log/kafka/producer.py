@@ -26,7 +26,15 @@ from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection
 from tidelog.log.kafka.options import Compression
 from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.topic_configs import MAX_MESSAGE_BYTES
-from tidelog.log.port import Fenced, LogError, NewRecord, OutcomeUnknown, Producer, RecordTooLarge
+from tidelog.log.port import (
+    Fenced,
+    LogError,
+    NewRecord,
+    OutcomeUnknown,
+    Producer,
+    RecordTooLarge,
+    record_size,
+)
 
 MAX_BATCH_BYTES = 1_000_000
 """A batch of this size takes no more records. A single record may be larger."""
@@ -93,7 +101,7 @@ class KafkaProducer(Producer):
                 raise self._connection.unavailable("appending records", error) from error
             self._replace(client, records)
             if isinstance(error, KafkaError):
-                raise append_error(self._connection.address, "a producer", error) from error
+                raise append_error(self._connection.address, "a producer", error, records) from error
             raise OutcomeUnknown(
                 f"{self._connection.address} did not confirm {len(records)} records within {timeout:g} s."
                 " They may have been written."
@@ -195,13 +203,14 @@ def _append(builder: BatchBuilder, record: NewRecord) -> bool:
     return builder.append(timestamp=written_at, key=key, value=value, headers=[*headers]) is not None
 
 
-def append_error(address: str, client: str, error: KafkaError) -> LogError:
+def append_error(address: str, client: str, error: KafkaError, records: Sequence[NewRecord]) -> LogError:
     """Translate aiokafka's error for an append.
 
     Args:
         address: the log's address.
         client: who appended, for the message.
         error: what aiokafka raised.
+        records: what was appended.
     """
     match error:
         case ProducerFenced() | InvalidProducerEpoch():
@@ -210,9 +219,11 @@ def append_error(address: str, client: str, error: KafkaError) -> LogError:
                 " transaction timed out."
             )
         case MessageSizeTooLargeError() | RecordListTooLargeError():
+            largest = max((record_size(each.key, each.value, each.headers) for each in records), default=0)
+            needed = MAX_MESSAGE_BYTES + max(0, largest - MAX_BATCH_BYTES)  # with the same room for framing
             return RecordTooLarge(
                 f"{address} rejected records from {client} as too large. Set max.message.bytes of the"
-                f" topics to {MAX_MESSAGE_BYTES} or more."
+                f" topics to {needed} or more."
             )
         case _ if isinstance(error, ACCESS_DENIED):
             denied = OutcomeUnknown(f"{address} denied access to {client}: {error}. {GRANT_ACCESS}")

@@ -16,8 +16,18 @@ from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.client import last_refusal, retrieve_errors
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, logger, stop
 from tidelog.log.kafka.producer import MAX_BATCH_BYTES, MAX_REQUEST_BYTES, append_error, confirm, send
-from tidelog.log.port import Fenced, GroupOffsets, LogError, NewRecord, OutcomeUnknown, Writer
+from tidelog.log.port import (
+    MAX_RECORD_BYTES,
+    Fenced,
+    GroupOffsets,
+    LogError,
+    NewRecord,
+    OutcomeUnknown,
+    Writer,
+)
 
+_MAX_FOREIGN_BYTES = 100_000_000
+"""The limit for the application's topics. By default, a broker hangs up on a request of over 100 MiB."""
 _ABORT_SECONDS = 3.0
 _RETRY_BACKOFF_MS = 2
 """Brokers may reject the first records of a transaction, and its commit, while they still finish the one
@@ -84,7 +94,7 @@ class KafkaWriter(Writer):
         self._check_state()
         if not records and not offsets:
             return
-        check_sizes(records)
+        check_sizes(records, _MAX_FOREIGN_BYTES if group else MAX_RECORD_BYTES)
         self._state = _State.APPENDING
         deadline = asyncio.get_running_loop().time() + timeout
         try:
@@ -110,7 +120,7 @@ class KafkaWriter(Writer):
             raise self._fail(unknown) from unknown.__cause__
         except KafkaError as error:
             self._admin.forget_topics(records)
-            raise self._fail(append_error(self._connection.address, self._name, error)) from error
+            raise self._fail(append_error(self._connection.address, self._name, error, records)) from error
         except BaseException:
             self._fail(OutcomeUnknown(f"An append of {self._name} was interrupted."))
             raise
