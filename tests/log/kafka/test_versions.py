@@ -32,7 +32,7 @@ def test_an_extra_allows_exactly_the_supported_versions(extra, supported):
 def test_a_command_names_the_supported_versions(version, tmp_path, monkeypatch):
     monkeypatch.setattr(aiokafka, "__version__", version)
     result = Installation(tmp_path).having(log="kafka://127.0.0.1:1").run("init")
-    assert result.exit_code == 1
+    assert result.exit_code == 2
     assert result.stderr == (
         f"tidelog: Tidelog needs aiokafka 0.14 or 0.15, but {version} is installed, so run"
         " `pip install 'aiokafka==0.15.*'`.\n"

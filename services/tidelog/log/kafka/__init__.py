@@ -1,7 +1,8 @@
 """Owns: the log on Kafka.
 May use: the rest of `log`, `util`, the messages, and aiokafka, which `options.py` must not import.
-Only `client.py` may use aiokafka's private names.
 Start at: `log.py`.
+
+Only `client.py` may use aiokafka's private names.
 """
 
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication, KafkaSecurity

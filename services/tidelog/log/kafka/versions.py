@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from tidelog.log.port import LogError
+from tidelog.log.kafka.options import WrongKafkaOptions
 
 FOR_TIDELOG: Final = ("0.14", "0.15")
 FOR_FAUST: Final = ("0.14",)
 """Faust imports `parse_kafka_version`, which aiokafka 0.15 has removed."""
 
 
-class UnsupportedAiokafka(LogError):
+class UnsupportedAiokafka(WrongKafkaOptions):
     """The installed aiokafka is too old or too new."""
 
 
