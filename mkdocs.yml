@@ -110,7 +110,7 @@ nav:
           - how-to/several-hosts.md
           - how-to/moving-to-kafka.md
           - how-to/restoring-kafka.md
-  - Production: [production.md, deploying.md, scale.md, performance.md]
+  - Production: [production.md, managed-kafka.md, deploying.md, scale.md, performance.md]
   - Runbooks:
       - runbooks/index.md
       - runbooks/jobs-do-not-run.md

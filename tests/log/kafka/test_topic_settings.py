@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count
+from pathlib import Path
 
 import pytest
 from aiokafka import AIOKafkaConsumer
@@ -145,3 +146,13 @@ async def test_a_topic_that_is_deleted_while_it_is_described_is_left_out(
 
     monkeypatch.setattr(BrokerClient, "ask_any", delete_first)
     assert list(await log.describe_topics([topics.replies, topics.links])) == [topics.links]
+
+
+def test_the_manual_lists_the_topics_that_init_creates() -> None:
+    page = (Path(__file__).parents[3] / "docs/managed-kafka.md").read_text(encoding="utf-8")
+    for spec in Topics().specs():
+        configs = admin.topic_configs(spec, 2)
+        cells = (
+            f"`{spec.name}` | {spec.partitions} | `{spec.cleanup.value}` | {configs.get('retention.ms', '')}"
+        )
+        assert f"| {cells.strip()} |" in page
