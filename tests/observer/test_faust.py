@@ -34,3 +34,15 @@ def test_a_record_that_cannot_be_read_is_none(
 def test_the_embedded_log_is_rejected() -> None:
     with pytest.raises(NeedsKafka, match="kafka://host:port"):
         faust_app(Settings(log="embedded:postgres"), "alarms")
+
+
+async def test_faust_gets_the_sasl_extensions() -> None:
+    settings = Settings(
+        log="kafka://127.0.0.1:1",
+        kafka_security_protocol="SASL_SSL",
+        kafka_sasl_mechanism="OAUTHBEARER",
+        kafka_sasl_token_provider=str,
+        kafka_sasl_extensions="logicalCluster=lkc-1",
+    )
+    tokens = faust_app(settings, "alarms").conf.broker_credentials.oauth_cb
+    assert tokens.extensions() == {"logicalCluster": "lkc-1"}

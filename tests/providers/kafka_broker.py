@@ -198,7 +198,8 @@ class JavaBroker(Broker):
 
     def _command(self, main: str) -> list[str]:
         level = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
-        return [*_END_WITH_PARENT, self._java, *self.java_options, level, "-cp", f"{self._jars}/*", main]
+        classes = f"{self._jars}/*:{self._folder}"  # a test may put plugins into the folder
+        return [*_END_WITH_PARENT, self._java, *self.java_options, level, "-cp", classes, main]
 
     def _signal(self, number: signal.Signals) -> subprocess.Popen[bytes]:
         if self._process is None or self._process.poll() is not None:

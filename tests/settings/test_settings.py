@@ -244,3 +244,45 @@ def test_kafka_settings_without_effect_are_logged(
         f"TIDELOG_KAFKA_{name} (kafka_{name.lower()} in tidelog.toml) has no effect: {reason}."
         for name in unused
     ]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "cluster=lkc-1,poolId=a=",
+        " cluster = 'lkc-1', poolId=\"a=\",\n",
+        '{"cluster": "lkc-1", "poolId": "a="}',
+        "",
+    ],
+)
+def test_the_spellings_of_sasl_extensions(
+    text: str, folder: Path, set_variables: SetVariables, caplog
+) -> None:
+    set_variables(LOG=KAFKA, KAFKA_SASL_EXTENSIONS=text)
+    if not text:
+        (folder / "tidelog.toml").write_text('kafka_sasl_extensions = { cluster = "lkc-1", poolId = "a=" }')
+    settings = Settings()
+    assert dict(settings.kafka.security.extensions) == {"cluster": "lkc-1", "poolId": "a="}
+    assert "(kafka_sasl_extensions in tidelog.toml) has no effect" in caplog.text
+    assert Settings(**settings.model_dump()).kafka == settings.kafka
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        "lkc-1",
+        "a=",
+        'a=""',
+        "extension_logicalCluster=1",
+        "auth=1",
+        "a=1,a=2",
+        "a=1\x01b=2",
+        "a=é",
+        "{",
+        1,
+        {"a": None},
+    ],
+)
+def test_sasl_extensions_that_no_broker_accepts_are_rejected(wrong: object) -> None:
+    with pytest.raises(SettingsError, match=r"KAFKA_SASL_EXTENSIONS.*must be pairs such as"):
+        Settings(kafka_sasl_extensions=wrong)

@@ -14,6 +14,7 @@ from unittest.mock import Mock, patch
 import orjson
 import pytest
 from aiokafka import AIOKafkaProducer
+from aiokafka.codec import lz4_encode, snappy_encode, zstd_encode
 from aiokafka.record.util import calc_crc32c
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from tests.metrics.test_engine import value
@@ -80,7 +81,8 @@ async def test_no_record_stops_a_source_or_its_status_unnoticed(shop: Shop, monk
         pass
     await shop.produce((b"k", 0))
     async with AIOKafkaProducer(bootstrap_servers=shop.address) as producer:
-        for codec, compress in enumerate((bytes, gzip.compress)):  # clients in C and Go write such names
+        codecs = (bytes, gzip.compress, snappy_encode, lz4_encode, zstd_encode)
+        for codec, compress in enumerate(codecs):  # clients in C and Go write such names
             batch = producer.create_batch()
             batch.append(timestamp=None, key=b"k", value=b"1", headers=[("é", None), ("#####", b"\xff")])
             plain = bytes(batch._build()).replace(b"#####", "größe".encode("latin-1"))  # noqa: SLF001
@@ -91,13 +93,13 @@ async def test_no_record_stops_a_source_or_its_status_unnoticed(shop: Shop, monk
             monkeypatch.setattr(batch, "_build", data.copy)
             await (await producer.send_batch(batch, shop.orders, partition=0))
     await shop.produce((b"k", 2))
-    assert (await shop.status(shop.source)).events == 4
+    assert (await shop.status(shop.source)).events == 7
     with monkeypatch.context() as damage:
         damage.setattr(KafkaReader, "read", read_damaged)
         await shop.start()
-        await shop.finding(shop.source, "fails, 4 behind: ValueError: a damaged batch")
-    await until(lambda: len(seen) == 4)
-    assert seen == [0, 1, 1, 2]
+        await shop.finding(shop.source, "fails, 7 behind: ValueError: a damaged batch")
+    await until(lambda: len(seen) == 7)
+    assert seen == [0, 1, 1, 1, 1, 1, 2]
     headers = (await shop.jobs(4))[2].payload_value["$record"]["headers"]
     assert headers == [["é", None], ["gr??e", {"base64": "/w=="}]]
 
