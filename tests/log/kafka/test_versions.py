@@ -20,12 +20,12 @@ ROOT = Path(__file__).parents[3]
 NOT_INSTALLED = [each for each in FOR_TIDELOG if not aiokafka.__version__.startswith(f"{each}.")]
 
 
-@pytest.mark.parametrize(("extra", "supported"), [("kafka", FOR_TIDELOG), ("faust", FOR_FAUST)])
-def test_an_extra_allows_exactly_the_supported_versions(extra, supported):
+def test_an_extra_allows_exactly_the_supported_versions():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    requirements = map(Requirement, project["optional-dependencies"][extra])
-    [allowed] = (each.specifier for each in requirements if each.name == "aiokafka")
-    assert tuple(allowed.filter(f"0.{minor}" for minor in range(100))) == supported
+    for extra, supported in (("kafka", FOR_TIDELOG), ("faust", FOR_FAUST)):
+        requirements = map(Requirement, project["optional-dependencies"][extra])
+        [allowed] = (each.specifier for each in requirements if each.name == "aiokafka")
+        assert tuple(allowed.filter(f"0.{minor}" for minor in range(100))) == supported
 
 
 @pytest.mark.parametrize("version", ["0.13.0", "0.16.0b1", "0.140.0", "1.14.0"])

@@ -29,11 +29,11 @@ def gzip_batch(plain: bytearray) -> bytearray:
     """Compress a batch at the fastest level, unless that makes it no smaller."""
     batch = bytearray(plain[:RECORDS_AT]) + gzip.compress(plain[RECORDS_AT:], 1, mtime=0)
     batch[ATTRIBUTES_AT + 1] |= _GZIP
-    seal_batch(batch)
+    _seal_batch(batch)
     return batch if len(batch) < len(plain) else plain
 
 
-def seal_batch(batch: bytearray) -> None:
+def _seal_batch(batch: bytearray) -> None:
     """Set the length and the checksum of a batch that was changed."""
     pack_into(">i", batch, _LENGTH_AT, len(batch) - _LENGTH_AT - 4)
     pack_into(">I", batch, _CRC_AT, calc_crc32c(batch[ATTRIBUTES_AT:]))
@@ -63,7 +63,7 @@ def _mended(original: bytes) -> bytearray:
             name = _field(batch, at)
             batch[name] = batch[name].decode(errors="surrogateescape").encode(errors="replace")
             at = _field(batch, name.stop).stop
-    seal_batch(batch)
+    _seal_batch(batch)
     return batch
 
 
