@@ -388,6 +388,8 @@ class Settings(BaseSettings):
         monitor_anonymous: whether users of this machine may see jobs without signing in.
         monitor_sensitive: whether users with the scope `sensitive` may see payloads, outputs and failure
             details. `off` hides them from all users.
+        monitor_stable_errors: whether the `type` and `title` of HTTP errors are the same on every Python.
+            By default, Python 3.11 and 3.12 give 413, 414 and 422 their older names.
         monitor_hosts: names by which browsers reach the monitor, besides `localhost`, with commas between
             them.
         monitor_prefix: the path of the monitor at a proxy, such as `/ops/jobs`.
@@ -458,6 +460,7 @@ class Settings(BaseSettings):
     )
     monitor_anonymous: Switch = True
     monitor_sensitive: Switch = True
+    monitor_stable_errors: Switch = False
     monitor_hosts: Names = ()
     monitor_prefix: Annotated[str, AfterValidator(_check_path)] = ""
     monitor_user_header: Text | None = None

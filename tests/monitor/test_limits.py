@@ -8,6 +8,7 @@ import resource
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -81,7 +82,9 @@ class Monitor:
 def monitor(site: Site) -> Iterator[Monitor]:
     """A monitor in its own process, which users of this machine may view."""
     token = site.token("limits", "all")
-    with site.installation.having(monitor_anonymous="on").start("monitor", "--port", "0") as process:
+    with site.installation.having(monitor_anonymous="on", monitor_stable_errors="on").start(
+        "monitor", "--port", "0"
+    ) as process:
         line = process.expect("Dashboard: ")
         monitor = Monitor(process.popen.pid, int(re.search(r":(\d+)/sign-in", line)[1]), token)
         for address in ("/", "/api/v1/problems", "/api/v1/openapi.json"):  # they load modules
@@ -101,6 +104,15 @@ def test_the_type_of_an_error_is_the_same_on_every_python(monitor):
         "UnprocessableContent": ("GET", "/api/v1/jobs?colour=red"),
     }.items():
         assert f'"type":"urn:tidelog:problem:{name}"' in monitor.send(*request)[1]
+
+
+def test_without_the_setting_an_error_keeps_the_name_that_this_python_gives_it(site):
+    with site.api("names", "view") as api:
+        assert (
+            api.get("/api/v1/jobs?colour=red")
+            .json()["type"]
+            .endswith(HTTPStatus(422).phrase.replace(" ", ""))
+        )
 
 
 def routes(folder):

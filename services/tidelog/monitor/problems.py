@@ -24,12 +24,7 @@ _logger = logging.getLogger(__name__)
 
 MEDIA_TYPE: Final = "application/problem+json"
 _TYPE: Final = "urn:tidelog:problem:"
-_TITLES: Final = {
-    413: "Content Too Large",
-    414: "URI Too Long",
-    416: "Range Not Satisfiable",
-    422: "Unprocessable Content",
-}
+_TITLES: Final = {413: "Content Too Large", 414: "URI Too Long", 422: "Unprocessable Content"}
 """The names of RFC 9110. Python has other names for these statuses before 3.13."""
 _MAX_ERRORS: Final = 20
 STATUS_OF_RESULT: Final = {
@@ -73,17 +68,13 @@ class Problem(TidelogError):
     @property
     def title(self) -> str:
         """The name of the status."""
-        return _TITLES.get(self.status) or HTTPStatus(self.status).phrase
+        return HTTPStatus(self.status).phrase
 
-    def response(self) -> Response:
-        """The problem document."""
-        kind = self.members.get("result", self.title.replace(" ", ""))
-        document = {
-            "type": f"{_TYPE}{kind}",
-            "title": self.title,
-            "status": self.status,
-            "detail": self.detail,
-        }
+    def response(self, *, stable: bool = False) -> Response:
+        """The problem document. Unless it is `stable`, its names are those of this Python."""
+        title = _TITLES.get(self.status, self.title) if stable else self.title
+        kind = self.members.get("result", title.replace(" ", ""))
+        document = {"type": f"{_TYPE}{kind}", "title": title, "status": self.status, "detail": self.detail}
         return Response(encode(document | self.members), self.status, self.headers, MEDIA_TYPE)
 
 
