@@ -10,8 +10,6 @@ from uuid import uuid4
 import pytest
 from tests.cli.running import Installation, is_alive, wait_until
 
-pytestmark = pytest.mark.long
-
 APP = """\
 import asyncio, ctypes, logging, os, re, signal, sys, time
 from concurrent.futures import ProcessPoolExecutor
@@ -168,7 +166,16 @@ def begin(site, queue, name, mark="stands"):
     return int((site.folder / mark).read_text())
 
 
-@pytest.mark.parametrize("name", ["plain", "task", "to_thread", "step", "sleep", "deaf"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "plain",
+        *(
+            pytest.param(name, marks=pytest.mark.long)
+            for name in ("task", "to_thread", "step", "sleep", "deaf")
+        ),
+    ],
+)
 def test_the_handler_is_ended_its_stack_is_reported_and_other_jobs_lose_no_attempt(site, queue, events, name):
     with supervise(site, queue) as supervisor:
         begin(site, queue, "beside", "beside")
@@ -187,6 +194,7 @@ def test_the_handler_is_ended_its_stack_is_reported_and_other_jobs_lose_no_attem
 
 
 @pytest.mark.parametrize("name", ["sleep", "locked_sleep"])
+@pytest.mark.long
 def test_an_encrypted_job_stores_no_plain_stack_and_fails_even_during_a_stop(site, queue, name, monkeypatch):
     monkeypatch.setenv("ENCRYPT", "on")
     with site.start("worker", "stuck:app", "--queues", queue, "--hard-timeout") as supervisor:
@@ -197,6 +205,7 @@ def test_an_encrypted_job_stores_no_plain_stack_and_fails_even_during_a_stop(sit
     assert "in stand_***" in "".join(supervisor.said)
 
 
+@pytest.mark.long
 def test_a_handler_that_releases_the_lock_only_for_moments_is_ended(site, queue):
     with supervise(site, queue):
         worker = begin(site, queue, "repeat")
@@ -205,6 +214,7 @@ def test_a_handler_that_releases_the_lock_only_for_moments_is_ended(site, queue)
 
 
 @pytest.mark.parametrize("name", ["unlimited", "generous"])
+@pytest.mark.long
 def test_a_handler_within_its_timeout_may_hold_the_lock_while_its_neighbour_is_overdue(site, queue, name):
     with supervise(site, queue) as supervisor:
         begin(site, queue, "polite", "polite")
@@ -214,6 +224,7 @@ def test_a_handler_within_its_timeout_may_hold_the_lock_while_its_neighbour_is_o
 
 
 @pytest.mark.parametrize("with_supervisor", [False, True])
+@pytest.mark.long
 def test_a_suspended_worker_is_not_killed(site, queue, with_supervisor):
     options = ("--queues", queue, "--hard-timeout", "--lease-seconds", "12")
     with site.start("worker", "stuck:app", *options) as supervisor:

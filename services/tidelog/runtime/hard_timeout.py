@@ -107,7 +107,8 @@ async def watch_worker(app: App, worker: RoleProcess) -> bool:
             while unanswered:
                 for reply in await inbox.read(timeout=_REPORT_SECONDS):
                     if isinstance(reply, ClaimReply):
-                        rows = {(job.job_id, job.lease): returned(job) for job in reply.jobs} | rows
+                        for job in reply.jobs:
+                            rows.setdefault((job.job_id, job.lease), returned(job, due=job.due_time))
                         unanswered -= set() if reply.more else {reply.command_id}
     reports = [(queue_of(row.job_id), Report(worker_id=worker_id, outcomes=[row])) for row in rows.values()]
     await send_reports(

@@ -30,6 +30,7 @@ from tidelog.roles.worker.driver_port import (
     Ended,
     Event,
     HandlerEvent,
+    HasNotes,
     Outgoing,
     Retire,
     SendFailed,
@@ -117,8 +118,8 @@ class Pump:
         self._events.append(event)
         if not isinstance(event, Drain):
             self._stalls.check_from_handler()  # it may log, which takes locks
-        if type(event) is Began and event.timeout is None:
-            return  # no need to wake the driver: this job has no timeout to schedule
+        if (type(event) is Began and event.timeout is None) or type(event) is HasNotes:
+            return  # no need to wake the driver: it has nothing to schedule
         if self._calls is not None:  # otherwise the pump is starting, and reads its events afterwards
             self._calls.call_soon(self._wake.set)
 
@@ -201,7 +202,7 @@ class Pump:
                 if scoreboard is not None:
                     for claim in (each.command for each in batch if isinstance(each.command, Claim)):
                         repeat = replace(claim, wait_seconds=Micros(0), policies=None)
-                        scoreboard.put((Claim, claim.queue), encode_command(repeat))
+                        scoreboard.put((claim.queue, claim.prefetch > 0), encode_command(repeat))
                 # A stopping worker appends durably. If the log crashed and lost these commands, the worker
                 # might exit before it could resend them.
                 send = sender.send(batch, is_durable=driver.is_draining)

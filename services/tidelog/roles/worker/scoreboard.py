@@ -54,7 +54,7 @@ class ThreadEntry(Struct, tag=True):
 
 
 Entry: TypeAlias = AttemptEntry | ThreadEntry | bytes | float
-"""Bytes are the repeat of the latest claim for a queue."""
+"""Bytes are the repeat of the latest claim for a queue, with or without prefetch."""
 
 
 class Scoreboard(HandlerExecutor):
