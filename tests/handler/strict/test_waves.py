@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.handler.strict.shop import JOB
+from tests.handler.strict.shop import JOB, let_workers_linger
 
 from tidelog import StrictContext
 from tidelog.testing.client import VirtualChannel
@@ -30,6 +30,7 @@ def wire(monkeypatch):
         wire.append(len(replies))
         return await wire.fault(replies)
 
+    let_workers_linger(monkeypatch)
     monkeypatch.setattr(VirtualChannel, "request", request)
     return wire
 
@@ -115,3 +116,26 @@ async def test_a_call_that_loses_its_race_before_it_is_sent_never_begins(shop, w
 
     wire.fault = lambda replies: asyncio.sleep(1, replies)
     assert ((await shop.run(handler)).output_value, shop.children()) == (["winner", "win"], {})
+
+
+async def test_a_harness_replays_between_the_steps_of_many_branches(shop):
+    async def handler(ctx: StrictContext):
+        async def branch(name):
+            for number in range(5):
+                await ctx.step(f"{name}{number}", shop.do, name)
+
+        await ctx.gather(*map(branch, "abc"))
+
+    assert (await shop.run(handler, replay=True)).attempt == 6
+
+
+async def test_in_a_harness_no_loser_gets_a_step_ahead_of_the_winner(shop):
+    async def handler(ctx: StrictContext):
+        async def branch(names):
+            for name in names:
+                await ctx.step(name, shop.do, name)
+
+        await ctx.race("race", first=branch("ab"), second=branch("cd"), short=branch("e"))
+
+    await shop.run(handler)
+    assert shop.effects == list("ace")

@@ -16,10 +16,11 @@ from tidelog.client.errors import ClientClosed
 from tidelog.log.port import Fenced, LogUnavailable, NewRecord, OutcomeUnknown, Writer, join_commands
 from tidelog.util.formatting import three_digits
 from tidelog_events.bounds import MAX_REPLY_BYTES
+from tidelog_events.codec import MAX_ARRAY
 
 _logger = logging.getLogger("tidelog.client.sender")
 
-MAX_APPEND_RECORDS: Final = 1_000
+MAX_APPEND_RECORDS: Final = MAX_ARRAY
 MAX_APPEND_BYTES: Final = 4 * 1024 * 1024
 APPEND_TIMEOUT: Final = 5.0
 """In seconds. Also the timeout of a client's transactions, because engines cannot read past an open one.

@@ -51,8 +51,9 @@ class StepHost(Protocol):
         timeout, records_failures, rules, removed_steps: as the job type declares them.
         stop_on_doubt: as the application declares it.
         on_path: set by a test harness that replays strict handlers after every step.
-        may_linger: whether a wide strict job may keep its slot while it waits for children. It may not in a
-            test harness, where a job has to make all possible progress without time passing.
+        may_linger: whether a wide strict job may keep its slot while it waits for children, and a record may
+            wait for others. Neither may in a test harness, where a job has to make all possible progress
+            without time passing, and its branches advance in lockstep.
     """
 
     task: asyncio.Task[Any] | None

@@ -77,8 +77,8 @@ class Waves:
             return await self._records.poll(drops)
 
     async def _send(self) -> None:
-        if len(self._room.claims) > len(self._ready):  # other operations may be ready in this very moment
-            await asyncio.sleep(0)
+        if self._host.may_linger and len(self._room.claims) > len(self._ready):
+            await asyncio.sleep(0)  # other operations may be ready in this very moment
         if not (wave := self._take_wave()):
             return
         try:
