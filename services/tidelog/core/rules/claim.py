@@ -158,11 +158,12 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
 
 
 def _may_wait(job: Job | None, command: Claim) -> bool:
-    """Whether a job can bear a lease under which it never starts. That happens once, and never ends the job.
+    """Whether a job can bear a lease under which it never starts. Its expiry must not end the job.
 
-    A unique key treats a leased job as one that has begun, and could cancel it when it is returned.
+    A unique key treats a leased job as one that has begun, and could cancel it when it is returned. And
+    a strict handler tells from `attempt` that a job with steps was just requeued.
     """
-    if job is None or job.attempt or job.deadline is not None or job.unique_key is not None:
+    if job is None or job.attempt or (job.deadline, job.unique_key, job.journal) != (None, None, None):
         return False
     retry = job.retry if job.has_own_retry else (command.policies or {}).get(job.wire_name, job.retry)
     return retry.max_attempts > 1 and retry.max_expiries != 0

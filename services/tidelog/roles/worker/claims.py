@@ -98,6 +98,7 @@ class Claims:
         prefetch: Callable[[QueueName], int],
     ) -> None:
         self._prefetch = prefetch if settings.prefetch else None
+        self._without_prefetch: set[Partition] = set()
         self._worker_id = worker_id
         self._concurrency = settings.concurrency
         self._lease_seconds = settings.lease_seconds
@@ -179,6 +180,11 @@ class Claims:
         claim.queue.retry_at = now + _ERROR_BACKOFF_SECONDS
         return True
 
+    def reject(self, command_id: CommandId | None) -> None:
+        """Engines before 0.6.0 reject `prefetch`. Do without it until another one takes the partition."""
+        if command_id in self._open and (claim := self._open[command_id]).prefetch:
+            self._without_prefetch.add(claim.queue.partition)
+
     def taken_over(self, partition: Partition, now: float) -> None:
         """An engine took over a partition. Abandon the claims that waited there, so that others are sent.
 
@@ -186,6 +192,7 @@ class Claims:
         all, the next claim of this worker replaces it.
         """
         self._informed.discard(partition)
+        self._without_prefetch.discard(partition)
         for claim in self._open.values():
             # The engine replied to the others before it stopped.
             if claim.queue.partition == partition and claim.wait_seconds and not claim.is_abandoned:
@@ -257,7 +264,7 @@ class Claims:
         """How many jobs to prefetch. Only one open claim asks for any."""
         if self._prefetch is None or any(c.prefetch and not c.is_abandoned for c in self._open.values()):
             return 0
-        return self._prefetch(queue.name)
+        return 0 if queue.partition in self._without_prefetch else self._prefetch(queue.name)
 
     def _poll(self, free: int, now: float) -> Iterator[Outgoing]:
         idle = [queue for queue in self._queues.values() if not queue.open_claims and now >= queue.retry_at]

@@ -312,7 +312,7 @@ class Driver:
             "the older one.",
             reply.message,
         )
-        command_id = reply.command_id
+        self._claims.reject(command_id := reply.command_id)
         if command_id is not None and not self._claim_or_heartbeat_failed(command_id, now):
             self._attempts.reject(self._reports.reject(command_id), reply.message)
 
