@@ -38,8 +38,9 @@ _NOT_IN_CLIENT_IDS: Final = re.compile(r"[^A-Za-z0-9._-]+", re.ASCII)
 _MAX_HOST_CHARS: Final = 100
 
 
-def check_sizes(records: Sequence[NewRecord], limit: int = MAX_RECORD_BYTES) -> None:
-    """Raise `RecordTooLarge` for the first record over the limit."""
+def check_sizes(records: Sequence[NewRecord], limit: int | None = None) -> None:
+    """Raise `RecordTooLarge` for the first record over the limit, which is `MAX_RECORD_BYTES` by default."""
+    limit = limit or MAX_RECORD_BYTES
     for topic, partition, key, value, headers, _ in records:
         size = record_size(key, value, headers)
         if size > limit:

@@ -13,8 +13,11 @@ public class Managed {
         public void validate(RequestMetadata request) {
             String[] words = request.topic().split("-");
             if (!words[0].equals("days")) return;
+            boolean demands = words[3].equals("isr"); // this policy demands a setting, and forbids none
+            if (demands && !request.configs().containsKey("min.insync.replicas"))
+                throw new PolicyViolationException("min.insync.replicas must be set");
             request.configs().forEach((name, value) -> {
-                if (name.startsWith("segment.")) throw new PolicyViolationException(name + " is fixed");
+                if (!demands && name.startsWith("segment.")) throw new PolicyViolationException(name + " is fixed");
                 if (!name.equals("retention.ms")) return;
                 double days = value.equals("-1") ? Double.POSITIVE_INFINITY : Long.parseLong(value) / 86_400_000.0;
                 if (days < Double.parseDouble(words[1]) || days > Double.parseDouble(words[2]))

@@ -72,6 +72,7 @@ def run_a_job(site, job_id):
     ("days", "history", "commands", "replies", "rejects"),
     [
         ("1-Infinity", None, 7, 1, 28),
+        ("1-90-isr", 30, 7, 1, 28),
         ("0-90", 30, 7, 1 / 24, 28),
         ("0.5-3", 2, 3, 0.5, 3),
         ("8-14", 14, 10, 10, 14),

@@ -44,7 +44,7 @@ _MEANING: Final[Mapping[TopicSetting, tuple[Health, str]]] = {
         Health.WARNING,
         (
             "The log may delete records before they are processed. Raise the retention {place}. If a policy"
-            " forbids that, keep every outage of the engines shorter than the retention."
+            " forbids that, let no reader of this topic fall that far behind."
         ),
     ),
     TopicSetting.RETENTION_BYTES: (

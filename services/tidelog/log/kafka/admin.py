@@ -344,7 +344,10 @@ class KafkaAdmin:
                     "%s refuses to keep the records of %s %s, so they are kept %s.",
                     *(self._connection.address, spec.name, _period(spec.retention_seconds), _period(seconds)),
                 )
-        configs |= await self._keep_accepted({spec: configs[spec] for spec in refused}, factor)
+        if refused:
+            results = await self._request_topics(configs, factor, validate_only=True)
+            left = {spec: configs[spec] for spec in refused if results[spec.name].code in _REFUSED}
+            configs |= await self._keep_accepted(left, factor)
         results = await self._request_topics(configs, factor)
         for name, result in results.items():
             if result.code not in (_NO_ERROR, TopicAlreadyExistsError.errno):
@@ -355,10 +358,11 @@ class KafkaAdmin:
         """The first of a topic's retentions that the cluster accepts. Raises `LogError`."""
         results: list[_Result] = []
         for seconds in dict.fromkeys((spec.retention_seconds, *spec.fallback_retentions)):
-            configs = self._required(topic_configs(replace(spec, retention_seconds=seconds), min_insync))
-            results += (await self._request_topics({spec: configs}, factor, validate_only=True)).values()
-            if results[-1].code not in _REFUSED:
-                return seconds
+            wanted = topic_configs(replace(spec, retention_seconds=seconds), min_insync)
+            for configs in self._required(wanted), wanted:  # a policy may forbid settings, or demand them
+                results += (await self._request_topics({spec: configs}, factor, validate_only=True)).values()
+                if results[-1].code not in _REFUSED:
+                    return seconds
         raise LogError(
             f"{self._not_created(spec.name, results[0])} If the cluster limits retention, run this command"
             " with a TIDELOG_LOG_RETENTION that it allows, such as 30d. Events are then deleted at that age."
