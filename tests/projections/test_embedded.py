@@ -74,8 +74,9 @@ def test_a_script_with_a_missing_locale_and_an_open_client_prints_no_error(folde
 
 
 @pytest.mark.long
-async def test_data_keeps_the_locale_that_it_was_created_with(monkeypatch, folder: Path) -> None:
-    for locale in ("C.UTF-8", "xx_XX.UTF-8"):
+@pytest.mark.parametrize("first", ["C.UTF-8", "xx_XX.UTF-8"])
+async def test_a_missing_locale_does_not_change_the_case_of_letters(monkeypatch, folder: Path, first) -> None:
+    for locale in (first, "xx_XX.UTF-8"):
         monkeypatch.setenv("LC_ALL", locale)
         server = await EmbeddedPostgres.start(folder)
         connection = await asyncpg.connect(server.dsn)

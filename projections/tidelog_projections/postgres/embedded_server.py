@@ -107,7 +107,11 @@ class ServerFolder:
             self._postgres.ensure_pgdata_inited()
         except subprocess.CalledProcessError:
             # The package passes on the user's locale, which may not be installed, or have another encoding.
-            self.run("initdb", "--no-locale", "--auth=trust", "-E", "utf8", "-U", "postgres", str(self.data))
+            options = "--auth=trust", "-E", "utf8", "-U", "postgres", str(self.data)
+            try:
+                self.run("initdb", "--locale=C.UTF-8", *options)
+            except subprocess.CalledProcessError:  # without that locale, searches ignore case only in ASCII
+                self.run("initdb", "--no-locale", *options)
         finally:
             package_logger.removeFilter(silence)
             if os.geteuid() == 0:
