@@ -120,8 +120,9 @@ def _unblock_signals() -> None:
 
 
 def _reset_signals() -> None:
-    # Without a wakeup fd, no event loop handles signals, and the signal handlers are not ours.
-    if signal.set_wakeup_fd(-1) != -1:
+    # A wakeup fd shows that an event loop handles signals. Since Python 3.12, asyncio has removed it by now.
+    is_ours = getattr(signal.getsignal(signal.SIGTERM), "__module__", None) == __name__
+    if signal.set_wakeup_fd(-1) != -1 or is_ours:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     _unblock_signals()
