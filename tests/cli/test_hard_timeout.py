@@ -11,7 +11,7 @@ import pytest
 from tests.cli.running import Installation, is_alive, wait_until
 
 APP = """\
-import asyncio, ctypes, logging, os, re, signal, sys, time
+import asyncio, ctypes, logging, os, re, signal, sys, threading, time
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
@@ -112,6 +112,34 @@ def polite(ctx: JobContext) -> None:
     mark("polite")
     while not ctx.cancelled.is_set():
         time.sleep(0.01)
+
+
+@app.job("innocent", **short)
+def innocent() -> None:
+    threading.Thread(target=stand_hunter2, args=[lambda: ctypes.PyDLL(None).sleep(10)]).start()
+    time.sleep(0.2)
+
+
+@app.job("own_thread", **short)
+def own_thread() -> None:
+    (thread := threading.Thread(target=stand_hunter2)).start()
+    thread.join()
+
+
+@app.job("after_a_failure", timeout=10, retry=Retry(1))
+def after_a_failure() -> None:
+    mark("after")
+    while not Path("failed").exists():
+        time.sleep(0.01)
+    stand_hunter2()
+
+
+@app.job("blocking", timeout=8, retry=Retry(1))
+async def blocking() -> None:
+    mark("blocking")
+    while not Path("go").exists():
+        time.sleep(0.01)
+    stand_hunter2()
 
 
 async def compute() -> int:
@@ -240,3 +268,44 @@ def test_a_suspended_worker_is_not_killed(site, queue, with_supervisor):
         site.enqueue("pid", f"{queue}/pid", {})
         assert site.ended(f"{queue}/pid")["output"] == worker
         supervisor.stop()
+
+
+@pytest.mark.long
+def test_a_thread_of_no_handler_may_hold_the_lock_while_the_leases_last(site, queue):
+    with supervise(site, queue):
+        worker = begin(site, queue, "innocent")
+        site.ended(f"{queue}/innocent")
+        site.enqueue("pid", f"{queue}/pid", {})
+        assert site.ended(f"{queue}/pid")["output"] == worker
+
+
+@pytest.mark.long
+def test_an_unknown_holder_is_ended_once_the_leases_are_lost(site, queue):
+    with site.start(
+        "worker", "stuck:app", "--queues", queue, "--hard-timeout", "--lease-seconds", "3"
+    ) as role:
+        worker = begin(site, queue, "own_thread")
+        assert f"{queue}/own_thread" in role.expect("Killed the worker")
+        assert not is_alive(worker)
+
+
+@pytest.mark.long
+def test_a_withheld_failure_counts_although_the_worker_is_killed(site, queue):
+    with site.start("worker", "stuck:app", "--queues", queue, "--hard-timeout") as supervisor:
+        begin(site, queue, "sleep")
+        begin(site, queue, "after_a_failure", "after")
+        supervisor.expect("does not stop after its timeout")
+        (site.folder / "failed").touch()
+        site.ended(f"{queue}/sleep")
+    assert "returned" not in site.events(f"{queue}/sleep")
+
+
+@pytest.mark.long
+def test_jobs_of_earlier_claims_that_have_not_begun_lose_no_attempt(site, queue):
+    with supervise(site, queue):
+        begin(site, queue, "blocking", "blocking")
+        for job_id in (ids := [f"{queue}/{number}" for number in range(2)]):
+            site.enqueue("pid", job_id, {})
+            wait_until(lambda: "leased" in site.events(job_id))  # noqa: B023
+        (site.folder / "go").touch()
+        assert {site.ended(job_id)["state"] for job_id in ids} == {"Succeeded"}

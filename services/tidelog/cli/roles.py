@@ -225,7 +225,7 @@ async def worker(
                     kill_groups=supervise,
                     on_message=lambda message: send_reports(app.settings, message),
                     metrics_folder=folder,
-                    watch=(lambda child: watch_worker(app, child)) if hard_timeout else None,
+                    watch=partial(watch_worker, app, lease_seconds) if hard_timeout else None,
                 )
         return
     if processes == 1:

@@ -40,10 +40,10 @@ _Line: TypeAlias = tuple[Instant, str, str, str]
 class AttemptLog:
     """Remembers what one attempt logs. Nothing is redacted or joined unless the attempt fails."""
 
-    __slots__ = ("_clock", "_lines", "_newest", "_redact", "read_stack")
+    __slots__ = ("_clock", "_lines", "_newest", "_redact", "on_hanging")
 
-    read_stack: Callable[[], str]
-    """Returns where the handler stands. It is set only with a scoreboard."""
+    on_hanging: Callable[[], str]
+    """Notes the failure, and returns where the handler stands. It is set only with a scoreboard."""
 
     def __init__(self, redact: Redact, clock: Callable[[], Instant]) -> None:
         self._redact = redact

@@ -88,9 +88,9 @@ async def send_reports(settings: Settings, message: bytes) -> None:
         )
 
 
-async def watch_worker(app: App, worker: RoleProcess) -> bool:
+async def watch_worker(app: App, lease_seconds: float, worker: RoleProcess) -> bool:
     """Kill a worker if it is stuck, and report its attempts. Returns whether it was killed."""
-    if (left := await kill_if_stuck(worker, app.registry.redact)) is None:
+    if (left := await kill_if_stuck(worker, app.registry.redact, lease_seconds)) is None:
         return False
     outcomes, claims = left[0], [cast("Claim", parse_command(read_object(claim))) for claim in left[1]]
     worker_id, topics = claims[0].worker_id, app.settings.topics

@@ -33,11 +33,14 @@ logger = logging.getLogger("tidelog.worker")
 
 _CHECK_SECONDS: Final = 2 * TICK_SECONDS
 _DUMP_SECONDS: Final = 1.0
+_FEW_SLEEPS: Final = 10
 
 
-async def kill_if_stuck(worker: RoleProcess, redact: Redact) -> tuple[list[Outcome], list[bytes]] | None:
+async def kill_if_stuck(
+    worker: RoleProcess, redact: Redact, lease_seconds: float
+) -> tuple[list[Outcome], list[bytes]] | None:
     """Watch a worker. If it is killed, return the outcomes of its attempts, and the repeats of its claims."""
-    checks, tick, threads = 0, b"", dict[int, tuple[str, str]]()
+    checks, tick, threads = 0, b"", dict[int, tuple[str, int]]()
     entries: list[Entry] = []
     stuck: list[AttemptEntry] = []
     while checks * _CHECK_SECONDS <= CANCEL_SECONDS:
@@ -48,7 +51,7 @@ async def kill_if_stuck(worker: RoleProcess, redact: Redact) -> tuple[list[Outco
         is_silent = tick == earlier_tick and any(tick)
         earlier, threads = threads, dict(_threads(worker.pid) if is_silent else ())
         entries = list(_entries(worker.files[0]) if is_silent else ())
-        stuck = _stuck(entries, earlier, threads)
+        stuck = _stuck(entries, earlier, threads, lease_seconds)
         checks = checks + 1 if stuck else 0
     # A dump without the lock can crash or hang the process, so only a doomed one is asked for it.
     with suppress(ProcessLookupError):
@@ -59,7 +62,7 @@ async def kill_if_stuck(worker: RoleProcess, redact: Redact) -> tuple[list[Outco
     outcomes: list[Outcome] = []
     for each in (entry for entry in entries if isinstance(entry, AttemptEntry)):
         row: dict[str, Any] = {"job_id": each.key.job_id, "attempt": each.attempt}
-        if each not in stuck:
+        if each not in stuck and not each.has_failed:
             outcomes.append(ReturnedOutcome(**row, lease=each.key.lease))
             continue
         own = "".join(
@@ -72,26 +75,34 @@ async def kill_if_stuck(worker: RoleProcess, redact: Redact) -> tuple[list[Outco
             "calls into C, such as slow regular expressions, in a child process. Error: %s"
         )
         fields = row | {"queue": queue_of(each.key.job_id), "wire_name": each.wire_name}
-        logger.critical(message, each.key.job_id, escape(each.wire_name), text, extra=fields)
+        if each in stuck:
+            logger.critical(message, each.key.job_id, escape(each.wire_name), text, extra=fields)
         detail = None if each.is_encrypted else keep_head_and_tail(text)  # only the worker had the job's key
         outcomes.append(Failure(**row, lease=each.key.lease, error=error, failure_detail=detail))
     return outcomes, [entry for entry in entries if isinstance(entry, bytes)]
 
 
 def _stuck(
-    entries: list[Entry], earlier: dict[int, tuple[str, str]], threads: dict[int, tuple[str, str]]
+    entries: list[Entry],
+    earlier: dict[int, tuple[str, int]],
+    threads: dict[int, tuple[str, int]],
+    lease_seconds: float,
 ) -> list[AttemptEntry]:
     """The attempts that may hold the lock, if all of them are past their timeout."""
-    # A thread that waits for the lock wakes and sleeps every few milliseconds. Its holder never has to.
-    computing = {
-        thread for thread, status in threads.items() if status[0] == "R" and status == earlier.get(thread)
-    }
+    # A thread that waits for the lock wakes and sleeps every few milliseconds. Its holder hardly ever does.
+    in_call = {each for each in threads.keys() & earlier if threads[each][1] - earlier[each][1] < _FEW_SLEEPS}
+    computing = {each for each in in_call if threads[each][0] == earlier[each][0] == "R"}
     if not computing and threads == earlier:  # the process is stopped
         return []
-    keys = {each.key for each in entries if isinstance(each, ThreadEntry) and each.native_id in computing}
-    attempts, now = [each for each in entries if isinstance(each, AttemptEntry)], time.monotonic()
-    suspects = [each for each in attempts if each.key in keys] or attempts
-    return suspects if all(each.timeout and now > each.began_at + each.timeout for each in suspects) else []
+    holders = computing or in_call
+    keys = {each.key for each in entries if isinstance(each, ThreadEntry) and each.native_id in holders}
+    now = time.monotonic()
+    # The holder may belong to no handler. The worker then gets the time in which its jobs can still succeed.
+    is_lost = not keys and any(isinstance(tick, float) and now > tick + lease_seconds for tick in entries)
+    attempts = (each for each in entries if isinstance(each, AttemptEntry))
+    suspects = [each for each in attempts if each.key in keys or (is_lost and each.began_at)]
+    are_overdue = (each.began_at and each.timeout and now > each.began_at + each.timeout for each in suspects)
+    return suspects if all(are_overdue) else []
 
 
 def _entries(file: int) -> Iterator[Entry]:
@@ -100,10 +111,10 @@ def _entries(file: int) -> Iterator[Entry]:
             yield json.decode(os.pread(file, SLOT_BYTES, offset).rstrip(b"\0"), type=Entry)
 
 
-def _threads(pid: int) -> Iterator[tuple[int, tuple[str, str]]]:
+def _threads(pid: int) -> Iterator[tuple[int, tuple[str, int]]]:
     """The state of each thread, and how often it has gone to sleep."""
     with suppress(OSError):  # a thread has ended, so the lock was free
         for folder in Path(f"/proc/{pid}/task").iterdir():
             text = (folder / "status").read_text(encoding="latin-1")
-            for status in re.findall(r"(?s)\nState:\s+(\w).*\nvoluntary_ctxt_switches:\s+(\d+)", text):
-                yield int(folder.name), status
+            for state, sleeps in re.findall(r"(?s)\nState:\s+(\w).*\nvoluntary_ctxt_switches:\s+(\d+)", text):
+                yield int(folder.name), (state, int(sleeps))

@@ -372,7 +372,7 @@ class Attempts:
             lease.abandon_at = inf
             if lease.stop is StopReason.TIMED_OUT:
                 failure = outcomes.timed_out(lease.grant, lease.timeout, hangs=True)
-                stack = getattr(lease.log, "read_stack", str)()
+                stack = getattr(lease.log, "on_hanging", str)()
                 failure.failure_detail = failure.error + stack
                 if lease.log is not None:
                     outcomes.add_log(failure, lease.log)

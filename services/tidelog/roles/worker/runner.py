@@ -173,6 +173,8 @@ class Runner:
         run = self._runs[key] = HandlerRun(
             key, grant, definition, context, self._redact, log, codec, is_encrypted
         )
+        if self.scoreboard is not None:
+            self.scoreboard.add(run)
         if not (definition.signature.is_async or self._middleware or codec):
             self._executor.submit(grant, lambda: self._run_in_thread(run))
         elif not self._calls.call_soon(lambda: self._run_on_loop(run)):

@@ -31,18 +31,25 @@ from tidelog_events.replies import Grant
 SLOT_BYTES: Final = 2_048
 """Each entry is JSON, padded with zeros. The first slot has the pump's latest tick, until it has ended."""
 TICK_SECONDS: Final = 0.25
+_MAX_FRAMES: Final = 50
 _attempt: Final[ContextVar[LeaseKey | None]] = ContextVar("tidelog_attempt", default=None)
 
 
 class AttemptEntry(Struct, tag=True):
-    """A running handler. `began_at` is on the monotonic clock, which the processes of a host share."""
+    """An attempt with a slot.
+
+    Attributes:
+        began_at: on the monotonic clock, which the processes of a host share. None until the handler begins.
+        has_failed: whether it hangs, and the worker withholds its failure.
+    """
 
     key: LeaseKey
     attempt: int
     wire_name: str
-    began_at: float
+    began_at: float | None
     timeout: float | None
     is_encrypted: bool
+    has_failed: bool = False
 
 
 class ThreadEntry(Struct, tag=True):
@@ -74,7 +81,11 @@ class Scoreboard(HandlerExecutor):
 
         def call_soon(callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:
             key = _attempt.get() if context is None else context.get(_attempt)
-            return soon(partial(self._run_for, key, callback) if key else callback, *args, context=context)
+            if key is None:
+                return soon(callback, *args, context=context)
+            tracked: Any = partial(self._run_for, key, callback)
+            tracked.__self__ = getattr(callback, "__self__", None)  # asyncio's warnings name this task
+            return soon(tracked, *args, context=context)
 
         def run_in_executor(executor: object, func: Callable[..., object], *args: object) -> Any:
             is_thread = executor is None or type(executor) is ThreadPoolExecutor  # others may pickle the call
@@ -95,13 +106,17 @@ class Scoreboard(HandlerExecutor):
     def submit(self, grant: Grant, work: Work) -> None:
         super().submit(grant, partial(self._run_for, LeaseKey(grant.job_id, grant.lease), work))
 
+    def add(self, run: HandlerRun, began_at: float | None = None) -> AttemptEntry:
+        """Record an attempt."""
+        grant, timeout = run.grant, run.definition.timeout
+        entry = AttemptEntry(run.key, grant.attempt, grant.wire_name, began_at, timeout, run.is_encrypted)
+        self.put(run.key, entry)
+        return entry
+
     def begin(self, run: HandlerRun) -> None:
-        """Record a handler that is about to begin."""
-        grant, timeout, now = run.grant, run.definition.timeout, time.monotonic()
-        self.put(
-            run.key, AttemptEntry(run.key, grant.attempt, grant.wire_name, now, timeout, run.is_encrypted)
-        )
-        run.log.read_stack = partial(self._stack, run.key, run.redact)
+        """Record that a handler is about to begin."""
+        entry = self.add(run, time.monotonic())
+        run.log.on_hanging = partial(self._on_hanging, entry, run.redact)
 
     def tick(self) -> None:
         """Show that this event loop runs, until it ends."""
@@ -133,9 +148,11 @@ class Scoreboard(HandlerExecutor):
             self._working.pop(ident, None)
             self.put(ident, None)
 
-    def _stack(self, key: LeaseKey, redact: Redact) -> str:
+    def _on_hanging(self, entry: AttemptEntry, redact: Redact) -> str:
+        entry.has_failed = True
+        self.put(key := entry.key, entry)
         frames = [top for ident, top in sys._current_frames().items() if self._working.get(ident) == key]  # noqa: SLF001
-        lines = [line for top in frames for line in format_stack(top)]
+        lines = [line for top in frames for line in format_stack(top, _MAX_FRAMES)]
         awaited: Any = None if frames or (task := self._tasks.get(key)) is None else task.get_coro()
         while frame := getattr(awaited, "cr_frame", None):
             lines += format_stack(frame, 1)
