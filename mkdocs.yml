@@ -134,8 +134,31 @@ nav:
       - reference/messages.md
       - reference/tables.md
       - reference/metrics.md
-  - Protocol:
+  - Contract:
       - contract.md
+      - contract/jobs.md
+      - contract/queues.md
+      - contract/dependencies.md
+      - contract/steps.md
+      - contract/schedules.md
+      - contract/log.md
+      - contract/commands.md
+      - contract/events.md
+      - contract/client.md
+      - contract/handlers.md
+      - contract/strict.md
+      - contract/lenient.md
+      - contract/django.md
+      - contract/observers.md
+      - contract/sources-and-sinks.md
+      - contract/testing.md
+      - contract/operations.md
+      - contract/recovery.md
+      - contract/postgres.md
+      - contract/http.md
+      - contract/metrics.md
+      - contract/encryption.md
+      - contract/large-values.md
       - protocol.md
   - Inside:
       - architecture.md
