@@ -51,7 +51,7 @@ from tidelog_events.wire import Tag
 
 @dataclass(slots=True, kw_only=True)
 class Folded:
-    """A JobRecord, field by field (contract section 7)."""
+    """A JobRecord, field by field (docs/contract/events.md)."""
 
     job_id: JobId
     queue: QueueName

@@ -1,4 +1,4 @@
-"""The bounds of the contract (section 3, Bounds and Numbers). A value equal to its bound is valid."""
+"""The bounds of commands (docs/contract/commands.md). A value equal to its bound is valid."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ MAX_CLAIMED_JOBS = 500
 MAX_JSON_DEPTH = 512
 """Levels of nesting in one field."""
 MAX_REPLY_BYTES = 512 * 1024
-"""A larger reply is split into several (contract section 5). No array of commands or replies is larger."""
+"""A larger reply is split (docs/contract/events.md). No array of commands or replies is larger."""
 MAX_EXACT_INTEGER = 2**53 - 1
 """The largest integer that every JSON parser reads exactly."""
 MAX_CONCURRENCY_LIMIT = MAX_EXACT_INTEGER

@@ -1,4 +1,4 @@
-"""How events, records and grants describe a job that calls another job (contract section 3, Calls).
+"""How events, records and grants describe a job that calls another job (docs/contract/steps.md).
 
 A call is recorded among the steps of the caller. Steps never change, so each try has names of its own:
 `call#1:invoice` when it begins, and `ended#1:invoice` if it fails. The output has the name itself, `invoice`.

@@ -1,4 +1,4 @@
-"""The commands that clients send to engines (contract section 3).
+"""The commands that clients send to engines (docs/contract/commands.md).
 
 Fields are validated in the order of their definition. In optional fields null means absent, except in
 `limit`, `next_due` and `cursor`.

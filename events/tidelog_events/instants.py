@@ -1,4 +1,4 @@
-"""Times and durations: microseconds in memory, RFC 3339 and seconds in JSON (contract section 1)."""
+"""Times and durations: microseconds in memory, RFC 3339 and seconds in JSON (docs/contract/commands.md)."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def later(instant: Instant, delay: Micros) -> Instant:
 
 
 def from_seconds(seconds: float) -> Micros:
-    """Convert seconds to a duration, rounded to microseconds (contract section 3, Numbers)."""
+    """Convert seconds to a duration, rounded to microseconds (docs/contract/commands.md)."""
     if isinstance(seconds, int):
         return Micros(seconds * SECOND)
     return Micros(round(seconds * SECOND))

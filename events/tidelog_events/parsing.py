@@ -1,4 +1,4 @@
-"""Parses and validates commands (contract section 3)."""
+"""Parses and validates commands (docs/contract/commands.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When failed jobs are retried (contract section 3, Retry)."""
+"""When failed jobs are retried (docs/contract/jobs.md)."""
 
 from __future__ import annotations
 

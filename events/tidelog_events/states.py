@@ -1,4 +1,4 @@
-"""The states of a job, their ordinals, and the allowed state changes (contract section 4)."""
+"""The states of a job, their ordinals, and the allowed state changes (docs/contract/events.md)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ STATE_ORDINALS = {
     JobState.DEAD_LETTERED: 5,
     JobState.QUARANTINED: 6,
 }
-"""These numbers must never change, because databases contain them (contract section 4)."""
+"""These numbers must never change, because databases contain them (docs/contract/events.md)."""
 
 TERMINAL_STATES = frozenset(state for state in JobState if state.is_terminal)
 WAITING_STATES = frozenset({JobState.SCHEDULED, JobState.AWAITING_PARENT})

@@ -30,7 +30,7 @@ _SECTION: Final = re.compile(
     r"^(?P<title>[A-Z][\w ,]+):\n(?P<entries>(?:    .*\n|\n(?=    ))+)", re.MULTILINE
 )
 _ENTRY: Final = re.compile(r"^    (?! |\* )(?P<names>\*{0,2}\w[\w., *]*): ", re.MULTILINE)
-_CONTRACT: Final = re.compile(r" \(contract section \d+[^)]*\)")
+_CONTRACT: Final = re.compile(r" \(docs/contract/[\w-]+\.md\)")
 _LINE: Final = 90
 """Longer signatures get a line for each parameter."""
 

@@ -1,4 +1,4 @@
-"""Owns: event-sourced background jobs, and the names that applications import (contract section 8).
+"""Owns: event-sourced background jobs, and the names that applications import (docs/contract/client.md).
 May use: `tidelog_events` and `tidelog_projections`.
 Start at: `app.py`.
 

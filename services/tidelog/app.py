@@ -1,4 +1,4 @@
-"""`App`: declares jobs, schedules and observers, and opens clients (contract section 8)."""
+"""`App`: declares jobs, schedules and observers, and opens clients (docs/contract/client.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Enqueues jobs in a transaction of the application (contract section 8).
+"""Enqueues jobs in a transaction of the application (docs/contract/client.md).
 
 If the transaction is rolled back, the job never existed. Works with the connections of asyncpg, psycopg,
 SQLAlchemy and Django.

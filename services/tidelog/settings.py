@@ -1,4 +1,4 @@
-"""The settings, from environment variables and `tidelog.toml` (contract section 11)."""
+"""The settings, from environment variables and `tidelog.toml` (docs/contract/operations.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Repeated commands of operators (contract sections 3 and 4)."""
+"""Repeated commands of operators (docs/contract/events.md)."""
 
 from __future__ import annotations
 

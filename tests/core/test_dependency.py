@@ -1,4 +1,4 @@
-"""Parents in the same partition (contract section 3, Dependencies and Retention)."""
+"""Parents in the same partition (docs/contract/dependencies.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases: the fence, renewals and expiry (contract section 3, Fence and Lease expiry)."""
+"""Leases: the fence, renewals and expiry (docs/contract/jobs.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The outcomes of a report (contract section 3: Outcomes, Retry, Returned and Cancel)."""
+"""The outcomes of a report (docs/contract/commands.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parents in other partitions, with messages in the orders that matter (docs/architecture.md, section 4)."""
+"""Parents in other partitions, with messages in the orders that matter (docs/architecture.md)."""
 
 from __future__ import annotations
 

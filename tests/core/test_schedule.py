@@ -1,4 +1,4 @@
-"""Schedules: definitions, ticks and triggers (contract section 3, Schedules)."""
+"""Schedules: definitions, ticks and triggers (docs/contract/schedules.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Schedules after an upgrade of the time zone data (contract section 3, Schedules)."""
+"""Schedules after an upgrade of the time zone data (docs/contract/schedules.md)."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ from tidelog_events.transitions import TRANSITION_CLASSES, JobTransition
 from tidelog_projections.projection import Projection
 
 HOW_TO = ROOT / "docs" / "how-to"
+CONTRACT = "../contract/*.md"
 INTERNAL = {"renewed_until", "added_tags", "client_id", "pending", "close"}
 """Members that no how-to page has to mention."""
 
@@ -66,7 +67,7 @@ def test_state_diagram_shows_exactly_the_legal_steps() -> None:
 
 
 def test_contract_names_every_command_result_and_transition() -> None:
-    contract = (ROOT / "docs" / "contract.md").read_text(encoding="utf-8")
+    contract = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/contract/*.md"))
     names = [*COMMANDS_BY_TYPE, *Result, *(cls.TYPE for cls in TRANSITION_CLASSES)]
     assert [name for name in names if f"`{name}`" not in contract] == []
 
@@ -84,9 +85,9 @@ def public(cls: type) -> set[str]:
         (public(ObserverContext), ["observers.md"]),
         (
             public(JobContext),
-            ["dependencies.md", "cancel-and-requeue.md", "tags.md", "steps.md", "calls.md", "../contract.md"],
+            ["dependencies.md", "cancel-and-requeue.md", "tags.md", "steps.md", "calls.md", CONTRACT],
         ),
-        (public(Client), ["*.md", "../contract.md", "../concepts.md", "../coming-from.md"]),
+        (public(Client), ["*.md", CONTRACT, "../concepts.md", "../coming-from.md"]),
     ],
     ids=["why", "timeline", "Harness", "ObserverContext", "JobContext", "Client"],
 )

@@ -20,6 +20,9 @@ PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("test
 CODE = re.compile(r"^( *)```.*?^\1```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(?:#([^)\s]*))?\)")
 POINTER = re.compile(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?")
+BY_NUMBER = re.compile(r"contract(?:\.md)?[\s,(]+(?:sections?\s+)?\d+\b|sections? \d+ of the contract")
+RECORDED = re.compile(r"/tests/releases/\d|/schema/0(?:06|10|11|24|25)_")
+"""What releases have recorded, and the released migrations that cite the contract. Neither may change."""
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 FETCHED = re.compile(r"""<(?:link|script|img)[^>]*(?:src|href)="?(?:https?:)?//[^>]*>|@import[^;]*//""")
 
@@ -44,16 +47,27 @@ def test_links_work_in_the_repository(page: Path) -> None:
     assert re.findall(r"^(?:!!!|\?\?\?|===) .*|\{ ?[.#]\w+ ?\}", text, re.MULTILINE) == [], "syntax of mkdocs"
 
 
-def test_the_product_points_only_to_pages_and_headings_that_exist() -> None:
-    files = [*ROOT.glob("docker-compose*.yml")]
-    for folder in ("events", "projections", "services", "deploy"):
+@cache
+def sources() -> dict[Path, str]:
+    """The code, the tests and the changelog, without the files that a release has recorded."""
+    files = [*ROOT.glob("docker-compose*.yml"), ROOT / "CHANGELOG.md"]
+    for folder in ("events", "projections", "services", "deploy", "bench", "scripts", "tests"):
         files += (ROOT / folder).rglob("*")
-    pointers = {
-        pointer
+    return {
+        file: file.read_text(encoding="utf-8")
         for file in files
-        if file.suffix in {".py", ".sql", ".html", ".js", ".json", ".sh", ".yml", ".yaml"}
-        for pointer in POINTER.findall(file.read_text(encoding="utf-8"))
+        if file.suffix in {".py", ".sql", ".html", ".js", ".json", ".sh", ".yml", ".yaml", ".md"}
+        and not RECORDED.search(file.as_posix())
     }
+
+
+def test_the_contract_is_cited_by_page_and_not_by_number() -> None:
+    texts = sources() | {page: page.read_text(encoding="utf-8") for page in PAGES}
+    assert [str(file.relative_to(ROOT)) for file, text in texts.items() if BY_NUMBER.search(text)] == []
+
+
+def test_the_code_points_only_to_pages_and_headings_that_exist() -> None:
+    pointers = {pointer for text in sources().values() for pointer in POINTER.findall(text)}
     assert any(anchor for _, anchor in pointers)
     pointers.add(("docs/how-to/restoring-kafka.md", ""))  # The errors of release 0.4.0 name this page.
     assert [

@@ -1,4 +1,4 @@
-"""Names, ids and partitions (contract section 1)."""
+"""Names, ids and partitions (docs/contract/commands.md)."""
 
 from __future__ import annotations
 

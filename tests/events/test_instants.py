@@ -1,4 +1,4 @@
-"""Times, durations and retry delays (contract sections 1 and 3)."""
+"""Times, durations and retry delays (docs/contract/commands.md)."""
 
 from __future__ import annotations
 

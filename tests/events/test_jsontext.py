@@ -1,4 +1,4 @@
-"""JSON (contract section 1)."""
+"""JSON (docs/contract/commands.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Validation of commands (contract section 3, Forms)."""
+"""Validation of commands (docs/contract/commands.md)."""
 
 from __future__ import annotations
 

@@ -154,7 +154,7 @@ class CommandSender:
 
 
 class ForeignWorker:
-    """Claims, renews and reports jobs (contract sections 3 and 5)."""
+    """Claims, renews and reports jobs (docs/contract/commands.md)."""
 
     def __init__(self, sender: CommandSender, worker_id: str | None = None) -> None:
         self.worker_id = worker_id or f"foreign-{uuid4().hex}"

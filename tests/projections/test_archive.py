@@ -1,4 +1,4 @@
-"""The archive of purged jobs (contract section 10). `test_random_stories` proves that it is complete."""
+"""The archive of purged jobs (docs/contract/postgres.md). `test_random_stories` proves it complete."""
 
 from __future__ import annotations
 

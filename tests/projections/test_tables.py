@@ -1,4 +1,4 @@
-"""What the tables contain (contract section 10)."""
+"""What the tables contain (docs/contract/postgres.md)."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ class PartitionFold:
         self.backlog = Backlog()
 
     def taken_over(self, backlog_end):
-        """A new engine does not know whose turn it was (contract: Fair turns)."""
+        """A new engine does not know whose turn it was (docs/contract/queues.md)."""
         self.backlog_end = backlog_end
         self.checker.served = {queue: {} for queue in self.checker.served}
 
@@ -112,7 +112,7 @@ class PartitionFold:
         """Raises `AssertionError` if the event breaks a rule."""
         job = self.checker.jobs.get(getattr(event, "job_id", None))
         if isinstance(event, JobSignalled) and positions_in(self.entries).commands < self.backlog_end:
-            job.steps.timeouts.pop(event.name, None)  # it was sent before the takeover (contract: Signals)
+            job.steps.timeouts.pop(event.name, None)  # it was sent before the takeover
         self.checker.see(event)
         self.events.append(event)
         if isinstance(event, JobEvent | Purged):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransitionRow:
-    """A row of `job_transitions` (contract section 10)."""
+    """A row of `job_transitions` (docs/contract/postgres.md)."""
 
     job_id: JobId
     ordinal: int

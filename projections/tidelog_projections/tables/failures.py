@@ -1,4 +1,4 @@
-"""Groups of failures: jobs of one type that failed for the same reason (contract section 10)."""
+"""Groups of failures: jobs of one type that failed for the same reason (docs/contract/postgres.md)."""
 
 from __future__ import annotations
 

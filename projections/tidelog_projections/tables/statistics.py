@@ -1,4 +1,4 @@
-"""Counts and durations by queue, job type and minute: the table `queue_activity` (contract section 10)."""
+"""Counts and durations by queue, job type and minute, in `queue_activity` (docs/contract/postgres.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Statistics of workers, counted from events: the view `workers` (contract section 10) and its table."""
+"""Counts events for the view `workers` (docs/contract/postgres.md), in the table behind it."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ _DAY: Final = 24 * 3_600 * SECOND
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerRow:
-    """A row of the view `workers` (contract section 10).
+    """A row of the view `workers` (docs/contract/postgres.md).
 
     Attributes:
         first_seen, last_seen: when it first and last got a job, or sent a heartbeat or report that changed

@@ -1,4 +1,4 @@
-"""Workflows: how far each one is, and its jobs (contract section 8, Workflows).
+"""Workflows: how far each one is, and its jobs (docs/contract/dependencies.md).
 
 | query | result |
 |---|---|

@@ -1,4 +1,4 @@
-"""Owns: the command line: options, printing and exit codes (contract section 9).
+"""Owns: the command line: options, printing and exit codes (docs/contract/operations.md).
 May use: every package except `django` and `testing`.
 Start at: `commands.py`, which lists the commands.
 """

@@ -28,7 +28,7 @@ P = ParamSpec("P")
 
 
 def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callable[P, None]:
-    """Turn a function into a command that runs on an event loop and exits as contract section 9 says.
+    """Turn a function into a command that runs on an event loop and exits as docs/command-line.md says.
 
     Its docstring is the help. Typer prints the line breaks in it, so each paragraph is joined into one line.
     """

@@ -1,4 +1,4 @@
-"""Exit codes, and the errors that lead to them (contract section 9)."""
+"""Exit codes, and the errors that lead to them (docs/command-line.md)."""
 
 from __future__ import annotations
 

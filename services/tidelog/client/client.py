@@ -1,4 +1,4 @@
-"""`Client`: sends commands to engines through the log, and reads jobs from Postgres (contract section 8).
+"""`Client`: sends commands through the log, and reads jobs from Postgres (docs/contract/client.md).
 
 This module opens a client. Its methods are in `methods/`, by subject.
 """

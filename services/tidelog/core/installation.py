@@ -24,8 +24,8 @@ from tidelog_events.parsing import Invalid
 class Installation:
     """Decides commands and fires timers. The caller sets the time.
 
-    Methods yield outputs as they are decided, in the order of contract section 6. Consume them all before the
-    next call.
+    Methods yield outputs as they are decided, in the order of docs/contract/testing.md. Consume them all
+    before the next call.
 
     Args:
         partitions: the number of partitions.

@@ -1,4 +1,4 @@
-"""Messages between partitions, about dependencies, follow-ups and calls (docs/architecture.md, section 4).
+"""Messages between partitions, about dependencies, follow-ups and calls (docs/architecture.md).
 
 A message about a parent identifies the dependency by the child's partition, the number of its pending
 enqueue, and the parent. Job ids are reused, but these numbers are not. So a late message about an earlier job

@@ -1,4 +1,4 @@
-"""`tidelog replay`: runs a script of commands on virtual time, without any service (contract section 6)."""
+"""`tidelog replay`: runs commands on virtual time, without any service (docs/contract/testing.md)."""
 
 from __future__ import annotations
 

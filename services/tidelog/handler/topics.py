@@ -1,4 +1,4 @@
-"""`Source` and `Sink`: the Kafka topics that a job type reads and writes (contract section 8)."""
+"""`Source` and `Sink`: the Kafka topics of a job type (docs/contract/sources-and-sinks.md)."""
 
 from __future__ import annotations
 

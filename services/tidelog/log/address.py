@@ -1,4 +1,4 @@
-"""Opening the log that the setting `TIDELOG_LOG` names (contract section 11)."""
+"""Opening the log that the setting `TIDELOG_LOG` names (docs/contract/operations.md)."""
 
 from __future__ import annotations
 

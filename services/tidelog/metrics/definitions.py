@@ -1,4 +1,4 @@
-"""The name, labels and meaning of every metric (contract section 13)."""
+"""The name, labels and meaning of every metric (docs/contract/metrics.md)."""
 
 from __future__ import annotations
 

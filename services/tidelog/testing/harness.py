@@ -1,4 +1,4 @@
-"""`Harness`: runs an application on virtual time, in memory (contract section 8)."""
+"""`Harness`: runs an application on virtual time, in memory (docs/contract/testing.md)."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ def wall_clock() -> Instant:
 
 
 class PartitionClock:
-    """The time of one partition, which never goes back (contract section 3, Time).
+    """The time of one partition, which never goes back (docs/contract/jobs.md).
 
     It is the host's time, unless the partition is ahead, because an earlier host's clock was fast. Then it
     runs at half speed until the host has caught up, so waits take twice as long. If it stood still, a clock

@@ -1,4 +1,4 @@
-"""Removes credentials from error messages, before they are stored, logged or shown (contract section 8).
+"""Removes credentials from errors before they are stored, logged or shown (docs/contract/handlers.md).
 
 The messages may come from anyone, so redaction takes linear time: every pattern begins with a fixed word,
 looks a bounded distance ahead for a value, and then consumes that value without backtracking.

@@ -3,6 +3,7 @@ May use: `settings`, `util`, and the tables of data keys and large values.
 Start at: `codec.py`.
 
 A value is encrypted first and stored afterwards, so the store holds envelopes and needs no keys. Engines and
-projectors see envelopes and references, which are JSON like any other value (contract sections 14 and 15).
+projectors see envelopes and references, which are JSON like any other value
+(docs/contract/encryption.md and docs/contract/large-values.md).
 `admin/sweeper.py` deletes the large values that nothing needs.
 """

@@ -1,4 +1,4 @@
-"""`Workflow`: jobs that wait for each other, started together (contract section 8, Workflows)."""
+"""`Workflow`: jobs that wait for each other, started together (docs/contract/dependencies.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends commands and matches the replies to them by `command_id` (contract section 5)."""
+"""Sends commands and matches the replies to them by `command_id` (docs/contract/events.md)."""
 
 from __future__ import annotations
 

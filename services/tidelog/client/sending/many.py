@@ -171,8 +171,9 @@ async def _submit_in_order(
 def generations(by_id: Mapping[str, JobT]) -> list[list[JobT]]:
     """Split jobs into generations: parents first, then their children, and so on.
 
-    A child is sent after its parents were accepted, because otherwise an engine may not know them (contract
-    section 3, Creation). Parents that are not among them are ignored. Jobs of a generation keep their order.
+    A child is sent after its parents were accepted, because otherwise an engine may not know them
+    (docs/contract/dependencies.md). Parents that are not among them are ignored. Jobs of a generation keep
+    their order.
 
     Raises:
         UnknownParent: the jobs have a circular dependency.

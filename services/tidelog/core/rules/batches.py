@@ -1,4 +1,4 @@
-"""Batches: a job that waits for its members (contract section 3, Batches).
+"""Batches: a job that waits for its members (docs/contract/dependencies.md).
 
 `tidelog.core.rules.dependencies` counts the members that end.
 """

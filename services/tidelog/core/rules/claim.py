@@ -1,4 +1,4 @@
-"""Grants jobs to claims, and parks claims that find none (contract section 3, Claim order and Parking)."""
+"""Grants jobs to claims, and parks claims that find none (docs/contract/queues.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What operators do to jobs (contract section 3, Cancel, Requeue, Pause, Reschedule and Purge)."""
+"""What operators do to jobs (docs/contract/jobs.md)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What the end of a job does to the jobs that wait (contract section 3, Batches, Dependencies, Order keys).
+"""What the end of a job does to the jobs that wait (docs/contract/dependencies.md).
 
 Dependents in the same partition are resolved in the decision that ends the parent. For those in other
-partitions, the two partitions exchange messages (docs/architecture.md, section 4).
+partitions, the two partitions exchange messages (docs/architecture.md#4-parents-in-other-partitions).
 
 A job with an order key is AwaitingParent unless it is the first in its line. It has no other gate, so it is
 released as soon as it becomes the first.

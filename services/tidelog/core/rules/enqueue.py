@@ -1,4 +1,4 @@
-"""Creates jobs, and revives them (contract section 3, Bounds, Creation and Revive).
+"""Creates jobs, and revives them (docs/contract/commands.md).
 
 If parents are in other partitions, the command is pending until those partitions have replied. Meanwhile,
 later commands about the job are held. The job of a pending enqueue does not exist yet, and jobs that name it

@@ -1,4 +1,4 @@
-"""Checks, renews and expires leases (contract section 3, Fence and Lease expiry)."""
+"""Checks, renews and expires leases (docs/contract/jobs.md)."""
 
 from __future__ import annotations
 

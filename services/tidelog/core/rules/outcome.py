@@ -1,4 +1,4 @@
-"""Applies the outcomes that workers report (contract section 3, Outcomes and Retry)."""
+"""Applies the outcomes that workers report (docs/contract/commands.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pauses and limits of queues (contract section 3, Pause a queue, Limits and Fair turns)."""
+"""Pauses and limits of queues (docs/contract/queues.md)."""
 
 from __future__ import annotations
 

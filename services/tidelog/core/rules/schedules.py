@@ -1,4 +1,4 @@
-"""Puts, pauses, removes and triggers schedules, and handles their ticks (contract section 3, Schedules).
+"""Puts, pauses, removes and triggers schedules, and handles their ticks (docs/contract/schedules.md).
 
 One decision handles all ticks that a schedule has missed. This is fast after any outage, because missed ticks
 are counted without computing each one.

@@ -1,4 +1,4 @@
-"""Unique keys: at most one job of a queue waits with a given key (contract section 3, Unique keys)."""
+"""Unique keys: at most one job of a queue waits with a given key (docs/contract/queues.md)."""
 
 from __future__ import annotations
 

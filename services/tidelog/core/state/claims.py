@@ -1,4 +1,4 @@
-"""What a partition remembers about claims (contract section 3, Parking and Retry).
+"""What a partition remembers about claims (docs/contract/queues.md).
 
 Nothing here is stored, so it does not survive a takeover.
 """

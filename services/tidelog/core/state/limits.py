@@ -1,4 +1,4 @@
-"""What the limits of a queue allow: an exact token bucket, and the demand (contract section 3, Limits)."""
+"""What the limits of a queue allow: an exact token bucket, and the demand (docs/contract/queues.md)."""
 
 from __future__ import annotations
 

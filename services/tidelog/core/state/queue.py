@@ -1,4 +1,4 @@
-"""The claim order of a queue, and its order keys (contract section 3, Claim order and Order keys).
+"""The claim order of a queue, and its order keys (docs/contract/queues.md).
 
 Heaps are never searched. A job that changes gets a new entry, and its old one is *stale*: it no longer
 matches the job's state, due time or priority, and is dropped when it comes first.
@@ -216,7 +216,7 @@ class Queue:
         return max(due, paused_until or due, due if rate is None else rate.next_token(now))
 
     def next_due(self, now: Instant) -> tuple[Instant | None, bool]:
-        """The `next_due` and `more_due` of the reply to a claim (contract section 3)."""
+        """The `next_due` and `more_due` of the reply to a claim (docs/contract/queues.md)."""
         if self.settings.paused:
             return None, False
         if self._has_due_job(now):

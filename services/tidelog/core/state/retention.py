@@ -1,4 +1,4 @@
-"""How long ended jobs are kept, and which of them to purge now (contract section 3, Retention)."""
+"""How long ended jobs are kept, and which of them to purge now (docs/contract/jobs.md)."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class ScheduleEntry(ScheduleRecord, tag_field="version", tag=1):
 
 
 def trigger_job_id(schedule_id: ScheduleId, name: str) -> JobId:
-    """The id of a triggered job (contract section 3, Schedules)."""
+    """The id of a triggered job (docs/contract/schedules.md)."""
     return JobId(f"{schedule_id}{_TRIGGER_MARK}{name}")
 
 

@@ -1,4 +1,4 @@
-"""Chooses the next job of a queue by its concurrency key (contract section 3, Fair turns and Limits).
+"""Chooses the next job of a queue by its concurrency key (docs/contract/queues.md).
 
 A queue with fair turns, or with a rate for each key, moves its due jobs into a *lane* for each key. A heap
 has the lanes that may start a job, so a grant takes O(log keys). A lane that changes is only marked, and gets

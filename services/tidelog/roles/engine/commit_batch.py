@@ -1,4 +1,4 @@
-"""The records of one transaction (contract section 2)."""
+"""The records of one transaction (docs/contract/log.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the lifespan of an application around a worker (contract section 8)."""
+"""Runs the lifespan of an application around a worker (docs/contract/handlers.md)."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ Middleware: TypeAlias = Callable[[JobContext[Any], CallNext], Awaitable[object]]
 
 
 class UnroutableJob(TidelogError):
-    """The application cannot run a job. The message becomes the job's terminal cause (contract section 3).
+    """The application cannot run a job. The message becomes the job's terminal cause (docs/contract/jobs.md).
 
     Attributes:
         is_final: whether no other worker or release can run it either.

@@ -1,4 +1,4 @@
-"""Finds what a value loses on its way through JSON (contract section 8, Arguments and outputs).
+"""Finds what a value loses on its way through JSON (docs/contract/client.md).
 
 `==` alone would not do. It can miss a lost time zone, compares private attributes, and knows
 nothing about classes without `__eq__`. Messages name places and types, never values, which may be secret.

@@ -1,4 +1,4 @@
-"""Which failures of steps a job keeps, so that its handler takes the same branch again (contract section 8).
+"""Which failures of steps a job keeps, so that its handler repeats its path (docs/contract/lenient.md).
 
 A failure is recorded when the handler goes on to another step or a wait. If it ends the attempt after all, a
 second record withdraws it. Both are ordinary steps with reserved names, which every engine can store.
