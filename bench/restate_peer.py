@@ -20,6 +20,7 @@ import orjson
 
 from bench.figures import MeasureFailed
 from bench.tools import process
+from bench.workload import STEPS, WIDTH, add_one
 
 _PACKAGES: Final = Path(__file__).parents[1] / ".cache/restate/node_modules/@restatedev"
 _HANDLERS: Final = "127.0.0.1:9080"
@@ -98,8 +99,6 @@ async def _serve_handlers() -> None:
     import restate
     from hypercorn.asyncio import serve
     from hypercorn.config import Config
-
-    from bench.workflows import STEPS, WIDTH, add_one
 
     async def plain(_ctx: Any, number: int) -> int:
         return number + 1

@@ -20,6 +20,7 @@ from bench.budget import Meter, Usage
 from bench.figures import Figure, MeasureFailed
 from bench.restate_peer import running_restate
 from bench.tools import Setup, Tidelog, process, role
+from bench.workload import STEPS, WIDTH, add_one
 
 if TYPE_CHECKING or hasattr(tidelog, "StrictContext"):
     from tidelog import StrictContext as Context
@@ -31,10 +32,8 @@ Call: TypeAlias = Callable[[int], Awaitable[int]]
 Calls: TypeAlias = Mapping[str, Call]
 """The jobs that a tool has, by name."""
 
-STEPS: Final = ("first", "second", "third")
 _ADDS: Final = {"plain": 1, "three_steps": len(STEPS), "one_call": 1}
 """What each job adds to its number."""
-WIDTH: Final = 100
 _WIDE: Final = ("hundred_steps", "hundred_calls")
 """The jobs of the scenario `wide`. They add `WIDTH`."""
 _ALONE_JOBS: Final = 100
@@ -44,11 +43,6 @@ _POLL_SECONDS: Final = 0.005
 """Of Absurd's worker and caller. By default they wait 250 and 50 ms, which would be most of its time."""
 
 app = tidelog.App()
-
-
-async def add_one(number: int) -> int:
-    """The step of all tools."""
-    return number + 1
 
 
 @app.job("plain", queue="bench")
