@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+import typer
 from tests.providers.postgres import server_folder
 
 from tidelog.core.installation import Installation
@@ -74,6 +75,11 @@ async def _measure(address: str) -> str:
     )
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Measure `tidelog what-if` on 100,000 jobs in an embedded log."""
     with server_folder() as folder:
         sys.stdout.write(asyncio.run(_measure(f"embedded:{folder}/postgres")))
+
+
+if __name__ == "__main__":
+    typer.run(main)
