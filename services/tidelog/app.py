@@ -426,7 +426,7 @@ class App:
     def _client_without_log(self) -> AbstractAsyncContextManager[Client]:
         """A client for data keys. An application that uses an outbox need not be able to reach the log."""
         settings, project = self.settings, current_project()
-        is_off_limits = project is not None and project.is_off_limits(settings)
+        is_off_limits = project is not None and project.is_off_limits(settings.postgres)
         has_own_store = self.encryption is not None and self.encryption.store is not None
         return Client.using(
             Exchange(_no_log, settings.topics),

@@ -66,8 +66,8 @@ class DjangoProject(Project):
     def complete(self, app: object) -> None:
         apps.get_app_config("tidelog").complete(app)
 
-    def is_off_limits(self, installation: Settings) -> bool:
-        return is_testing() and installation.postgres not in map(address_of, outbox_aliases())
+    def is_off_limits(self, postgres: str) -> bool:
+        return is_testing() and postgres not in map(address_of, outbox_aliases())
 
 
 def configured() -> dict[str, Any]:

@@ -103,7 +103,7 @@ def stored_for_outbox(settings: Settings, job: NewJob) -> NewJob:
     """As `stored_jobs`, without a client. It blocks while a thread stores the payload."""
     from tidelog.settings import current_project
 
-    if (project := current_project()) is not None and project.is_off_limits(settings):
+    if (project := current_project()) is not None and project.is_off_limits(settings.postgres):
         return job.with_reference(Reference.new(job.command().payload).text())  # no test may write there
     outcome: Promise[NewJob] = Promise()
 

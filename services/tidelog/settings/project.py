@@ -1,0 +1,54 @@
+"""A web framework's project, as a further source of settings."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+
+
+class Project(ABC):
+    """The settings of a web framework, as a further source. `tidelog.django` has one.
+
+    Attributes:
+        place: where users write them, for messages.
+    """
+
+    place: str
+
+    @abstractmethod
+    def given(self) -> dict[str, object]:
+        """Values by field. They override the file, and variables override them."""
+
+    @abstractmethod
+    def defaults(self) -> dict[str, object]:
+        """Values by field, unless another source has them."""
+
+    @abstractmethod
+    def outboxes(self, postgres: str, named: tuple[str, ...]) -> list[str]:
+        """The project's databases that need an outbox, besides the `named` ones."""
+
+    @abstractmethod
+    def complete(self, app: object) -> None:
+        """Add the jobs that the project declares elsewhere to an `App`. Raises `SettingsError`."""
+
+    @abstractmethod
+    def is_off_limits(self, postgres: str) -> bool:
+        """Whether the project's tests run, and this Postgres is none of their databases."""
+
+
+def _no_project() -> Project | None:
+    return None
+
+
+_find_project: Callable[[], Project | None] = _no_project
+
+
+def use_project(find: Callable[[], Project | None]) -> None:
+    """From now on, call this whenever settings are read in this process."""
+    global _find_project
+    _find_project = find
+
+
+def current_project() -> Project | None:
+    """The project of this process, if it has one."""
+    return _find_project()
