@@ -1,0 +1,128 @@
+"""Advice that the guides give in prose, without a code block, works as they say."""
+
+from __future__ import annotations
+
+import sys
+from datetime import date
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from pydantic import BaseModel, FilePath
+from pydantic_ai import BinaryContent
+from tests.docs.blocks import ROOT, blocks_of
+
+from tidelog import App, InvalidArguments, JobContext, NewJob, Retry, StrictContext, TryAgain
+from tidelog.testing import Harness, SyncHarness
+
+IMAGE = BinaryContent(b"\x89PNG\xff", media_type="image/png")
+
+
+class Value(BaseModel):
+    text: str | None = None
+    day: date | None = None
+
+
+def test_try_again_ignores_the_limit_of_attempts_and_raise_failures_raises_it() -> None:
+    app = App()
+
+    @app.job("poll", retry=Retry(2))
+    def poll() -> None:
+        raise TryAgain("not yet", delay=1)
+
+    with SyncHarness(app) as h:
+        job_id = h.enqueue(poll.job())
+        h.advance(5)
+        h.assert_state(job_id, "Scheduled")
+    with SyncHarness(app, eager=True, raise_failures=True) as h, pytest.raises(TryAgain):
+        h.enqueue(poll.job())
+
+
+def test_mixed_values_arrive_intact_in_a_model() -> None:
+    app, day, received = App(), date(2027, 1, 31), []
+
+    @app.job("untyped")
+    def untyped(values: dict[int, Any]) -> None: ...
+
+    @app.job("typed")
+    def typed(values: dict[int, Value]) -> None:
+        received.append(values)
+
+    with pytest.raises(InvalidArguments):
+        untyped.job({1: "text", 2: day})
+    values = {1: Value(text=day.isoformat()), 2: Value(day=day)}
+    with SyncHarness(app, eager=True) as h:
+        h.enqueue(typed.job(values))
+    assert received == [values]
+
+
+def test_arguments_are_validated_again_when_a_caller_wakes(tmp_path: Path) -> None:
+    app = App()
+
+    @app.job("consume")
+    def consume(file: Path) -> None:
+        file.unlink()
+
+    @app.job("with-validator")
+    async def with_validator(ctx: StrictContext, file: FilePath) -> None:
+        await ctx.call("consume", consume.job(file))
+
+    @app.job("with-step")
+    async def with_step(ctx: StrictContext, file: Path) -> None:
+        assert await ctx.step("check", file.is_file)
+        await ctx.call("consume", consume.job(file))
+
+    for caller, state in ((with_validator, "Quarantined"), (with_step, "Succeeded")):
+        (tmp_path / "scan.pdf").touch()
+        with SyncHarness(app) as h:
+            job_id = h.enqueue(caller.job(tmp_path / "scan.pdf"))
+            h.run_until_idle()
+            h.assert_state(job_id, state)
+
+
+def test_a_wrapper_saves_a_row_before_its_job_runs() -> None:
+    app, rows = App(), {}
+
+    @app.job("read-row", queue="rows")
+    def read_row(ctx: JobContext) -> str:
+        return rows[ctx.job_id]
+
+    with SyncHarness(app, eager=True, raise_failures=True) as h:
+        new = NewJob(read_row.job())
+        rows[new.job_id] = "pending"
+        h.assert_output(app.sync_client().enqueue(new), "pending")
+
+
+@pytest.mark.parametrize(
+    ("hint", "result"),
+    [
+        ("Any", {"days": 14}),
+        ("Any", None),
+        ("BinaryContent | Any", {"days": 14}),
+        ("BinaryContent | Any", IMAGE),
+    ],
+)
+async def test_the_agent_gets_what_its_tool_has_returned(
+    hint: str, result: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [block] = (each for each in blocks_of(ROOT / "docs/how-to/agents.md") if each.title == "support.py")
+    support: Any = ModuleType("support")
+    support.BinaryContent = BinaryContent
+    monkeypatch.setitem(sys.modules, "support", support)
+    exec(block.source.replace("-> Any:\n    return", f"-> {hint}:\n    return"), vars(support))  # noqa: S102
+
+    async def read_terms():
+        return result
+
+    support.TOOLS["read_terms"] = read_terms
+    support.agent.run = AsyncMock(wraps=support.agent.run)
+    async with Harness(support.app, state=AsyncMock(), replay=True) as h:
+        job_id = await h.enqueue(support.answer.job("My cup arrived broken.", []))
+        await h.signal_job(job_id, "approve-1-2", False)
+        await h.run_until_idle()
+        h.assert_state(job_id, "Succeeded")
+    received, _ = support.agent.run.call_args.kwargs["deferred_tool_results"].calls.values()
+    assert type(received) is type(result)
+    assert received.data == IMAGE.data if result is IMAGE else received == result
