@@ -70,7 +70,7 @@ class LockLost(ProjectionError):
 
 
 class InvalidQuery(ProjectionError):
-    """The limit or the cursor of a query is invalid."""
+    """The limit or the cursor of a query is invalid, or Postgres refuses a query that a user has written."""
 
 
 class EmbeddedPostgresError(ProjectionError):

@@ -28,6 +28,7 @@ READING = [
     ["batch", "q/k"],
     ["queues"],
     ["workers"],
+    ["sql", "SELECT 1 FROM tidelog.jobs"],
     ["schedules"],
     ["schedule", "q/s"],
     ["observers"],

@@ -31,6 +31,7 @@ from tidelog.cli import (
     retention,
     roles,
     schedules,
+    sql,
     steps,
     what_if,
     workflow,
@@ -144,6 +145,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "signal-job": steps.signal_job,
         "batch": job.batch,
         "workflow": workflow.workflow,
+        "sql": sql.sql,
     },
     "Queues": {
         "queues": queues.queues,

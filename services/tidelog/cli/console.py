@@ -80,7 +80,8 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, right:
     table = Table(box=box.SIMPLE_HEAD if sys.stdout.isatty() else None, pad_edge=False, header_style="bold")
     for column in columns:
         is_right = column in right
-        table.add_column(column, justify="right" if is_right else "left", no_wrap=is_right, overflow="fold")
+        heading = Text(escape(column))
+        table.add_column(heading, justify="right" if is_right else "left", no_wrap=is_right, overflow="fold")
     for row in rows:
         table.add_row(*(Text(escape(cell)) for cell in row))
     console().print(table)
