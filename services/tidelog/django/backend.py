@@ -59,7 +59,9 @@ _OPTIONS: Final = ("retry", "timeout")
 _SECOND_LEVEL: Final = 10
 """From this Django priority on, a job is `critical` instead of `high`. Negative priorities mirror that."""
 _REMEMBERED: Final = 128
+"""For how many of its latest tasks a process knows the arguments, and whether they were rolled back."""
 _REMEMBERED_LARGE_BYTES: Final = 2 * 2**20
+"""The newest large arguments are always kept, and earlier ones up to this size in all."""
 
 _declared: Final[dict[str, Any]] = {}
 """The tasks by their paths, which are the wire names. A path from a job is looked up here, never imported."""

@@ -13,7 +13,9 @@ from tidelog_events.commands import WatchJob
 from tidelog_events.replies import Result, WatchReply
 
 MAX_WATCHED_JOBS: Final = 5_000
+"""How many jobs of a partition have watches. The oldest are forgotten, and their clients ask again."""
 MAX_WATCHES_OF_JOB: Final = 4
+"""How many watches one job keeps."""
 
 
 def watch_job(decision: Decision, command: WatchJob) -> None:

@@ -46,6 +46,7 @@ _CLOSE_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 5.0
 """How often readers look even without a notification: one is lost if its sender dies after the commit."""
 _POLL_SECONDS_WITHOUT_NOTIFICATIONS: Final = 0.2
+"""How often readers look behind a connection pooler, which passes on no notifications."""
 _QUIET_SECONDS: Final = 1.0
 """After this long without statements, the listener runs the next statement, so idle connections can close."""
 _LONGEST_PAUSE_SECONDS: Final = 2.0

@@ -37,6 +37,7 @@ from tidelog_events.instants import from_seconds, later
 from tidelog_events.replies import Grant
 
 _MAX_RETURN_DELAY = 60
+"""The delay of a job that the worker cannot run doubles from one second up to this many."""
 
 
 class Endings:

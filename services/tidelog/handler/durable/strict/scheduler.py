@@ -40,12 +40,14 @@ from tidelog_events.instants import SECOND
 from tidelog_events.steps import NamedWait, WaitKind
 
 _MIN_RECORDS_TO_LINGER: Final = 100
+"""A job with fewer records is suspended at once, because its replay is cheap."""
 _PAUSE_SECONDS_PER_RECORD: Final = 0.0002
 _MAX_LINGER_SECONDS: Final = 5.0
 """An older attempt does not linger, so that it delays neither other jobs nor a worker's shutdown for long."""
 _MAX_SHARE_OF_TIMEOUT: Final = 0.1
 """The rest of the job's timeout is left for the steps that follow."""
 _POLL_SECONDS: Final = 2.0
+"""How often a race asks the engine for signals and ended calls while one of its steps runs."""
 
 
 @coroutine

@@ -54,6 +54,7 @@ REPLY_SECONDS: Final = 30.0
 """The wait for an engine. A shorter one would send more repeats during an outage."""
 _FIRST_FOLLOW_SECONDS: Final = 60.0
 _FOLLOW_SECONDS: Final = 6 * 3_600.0
+"""How often the record of the kind `follows` is written again, since retention deletes it."""
 _STOP_SECONDS: Final = 5.0
 """How long a batch may take to finish after a stop. An interrupted one is repeated without harm."""
 
