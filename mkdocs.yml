@@ -70,7 +70,6 @@ nav:
           - how-to/steps.md
           - how-to/calls.md
           - how-to/agents.md
-          - how-to/strict-handlers.md
           - how-to/progress.md
           - how-to/resources.md
           - how-to/middleware.md
@@ -110,7 +109,7 @@ nav:
           - how-to/several-hosts.md
           - how-to/moving-to-kafka.md
           - how-to/restoring-kafka.md
-  - Production: [production.md, managed-kafka.md, deploying.md, scale.md, performance.md]
+  - Production: [production.md, security.md, managed-kafka.md, deploying.md, scale.md, performance.md]
   - Runbooks:
       - runbooks/index.md
       - runbooks/jobs-do-not-run.md
@@ -136,30 +135,34 @@ nav:
       - reference/metrics.md
   - Contract:
       - contract.md
-      - contract/jobs.md
-      - contract/queues.md
-      - contract/dependencies.md
-      - contract/steps.md
-      - contract/schedules.md
-      - contract/log.md
-      - contract/commands.md
-      - contract/events.md
-      - contract/client.md
-      - contract/handlers.md
-      - contract/strict.md
-      - contract/lenient.md
-      - contract/django.md
-      - contract/observers.md
-      - contract/sources-and-sinks.md
-      - contract/testing.md
-      - contract/operations.md
-      - contract/recovery.md
-      - contract/postgres.md
-      - contract/http.md
-      - contract/metrics.md
-      - contract/encryption.md
-      - contract/large-values.md
-      - protocol.md
+      - For everyone:
+          - contract/jobs.md
+          - contract/queues.md
+          - contract/dependencies.md
+          - contract/schedules.md
+      - For Python:
+          - contract/client.md
+          - contract/handlers.md
+          - contract/strict.md
+          - contract/lenient.md
+          - contract/django.md
+          - contract/observers.md
+          - contract/sources-and-sinks.md
+          - contract/large-values.md
+          - contract/testing.md
+      - For operators:
+          - contract/encryption.md
+          - contract/operations.md
+          - contract/postgres.md
+          - contract/recovery.md
+          - contract/http.md
+          - contract/metrics.md
+      - For other languages:
+          - protocol.md
+          - contract/log.md
+          - contract/commands.md
+          - contract/events.md
+          - contract/steps.md
   - Inside:
       - architecture.md
       - adr/README.md
