@@ -286,3 +286,7 @@ def test_the_spellings_of_sasl_extensions(
 def test_sasl_extensions_that_no_broker_accepts_are_rejected(wrong: object) -> None:
     with pytest.raises(SettingsError, match=r"KAFKA_SASL_EXTENSIONS.*must be pairs such as"):
         Settings(kafka_sasl_extensions=wrong)
+
+
+def test_public_classes_keep_the_module_that_pickles_and_stored_errors_name() -> None:
+    assert {Settings.__module__, SettingsError.__module__} == {"tidelog.settings"}
