@@ -45,7 +45,7 @@ def test_page(
 ) -> None:
     words = own_database(postgres_dsn) | {"postgresql://shop:secret@db.example/shop": postgres_dsn}
     words |= {"127.0.0.1:9464": f"127.0.0.1:{free_port}"}
-    if page.name == "recipes.md":  # it sends requests to the dashboard
+    if page.name == "http-api.md":  # it sends requests to the dashboard
         words = {"8377": str(free_port)}
     with Page(tmp_path, postgres_dsn, monkeypatch, words=words) as running:
         run_all(page, running)

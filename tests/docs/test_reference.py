@@ -22,6 +22,8 @@ HOW_TO = ROOT / "docs" / "how-to"
 CONTRACT = "../contract/*.md"
 INTERNAL = {"renewed_until", "added_tags", "client_id", "pending", "close"}
 """Members that no how-to page has to mention."""
+SHORT_NAMES = {"pause", "resume", "limit", "limit_keys", "limit_rate"}
+"""The harness's other names for methods of the client, which only its reference lists."""
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -81,7 +83,7 @@ def public(cls: type) -> set[str]:
     [
         ({f"| `{code.value}` |" for code in ReasonCode}, ["../reference/answers.md"]),
         ({f"`{kind.value}`" for kind in TimeKind}, ["../reference/answers.md"]),
-        (public(Harness), ["testing.md"]),
+        (public(Harness) - public(Client) - SHORT_NAMES, ["testing.md"]),
         (public(ObserverContext), ["observers.md"]),
         (
             public(JobContext),

@@ -1,10 +1,17 @@
-"""The recipe that undoes a job, as its page prints it, where Postgres is behind the observer."""
+"""The recipe that undoes a job, as its page prints it: in a harness and on Postgres."""
 
 from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator
+from types import ModuleType
 
 import pytest
 from tests.cli.running import Installation, wait_until
 from tests.docs.blocks import ROOT, blocks_of
+
+from tidelog.testing import Harness
+from tidelog_events.commands import Claim, Failure, Report, Success
 
 SHOP = """\
 import os
@@ -28,6 +35,64 @@ async def fulfil(ctx: JobContext, order: int) -> None:
         await ctx.wait_for("stock", timeout=3600)
     raise GiveUp("no box is large enough")
 """
+
+
+@pytest.fixture
+async def shop(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Harness]:
+    """A harness for the page's shop, with its observer."""
+    sources = {block.title: block.source for block in blocks_of(ROOT / "docs/how-to/calls.md")}
+    for name in ("shop", "undo"):
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))
+        exec(sources[f"{name}.py"], vars(sys.modules[name]))  # noqa: S102 - a page of this repository
+    async with Harness(sys.modules["undo"].app) as harness:
+        yield harness
+
+
+async def order_with_waiting_charge(shop: Harness, items: list[str]) -> str:
+    await shop.pause_queue("billing")
+    job_id = await shop.enqueue(sys.modules["shop"].fulfil.job(order=43, items=items))
+    await shop.run_due()
+    await shop.resume_queue("billing")
+    return job_id
+
+
+def states_of_refunds(shop: Harness) -> list[str]:
+    return [job.state for job in shop.jobs(wire_name="refund")]
+
+
+async def test_an_order_that_fails_twice_is_refunded_once(shop: Harness) -> None:
+    job_id = await order_with_waiting_charge(shop, ["piano"])
+    await shop.run_due()
+    await shop.requeue(job_id)
+    await shop.run_due()
+    shop.assert_state(job_id, "DeadLettered")
+    assert [job.output_value for job in shop.jobs(wire_name="refund")] == ["order 43 is refunded"]
+
+
+@pytest.mark.parametrize(("is_charging", "refund"), [(False, "Cancelled"), (True, "Succeeded")])
+async def test_the_refund_of_a_cancelled_order_waits_for_its_charge(
+    shop: Harness, is_charging: bool, refund: str
+) -> None:
+    job_id = await order_with_waiting_charge(shop, [])
+    grants = (await shop.execute(Claim(worker_id="slow", queue="billing"))).jobs if is_charging else ()
+    await shop.cancel(job_id)
+    await shop.run_due()
+    for grant in grants:
+        await shop.execute(Report(worker_id="slow", outcomes=[Success(job_id=grant.job_id, attempt=1)]))
+    await shop.run_due()
+    assert states_of_refunds(shop) == [refund]
+
+
+async def test_a_charge_that_an_operator_has_requeued_is_refunded(shop: Harness) -> None:
+    job_id = await order_with_waiting_charge(shop, ["piano"])
+    [grant] = (await shop.execute(Claim(worker_id="slow", queue="billing"))).jobs
+    failure = Failure(job_id=grant.job_id, attempt=1, error="the bank is away", next_due=None)
+    await shop.execute(Report(worker_id="slow", outcomes=[failure]))
+    for each in (grant.job_id, job_id):
+        await shop.run_due()
+        await shop.requeue(each)
+    await shop.run_due()
+    assert states_of_refunds(shop) == ["Succeeded"]
 
 
 @pytest.mark.long
