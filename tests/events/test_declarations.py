@@ -14,7 +14,7 @@ from tests.events.samples import TRANSITIONS
 
 import tidelog
 from tidelog import Client, NewJob
-from tidelog.client.building.newjob import JobOptions
+from tidelog.client.building.newjob import CallOptions, JobOptions
 from tidelog.client.errors import WITHOUT_EFFECT
 from tidelog.core.state.entities import HeldCommand
 from tidelog.log.postgres.session import read_schema
@@ -72,6 +72,7 @@ def test_each_job_field_reaches_the_event_the_record_and_the_grant(field):
 def test_each_job_field_is_an_option_of_the_client(field):
     assert field in inspect.signature(NewJob).parameters
     assert field in get_type_hints(JobOptions)
+    assert field in get_type_hints(CallOptions)
     if field not in ("tags", "retry", "deadline"):  # these have Python types of their own
         value = JOB_FIELDS[field]
         assert to_wire(NewJob("work", **{field: value}).command())[field] == value

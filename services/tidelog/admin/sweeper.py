@@ -41,6 +41,7 @@ _LINK_HOPS: Final = 4
 For example, a command is forwarded, a follow-up goes to another partition, or a parent is asked and replies.
 """
 _MAX_INTERVAL_SECONDS: Final = 6 * 3_600.0
+"""A projector sweeps four times in each grace time, but at least this often."""
 _MAX_POLL_SECONDS: Final = 30.0
 _LIST_SECONDS: Final = 3_600.0
 _DELETED_AT_ONCE: Final = 100

@@ -13,6 +13,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import WSGIApplication
 
 _MAX_CONNECTIONS: Final = 32
+"""A further connection takes the place of one whose request is incomplete."""
 _REQUEST_SECONDS: Final = 5.0
 """The timeout of a whole request. A timeout per read would not stop a client that sends byte by byte."""
 _RESPONSE_SECONDS: Final = 30.0

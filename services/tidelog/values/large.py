@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 TRANSFER_SECONDS: Final = 60.0
 _MAX_CACHED_VALUE: Final = 65_536
 _CACHE_BYTES: Final = 4 * 2**20
+"""How much a process caches of the values that have at most `_MAX_CACHED_VALUE` bytes."""
 NO_STORE: Final = "it has a large value, and TIDELOG_LARGE_VALUES is not set in this process"
 
 

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
 
 _AT_ONCE: Final = 1_000
+"""The size of a page of data keys, and of the sample of payloads on which the current key is tested."""
 
 
 class KeyNotProved(TidelogError):

@@ -43,6 +43,7 @@ announce a takeover. If it were short, a slow engine would get each claim twice.
 _REMEMBER_SECONDS = 120.0
 """How long an abandoned claim is remembered, in case it is granted after all."""
 _SHORT_POLL_SECONDS = 0.25
+"""How long a worker with fewer slots than queues waits at one queue before it asks the next."""
 _IDLE_SECONDS = 0.1
 _EMPTY_BACKOFF_SECONDS = 0.1
 """The pause after a claim that got an empty reply immediately, as all do with `wait_seconds=0`."""
