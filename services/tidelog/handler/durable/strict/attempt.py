@@ -109,12 +109,16 @@ class StrictAttempt:
         An old record may be skipped, unless the job has left this path there because of an exception.
         The records up to the position `passed` are behind the branch that goes on.
         """
+        if not self.past.unmet:
+            return
         self._check_undone(doing, filter(self.past.is_out_of_reach, self.past.left_out(passed)[:1]))
         if (name := self.past.skipped) is not None:
             self.refuse(f"The handler {doing} without having met the recorded step {name!r}. {REMEDY}")
 
     def check_complete(self, passed: float) -> None:
         """As `check_replayed`, when the handler has returned."""
+        if not self.past.unmet:
+            return
         replaced = filter(self.past.replaced.__contains__, self.past.unmet)
         self._check_undone("has returned", [*replaced, *self.past.left_out(passed)])
         self.check_replayed("has returned", inf)
