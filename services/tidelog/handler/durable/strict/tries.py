@@ -114,20 +114,19 @@ class StepOperation(StrictOperation):
             )
 
     @property
-    def _failure_record(self) -> StepValue | None:
-        if not (records := self.attempt.failure_records.get(self.name)):
-            return None
-        tries = (step for step in records.values() if step.kind is StepKind.STEP)
-        return max(tries, key=lambda step: step.origin[1] or 0, default=None)
-
-    @property
     def _failures(self) -> int:
         """The number of failed tries. The records of the earlier ones may have been dropped."""
-        return 0 if (record := self._failure_record) is None else record.origin[1] or 0
+        if self.name not in (records := self.attempt.failure_records):
+            return 0
+        record = _newest_try(records[self.name])
+        return 0 if record is None else record.origin[1] or 0
 
     @property
     def _last_failure(self) -> FailedTry | None:
-        return None if (record := self._failure_record) is None else decode(FailedTry, record.value)
+        if self.name not in (records := self.attempt.failure_records):
+            return None
+        record = _newest_try(records[self.name])
+        return None if record is None else decode(FailedTry, record.value)
 
     @property
     def position(self) -> int | None:
@@ -208,10 +207,8 @@ class StepOperation(StrictOperation):
             wait(self._record(self.name, self._encode(value)))
 
     async def _record(self, name: str, text: JsonBytes, error: str = "") -> None:
-        number = self._failures + 1 if self._failures else None
-        self.note(
-            ran=self._ran, number=number, error=error[:MAX_NOTE_CHARS] if error or self._failures else None
-        )
+        number = failures + 1 if (failures := self._failures) else None
+        self.note(ran=self._ran, number=number, error=error[:MAX_NOTE_CHARS] if error or failures else None)
         await self.attempt.record(name, text, marks=self.marks, step=self.name)
 
     def _encode(self, value: object) -> JsonBytes:
@@ -269,6 +266,11 @@ class StepOperation(StrictOperation):
             due = rules.due_after(error, tried, now)
         asked = UNSET if due is BY_POLICY else due
         return tried.retry.next_attempt(tried.attempt, now, tried.deadline or None, asked), reason
+
+
+def _newest_try(records: dict[str, StepValue]) -> StepValue | None:
+    tries = (step for step in records.values() if step.kind is StepKind.STEP)
+    return max(tries, key=lambda step: step.origin[1] or 0, default=None)
 
 
 def waiting_for(
