@@ -594,6 +594,9 @@ class JobContext(Generic[StateT_co]):
 
     @property
     def _steps(self) -> StepModel:
+        return self.used_steps or self._create_steps()
+
+    def _create_steps(self) -> StepModel:
         with _creating_steps:  # threads of one handler must share them
             self.used_steps = self.used_steps or self._new_steps(self._grant)
             return self.used_steps
