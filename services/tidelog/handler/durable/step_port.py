@@ -35,7 +35,6 @@ class UnsentStep:
 
     known: StepValue
     value: JsonBytes
-    digest: str | None = None
     cancels: tuple[str, ...] = ()
     marks: tuple[StepMark, ...] = ()
     drops: tuple[str, ...] = ()

@@ -112,7 +112,7 @@ class StepRecords:
         begun = Child(job_id=JobId(child.job_id), wire_name=job.wire_name, began=Sequence(0), digest=digest)
         entry = follow_up_entry(await self.codec.store_child(await self.encrypted_child(child)))
         known = StepValue(name=name, kind=StepKind.CALL, value=NULL, child=begun)
-        return UnsentStep(known, entry, digest, marks=marks)
+        return UnsentStep(known, entry, marks=marks)
 
     async def accept(self, sent: UnsentStep, reply: StepReply) -> None:
         """Add a record in place of its `drops`, after the records that this attempt had missed before it."""

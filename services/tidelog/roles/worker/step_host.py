@@ -160,7 +160,7 @@ class WorkerStepHost:
                 name=step.known.name,
                 value=step.value,
                 kind=step.known.kind,
-                digest=step.digest,
+                digest=(step.known.child.digest or None) if step.known.child else None,
                 handler_version=self.version,
                 cancels=step.cancels,
                 marks=step.marks,
