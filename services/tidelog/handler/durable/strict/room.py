@@ -88,14 +88,14 @@ class Room:
     def may_drop(self, replaced: str | None, *, places: int) -> bool:
         """Whether `drops` could name a record, once the records in flight have superseded others."""
         return bool(self._superseded or replaced in self._newest_failures) and (
-            self._is_short(places) or sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2
+            self._is_short(places) or self._is_over_half_of_bytes
         )
 
     def allow_message(self, step: str, message: str) -> bool:
         """Whether a failed try that is not the last one may keep its message. Many may be unsent."""
         self._messages[step] = 0
         failures = sum(self._messages.values()) + len(message.encode())
-        if failures > _MAX_MESSAGES_BYTES or sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2:
+        if failures > _MAX_MESSAGES_BYTES or self._is_over_half_of_bytes:
             return False
         self._messages[step] = len(message.encode())
         return True
@@ -113,8 +113,11 @@ class Room:
     def _reserved(self) -> int:
         return len(self._open_waits) + sum(self._calls.values()) + sum(self.claims.values())
 
+    @property
+    def _is_over_half_of_bytes(self) -> bool:
+        return sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2
+
     def _is_short(self, places: int) -> bool:
         return len(self._sizes) + self._reserved + places > MAX_STEPS - _SPARE_PLACES or (
-            sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2
-            and sum(self._superseded.values()) > _FEW_BYTES
+            self._is_over_half_of_bytes and sum(self._superseded.values()) > _FEW_BYTES
         )
