@@ -83,7 +83,7 @@ class VirtualExecutor(HandlerExecutor):
     # For the worker's runner
 
     def now(self) -> Instant:
-        return self._timers.after(0)
+        return self._timers.now()
 
     def cancel_signal(self, grant: Grant) -> CancelSignal:
         attempt = self._new_attempt(f"{grant.job_id} ({grant.wire_name})")

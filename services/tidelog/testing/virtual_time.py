@@ -105,14 +105,14 @@ class VirtualTimers:
     """
 
     def __init__(self, now: Callable[[], Instant], start: Instant) -> None:
-        self._now = now
+        self.now = now
         self._start = start
         self._heap: list[_Timer] = []
         self._count = 0
 
     def time(self) -> float:
         """`loop.time()` for handlers: seconds since the start."""
-        return (self._now() - self._start) / SECOND
+        return (self.now() - self._start) / SECOND
 
     def add(
         self,
@@ -138,7 +138,7 @@ class VirtualTimers:
 
     def after(self, seconds: float) -> Instant:
         """The instant this many seconds from now."""
-        return later(self._now(), from_seconds(min(seconds, MAX_SECONDS)))
+        return later(self.now(), from_seconds(min(seconds, MAX_SECONDS)))
 
     def next(self) -> Instant | None:
         """When the next timer fires. None if there is none."""
@@ -157,7 +157,7 @@ class VirtualTimers:
     def fire_due(self) -> bool:
         """Fire the timers that are due, in order. False if there were none."""
         fired = False
-        while (at := self.next()) is not None and at <= self._now():
+        while (at := self.next()) is not None and at <= self.now():
             heappop(self._heap).call()
             fired = True
         return fired
