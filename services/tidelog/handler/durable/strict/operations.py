@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from contextvars import copy_context
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ MAX_NAME_CHARS: Final = 188
 """The bound for the name of a step or a call, whose failure records have a prefix."""
 
 
-class StrictOperation(ABC):
+class StrictOperation:
     """A step, a wait, a call, or the decision of a race.
 
     Attributes:
