@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, Unpack, cast, overload
 
 from tidelog.handler.context import JobContext, StateT_co, bound_call
 
@@ -22,6 +22,7 @@ T2 = TypeVar("T2")
 T3 = TypeVar("T3")
 _Seconds: TypeAlias = float | timedelta | None
 _Branch: TypeAlias = Coroutine[Any, Any, T]
+_TRACKED_METHODS: Final = ("step", "sleep", "wait_for", "gather", "race")
 
 
 class _Tracked(partial[Any]):
@@ -63,7 +64,7 @@ class StrictContext(JobContext[StateT_co]):
     @wraps(JobContext.__init__)  # type: ignore[misc]  # it keeps the signature
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        for name in ("step", "sleep", "wait_for", "gather", "race"):  # the class keeps them async, for mocks
+        for name in _TRACKED_METHODS:  # the class keeps them async, for mocks
             vars(self)[name] = tracked = _Tracked(getattr(self, name))
             tracked.context, tracked.method = self, name
 
@@ -271,6 +272,16 @@ class StrictContext(JobContext[StateT_co]):
             if inspect.iscoroutine(called := cast("object", function)):
                 called.close()
             self._strict.refuse(str(error))
+
+    def _release(self) -> None:
+        """Break the reference cycles of an attempt that has ended, so that it is freed at once.
+
+        The plain methods of the class still refuse a task that has outlived its handler.
+        """
+        for name in _TRACKED_METHODS:
+            vars(self).pop(name, None)
+        if self.used_steps is not None:
+            self._strict.release()
 
     @property
     def _strict(self) -> StrictSteps:

@@ -184,7 +184,8 @@ class VirtualExecutor(HandlerExecutor):
         for event in events:
             if isinstance(event, Ended):
                 self.ended += 1
-                self._attempts.pop(event.key, None)
+                if (attempt := self._attempts.pop(event.key, None)) is not None:
+                    attempt.task = None  # its context variables refer back to the attempt
 
         return events
 

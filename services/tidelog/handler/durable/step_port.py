@@ -88,6 +88,9 @@ class StepHost(Protocol):
     def is_stopping(self) -> bool:
         """Whether the worker has asked the handler to stop."""
 
+    def release(self) -> None:
+        """Stop referring to the task and the context of a handler that has ended."""
+
     def is_group_stop(self, error: BaseException) -> bool:
         """Whether the error comes from a program that got the same stop signal as the worker."""
 

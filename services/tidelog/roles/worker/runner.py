@@ -290,6 +290,8 @@ class Runner:
                 self.scoreboard.put(run.key, None)
             if run.codec is not None:
                 run.codec.close()
+                if isinstance(run.context, StrictContext):  # its steps have created the codec
+                    run.context._release()  # noqa: SLF001
             if isinstance(outcome, Failure):
                 outcomes.add_log(outcome, run.log)
             if self._metrics is not None and run.has_begun:

@@ -150,6 +150,10 @@ class WorkerStepHost:
     def is_stopping(self) -> bool:
         return self.stop_reason() is not None
 
+    def release(self) -> None:
+        reason = self.stop_reason()  # a task may outlive its handler, and still ask
+        self.task, self.stop_reason = None, lambda: reason
+
     def is_group_stop(self, error: BaseException) -> bool:
         return next_due(error, self.now()) is BY_POLICY and is_group_stop(error)
 

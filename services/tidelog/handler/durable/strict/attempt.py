@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from math import inf
 from typing import NoReturn
+from weakref import proxy
 
 from tidelog.handler.durable.errors import InvalidStep
 from tidelog.handler.durable.names import check_name
@@ -42,8 +43,9 @@ class StrictAttempt:
 
     def __init__(self, grant: Grant, host: StepHost, version: int) -> None:
         self.grant, self.host, self.version = grant, host, version
-        self.records = StepRecords(grant, host, self)
-        self.records.on_drop = self._dropped
+        owner: StrictAttempt = proxy(self)  # a reference cycle would leave the attempt to the collector
+        self.records = StepRecords(grant, host, owner)
+        self.records.on_drop = lambda step: owner._dropped(step)  # a bound method would be a strong reference
         self.ending: BaseException | None = None
         self.interrupted: str | None = None
         self.failure_records: defaultdict[str, dict[str, StepValue]] = defaultdict(dict)

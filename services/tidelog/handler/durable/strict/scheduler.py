@@ -23,6 +23,7 @@ import asyncio
 from collections import deque
 from collections.abc import Generator
 from contextlib import suppress
+from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
@@ -64,7 +65,7 @@ class BranchScheduler:
 
     def __init__(self, attempt: StrictAttempt) -> None:
         self._attempt = attempt
-        self.current = self._root = Branch()
+        self.current = self._root = Branch(context=Context())  # a copy would refer back to this scheduler
         self._resumable: deque[tuple[Branch, BaseException | None]] = deque()
         self._won: deque[RaceDecision] = deque()
         self._races: list[RaceDecision] = []
@@ -75,13 +76,13 @@ class BranchScheduler:
         self._order = count()
         self._working: dict[StrictOperation, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
-        attempt.on_record = self._review
 
     async def wait_for(self, awaited: StrictOperation | Fork) -> None:
         """Return when it is the current branch's turn to take the result."""
         if self.current is not self._root:
             await _hand_over(awaited)
             return
+        idle, self._attempt.on_record = self._attempt.on_record, self._review
         self._block(self._root, awaited)
         try:
             while self._root.awaited is not None or self._working:
@@ -91,6 +92,10 @@ class BranchScheduler:
                     await self._work()
         except BaseException as error:  # noqa: BLE001  `_stop` raises
             await self._stop(error)
+        finally:  # no operation is open now, and each of these references would be part of a cycle
+            self._attempt.on_record, self._root.awaited = idle, None
+            self._by_position.clear()
+            self._by_due_time.clear()
 
     # What every replay repeats
 

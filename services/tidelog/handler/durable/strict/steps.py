@@ -366,6 +366,12 @@ class StrictSteps:
             self._host.wait_in_thread(self._attempt.make_room(places))
         self._finish(error)
 
+    def release(self) -> None:
+        """Break the reference cycles of an attempt whose outcome is decided."""
+        self._host.release()
+        if isinstance(ending := self._attempt.ending, Waiting):
+            ending.__traceback__ = None
+
     def _places_of_wait(self) -> int:
         """The places that the attempt's wait takes, if records must be dropped for it. Otherwise 0."""
         ending = self._attempt.ending

@@ -1,0 +1,73 @@
+"""An attempt that has ended is freed at once, without the garbage collector."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from weakref import WeakSet
+
+import pytest
+from tests.handler.strict.shop import JOB
+
+from tidelog import InvalidStep, Snooze, StrictContext
+
+
+@pytest.fixture
+def alive():
+    """Holds what a test adds to it until that is freed. The collector is off."""
+    gc.disable()
+    yield WeakSet()
+    gc.enable()
+
+
+def watch(alive, ctx):
+    steps = ctx.used_steps
+    alive.update((ctx, steps, steps._attempt, steps._attempt.records, steps._scheduler))  # noqa: SLF001
+
+
+async def succeeds(ctx, shop):
+    for name in "abc":
+        await ctx.step(name, shop.do, name)
+
+
+async def sleeps(ctx, shop):
+    await ctx.step("a", shop.do, "a")
+    await ctx.sleep("pause", 5)
+
+
+async def calls(ctx, shop):
+    await ctx.call("a", shop.child.job("a"))
+
+
+async def snoozes(ctx, shop):
+    await ctx.step("a", shop.do, "a")
+    if ctx.attempt == 1:
+        raise Snooze(5)
+
+
+@pytest.mark.parametrize("body", [succeeds, sleeps, calls, snoozes])
+async def test_no_attempt_of_an_async_handler_is_left_to_the_collector(shop, alive, body):
+    async def handler(ctx: StrictContext):
+        watch(alive, ctx)
+        await body(ctx, shop)
+
+    assert (await shop.run(handler)).state == "Succeeded"
+    assert not alive
+
+
+async def test_a_task_that_outlives_its_handler_reads_the_cursor_but_begins_no_step(shop):
+    kept = []
+
+    async def handler(ctx: StrictContext):
+        kept.append(ctx)
+        ctx.save_cursor(7)
+        await ctx.step("a", shop.do, "a")
+
+    await shop.run(handler)
+    [ctx] = kept
+    assert (ctx.cursor, ctx.first_version) == (7, 1)
+    with pytest.raises(InvalidStep, match="another task"):
+        await ctx.step("late", shop.do, "late")
+    with pytest.raises(asyncio.CancelledError):
+        await ctx.sleep("later", 1)
+    assert (shop.effects, shop.h.job(JOB).state) == (["a"], "Succeeded")
