@@ -10,6 +10,7 @@ import pytest
 from tests.handler.strict.shop import JOB
 
 from tidelog import InvalidStep, Snooze, StrictContext
+from tidelog.handler.durable.strict.tries import running_step
 
 
 @pytest.fixture
@@ -45,7 +46,11 @@ async def snoozes(ctx, shop):
         raise Snooze(5)
 
 
-@pytest.mark.parametrize("body", [succeeds, sleeps, calls, snoozes])
+async def gathers(ctx, shop):
+    await ctx.gather(ctx.step("a", shop.do, "a"), ctx.gather(ctx.step("b", shop.do, "b")))
+
+
+@pytest.mark.parametrize("body", [succeeds, gathers, sleeps, calls, snoozes])
 async def test_no_attempt_of_an_async_handler_is_left_to_the_collector(shop, alive, body):
     async def handler(ctx: StrictContext):
         watch(alive, ctx)
@@ -53,6 +58,18 @@ async def test_no_attempt_of_an_async_handler_is_left_to_the_collector(shop, ali
 
     assert (await shop.run(handler)).state == "Succeeded"
     assert not alive
+
+
+async def test_a_blocking_step_is_freed_while_its_handler_goes_on(shop, alive):
+    def note_step() -> None:
+        alive.add(running_step.get())
+
+    def handler(ctx: StrictContext):
+        ctx.step_blocking("a", note_step)
+        ctx.step_blocking("b", shop.do_plain, "b")  # the event loop has finished with the first step by now
+        return len(alive)
+
+    assert (await shop.run(handler)).output_value == 0
 
 
 async def test_a_task_that_outlives_its_handler_reads_the_cursor_but_begins_no_step(shop):

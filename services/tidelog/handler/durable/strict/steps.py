@@ -252,6 +252,8 @@ class StrictSteps:
     async def _join(self, fork: Fork) -> None:
         """Wait for a fork, and raise its first error. The cancellation of a loser is not an error."""
         await self._scheduler.wait_for(fork)
+        for branch in fork.branches:  # none runs again, and a reference cycle would keep the whole attempt
+            branch.parent = None
         errors = [each.error for each in fork.ended if each.error is not None]
         if fork.is_cancelled or fork.winner is not None:
             errors = [each for each in errors if not isinstance(each, asyncio.CancelledError)]

@@ -205,6 +205,8 @@ class StepOperation(StrictOperation):
             wait(self._failed(error))
         else:
             wait(self._record(self.name, self._encode(value)))
+        finally:
+            running_step.set(None)  # this runs in `self.context`, which would otherwise form a cycle with it
 
     async def _record(self, name: str, text: JsonBytes, error: str = "") -> None:
         number = failures + 1 if (failures := self._failures) else None
