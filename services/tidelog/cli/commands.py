@@ -145,7 +145,6 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "signal-job": steps.signal_job,
         "batch": job.batch,
         "workflow": workflow.workflow,
-        "sql": sql.sql,
     },
     "Queues": {
         "queues": queues.queues,
@@ -189,6 +188,10 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
 for _panel, _commands in _PANELS.items():
     for _name, _function in _commands.items():
         app.command(_name, rich_help_panel=_panel)(command(_function))
+# A query may begin with a comment, which looks like an option.
+app.command("sql", rich_help_panel="Jobs", context_settings={"ignore_unknown_options": True})(
+    command(sql.sql)
+)
 app.command("stats", hidden=True)(command(compat.stats))
 app.add_typer(monitor.app, name="monitor", rich_help_panel="Processes")
 app.add_typer(observers.app, name="observers", rich_help_panel="Observers")

@@ -7,26 +7,44 @@ from typing import Annotated, Final
 import typer
 
 from tidelog.cli.common import catch_up, read_settings
-from tidelog.cli.console import print_message, print_table
+from tidelog.cli.console import console, print_line, print_message, print_table
 from tidelog.runtime.connections import open_projection
 
 _MAX_ROWS: Final = 1_000
+_GAP: Final = 3
+"""The space that a table takes between two columns."""
 
 
 async def sql(
-    query: Annotated[str, typer.Argument(metavar="QUERY", help="One SQL statement.", show_default=False)],
+    query: Annotated[
+        str,
+        typer.Argument(
+            metavar="QUERY", help="Such as 'SELECT job_id FROM tidelog.jobs'.", show_default=False
+        ),
+    ],
 ) -> None:
-    """Run a query on Postgres in a read-only transaction, and print its first 1,000 rows."""
+    """Run a SELECT on Postgres, and print its first 1,000 rows. It may take a minute at most."""
     from tidelog_projections.read.adhoc import first_rows
 
     settings = read_settings()
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, None)
-        rows = await projection.read(first_rows, query, _MAX_ROWS + 1)
-    if not rows:
-        print_message("The query returned no rows.")
-        return
-    cells = (["" if value is None else str(value) for value in row] for row in rows[:_MAX_ROWS])
-    print_table([*rows[0].keys()], cells)
+        names, *rows = await projection.read(first_rows, query, _MAX_ROWS + 1)
+    _print_rows(names, rows[:_MAX_ROWS])
     if len(rows) > _MAX_ROWS:
         print_message(f"These are the first {_MAX_ROWS:,} rows. For more, use LIMIT and OFFSET.")
+    elif not rows:
+        print_message("The query returned no rows.")
+
+
+def _print_rows(names: list[str], rows: list[list[str]]) -> None:
+    """Print a table, or a line for each value if the table would be too wide."""
+    width = sum(max(map(len, column)) + _GAP for column in zip(names, *rows, strict=True))
+    if width <= console().width:
+        print_table(names, rows)
+        return
+    longest = max(map(len, names))
+    for row in rows:
+        for name, value in zip(names, row, strict=True):
+            print_line(f"{name:<{longest}}  {value}")
+        print_line("")
