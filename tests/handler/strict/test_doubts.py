@@ -53,6 +53,19 @@ async def test_a_forgotten_await_is_noticed_before_the_next_step(shop, expect_do
     assert shop.effects == ([] if shop.stops else ["pay"])
 
 
+@never_awaited
+async def test_an_operation_that_a_branch_returns_instead_of_awaiting_it_is_noticed(shop, expect_doubt):
+    async def forgets(ctx):
+        return ctx.step("mail", shop.do, "mail")
+
+    async def handler(ctx: StrictContext):
+        await ctx.gather(forgets(ctx))
+        await ctx.step("pay", shop.do, "pay")
+
+    expect_doubt(await shop.run(handler), "ctx.step('mail', …)")
+    assert shop.effects == ([] if shop.stops else ["pay"])
+
+
 async def test_an_operation_that_is_kept_and_never_awaited_is_noticed_at_the_end(shop, expect_doubt):
     async def handler(ctx: StrictContext):
         shop.kept = ctx.step("mail", shop.do, "mail")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import traceback
 from weakref import WeakSet
 
 import pytest
@@ -58,6 +59,21 @@ async def test_no_attempt_of_an_async_handler_is_left_to_the_collector(shop, ali
 
     assert (await shop.run(handler)).state == "Succeeded"
     assert not alive
+
+
+async def test_the_snooze_of_a_step_keeps_its_traceback(shop):
+    snooze = Snooze(5)
+
+    async def poll() -> None:
+        if not shop.effects:
+            shop.effects.append("polled")
+            raise snooze
+
+    async def handler(ctx: StrictContext):
+        await ctx.step("poll", poll)
+
+    assert (await shop.run(handler)).state == "Succeeded"
+    assert traceback.extract_tb(snooze.__traceback__)[-1].name == "poll"
 
 
 async def test_a_blocking_step_is_freed_while_its_handler_goes_on(shop, alive):

@@ -371,7 +371,8 @@ class StrictSteps:
     def release(self) -> None:
         """Break the reference cycles of an attempt whose outcome is decided."""
         self._host.release()
-        if isinstance(ending := self._attempt.ending, Waiting):
+        ending = self._attempt.ending
+        if isinstance(ending, Waiting) and not isinstance(ending, Snooze):  # that one is the application's
             ending.__traceback__ = None
 
     def _places_of_wait(self) -> int:
