@@ -27,10 +27,7 @@ def test_values_are_written_as_postgres_writes_them(installation):
 
 def test_values_and_column_names_stay_text(installation):
     query = """SELECT 1 AS "[/b]\x1b", E'[b]\\x1b[2J\\n",' AS a, 2 AS a"""
-    assert lines(installation.run("sql", query)) == [
-        ["[/b]\\x1b", "a", "a"],
-        ["1", '[b]\\x1b[2J\\n",', "2"],
-    ]
+    assert lines(installation.run("sql", query)) == [["[/b]\\x1b", "a", "a"], ["1", '[b]\\x1b[2J\\n",', "2"]]
 
 
 def test_rows_that_are_too_wide_for_a_table_have_a_line_for_each_value(installation, monkeypatch):
