@@ -23,6 +23,7 @@ def test_values_are_written_as_postgres_writes_them(installation):
     _, row = lines(installation.run("sql", f"SELECT {values} -- no newline follows"))
     assert row == ["100000", "-00:00:00.037", "infinity", "24:00:00", "(1.5,{2})"]
     assert lines(installation.run("sql", "VALUES (NULL), ('a')")) == [["column1"], [], ["a"]]
+    assert lines(installation.run("sql", "SELECT most_common_vals FROM pg_stats"))[0] == ["most_common_vals"]
 
 
 def test_values_and_column_names_stay_text(installation):
@@ -52,6 +53,8 @@ def test_a_wrong_query_names_its_cause_and_changes_nothing(installation):
         "SELECT $1::int": "no parameter $1",
         "SELECT tidelog.enqueue('w')": "read-only transaction",
         "DROP TABLE tidelog.audit": "runs a single SELECT",
+        "": "runs a single SELECT",
+        "SELECT '\udcff'": "not valid UTF-8",
         "COMMIT; DROP TABLE tidelog.audit": "multiple commands",
         escapes: "syntax error",
     }
