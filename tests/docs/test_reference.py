@@ -84,6 +84,7 @@ def public(cls: type) -> set[str]:
         ({f"| `{code.value}` |" for code in ReasonCode}, ["../reference/answers.md"]),
         ({f"`{kind.value}`" for kind in TimeKind}, ["../reference/answers.md"]),
         (public(Harness) - public(Client) - SHORT_NAMES, ["testing.md"]),
+        ({f"`Harness.{name}`" for name in public(Harness)}, ["../reference/testing.md"]),
         (public(ObserverContext), ["observers.md"]),
         (
             public(JobContext),
@@ -91,7 +92,7 @@ def public(cls: type) -> set[str]:
         ),
         (public(Client), ["*.md", CONTRACT, "../concepts.md", "../coming-from.md"]),
     ],
-    ids=["why", "timeline", "Harness", "ObserverContext", "JobContext", "Client"],
+    ids=["why", "timeline", "Harness", "Harness in the reference", "ObserverContext", "JobContext", "Client"],
 )
 def test_how_to_pages_mention_every_name(names: set[str], pages: list[str]) -> None:
     text = "".join(page.read_text(encoding="utf-8") for name in pages for page in HOW_TO.glob(name))
