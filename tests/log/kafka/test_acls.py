@@ -104,6 +104,7 @@ resume-schedule mail/new-year
 unschedule mail/new-year
 doctor
 workers
+sql VALUES(1)
 outbox
 observers
 observers redrive watch
