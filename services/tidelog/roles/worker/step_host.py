@@ -9,7 +9,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.client import Client
@@ -23,7 +23,6 @@ from tidelog.retry import BY_POLICY, Retry
 from tidelog.roles.worker.attempt_codec import AttemptCodec
 from tidelog.roles.worker.driver_port import StopReason
 from tidelog.roles.worker.group_stop import is_group_stop
-from tidelog.roles.worker.metrics import WorkerMetrics
 from tidelog.roles.worker.outcomes import job_fields, log_lost_lease, logger
 from tidelog.roles.worker.tracing import trace_failed_try
 from tidelog.util.formatting import escape
@@ -35,6 +34,9 @@ from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import loads
 from tidelog_events.replies import Grant, Reply, Result, StepReply
+
+if TYPE_CHECKING:  # it needs the extra `metrics`
+    from tidelog.roles.worker.metrics import WorkerMetrics
 
 T = TypeVar("T")
 
