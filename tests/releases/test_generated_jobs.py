@@ -1,4 +1,4 @@
-"""Release 0.5.0 leaves generated strict jobs half done, and this tree finishes them from its state entries.
+"""A release leaves generated strict jobs half done, and this tree finishes them from its state entries.
 
 As a program, this file runs with the code of the release, and writes those jobs to a file.
 """
@@ -27,6 +27,7 @@ from tests.handler.strict.generated import (
 )
 from tests.handler.strict.shop import JOB
 from tests.releases.checkout import ROOT, extract
+from tests.releases.stored import RELEASES
 
 import tidelog
 from tidelog.core.changelog import InputPositions, position_change, restore, take_changes
@@ -67,9 +68,10 @@ def resumed(seed, stored):
     return world
 
 
-@pytest.fixture
-def half_done(tmp_path):
-    extract("c3e9919", source := tmp_path / "source", without=("tests", "docs"))
+@pytest.fixture(params=RELEASES[4:], ids=str)
+def half_done(request, tmp_path):
+    commit = request.param.json("release.json")["commit"]
+    extract(commit, source := tmp_path / "source", without=("tests", "docs"))
     path = os.pathsep.join(map(str, [source / "services", source / "events", source / "projections", ROOT]))
     command = [sys.executable, "-P", __file__, file := tmp_path / "jobs.json"]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True)
@@ -79,7 +81,7 @@ def half_done(tmp_path):
 
 
 @pytest.mark.long
-async def test_jobs_of_the_last_release_have_the_effects_of_one_straight_run(half_done):
+async def test_jobs_of_a_release_have_the_effects_of_one_straight_run(half_done):
     seen = Counter()
     for seed, stored in enumerate(half_done):
         world = resumed(seed, stored)

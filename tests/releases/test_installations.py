@@ -11,7 +11,8 @@ import asyncpg
 import pytest
 from tests.cli.running import Installation, wait_until
 from tests.releases import studio, travel, vault
-from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES
+from tests.releases.checkout import ROOT
+from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES, migrations
 
 from tidelog import App, Duplicate, Settings
 from tidelog.log.address import open_log
@@ -126,7 +127,8 @@ def test_a_stored_installation_opens_whole_and_its_waiting_jobs_run_once(release
 
     initialised = installation.run("init")
     assert initialised.exit_code == 0, initialised.output
-    assert "upgraded the schema from version" in initialised.stdout
+    has_new_migrations = migrations(ROOT).keys() != release.json("release.json")["migrations"].keys()
+    assert ("upgraded the schema from version" in initialised.stdout) == has_new_migrations
     if release.version == "0.2.0":
         # With a later version in this column, its workers would not start again during an upgrade.
         assert asyncio.run(query(postgres_dsn, "SELECT max(version) FROM tidelog_log.schema_version")) == [
@@ -289,3 +291,55 @@ def test_stored_strict_jobs_and_large_values_finish_without_repeating_steps(
         "branching:cut-open-3",
     )
     assert lines(installation.folder / "steps.txt") == {f"{queue}/{step}": 1 for step in remaining}
+
+
+@pytest.mark.parametrize("release", RELEASES[5:], ids=str)
+def test_stored_marks_notes_dropped_tries_and_cursors_guide_the_next_version(installation, postgres_dsn):
+    expected = {
+        "crowded": "ConnectionError",
+        "failed_race": "invited",
+        "cleaned_up": "cash at the side",
+        "paging": [3, 5],
+        "early": 1,
+    }
+
+    def column(text):
+        return {value for (value,) in asyncio.run(query(postgres_dsn, text))}
+
+    async def finish():
+        async with App(Settings(postgres=postgres_dsn)).client() as client:
+            for key in ("crowded", "cleaned_up", "paging", "early"):
+                await client.reschedule(f"theatre/{key}", timeout=60)
+            for key in ("undone", "failed_race"):
+                await client.requeue(f"theatre/{key}")
+            async with asyncio.timeout(60):
+                while not (await client.get("theatre/failed_race")).wait:  # noqa: ASYNC110  a worker ends it
+                    await asyncio.sleep(0.05)
+            await client.signal_job("theatre/failed_race", "invitation")
+            undone = await client.wait("theatre/undone", 60)
+            return undone, {key: (await client.wait(f"theatre/{key}", 60)).output_value for key in expected}
+
+    (installation.folder / "tests").symlink_to(FOLDER.parent)
+    (installation.folder / "repaired").touch()
+    assert installation.run("init").exit_code == 0
+    marks = column("SELECT json_array_elements_text(marks) FROM tidelog.job_steps")
+    assert marks == {"undo", "fallback", "lost", "cursor", "cleared", "race", "raised"}
+    assert column("SELECT name FROM tidelog.job_steps WHERE name LIKE 'f%rehearse'") == {"failed#7:rehearse"}
+    assert column("SELECT job_id FROM tidelog.jobs WHERE is_follow_up") == {"theatre/early"}
+    failing = "SELECT name FROM tidelog.step_notes WHERE job_id LIKE 'theatre/%' AND error <> ''"
+    assert column(failing) == {"rehearse"}
+    assert "the actor is ill" in " ".join(installation.run("why", "theatre/crowded").stdout.split())
+    with installation.start("up", "tests.releases.theatre:app", "--no-monitor") as process:
+        process.expect("Tidelog is up")
+        undone, outputs = asyncio.run(finish())
+        process.popen.terminate()  # `stop` would refuse the tracebacks of the intended failures
+        assert process.end() == 0
+
+    assert outputs == expected
+    assert undone.state == "DeadLettered"
+    assert "'cancel'" in undone.terminal_cause
+    assert not column(failing)
+    assert lines(installation.folder / "steps.txt") == {
+        "theatre/crowded:rehearse": 2,
+        "theatre/failed_race:card": 1,
+    }

@@ -209,6 +209,34 @@ async def use_what_came_with_0_5_0(queue):
         worker.kill()
 
 
+async def use_what_came_with_0_6_0():
+    """Strict jobs with each mark, with dropped tries and with own cursors, and a follow-up."""
+    from tests.releases import theatre
+
+    async def until_waiting(key, after=None):
+        async def waits():
+            if await client.get(job_id := f"theatre/{key}") is None:
+                return False
+            names = [None, *(step.name for step in await client.steps(job_id))]
+            job = await client.get(job_id)
+            return after in names and job.wait and job.state == "Scheduled"
+
+        await until(waits)
+
+    with running("worker", "tests.releases.theatre:app"):
+        async with theatre.app.client() as client:
+            for name in ("crowded", "cleaned_up", "paging"):
+                await client.enqueue(name, queue="theatre", key=name)
+            for name in ("undone", "failed_race", "opening"):
+                await client.wait(await client.enqueue(name, queue="theatre", key=name), SECONDS)
+            await until_waiting("crowded", after="failed#7:rehearse")
+            await client.signal_job("theatre/crowded", "idea")
+            await until_waiting("crowded", after="act-3")
+            await until_waiting("cleaned_up", after="clear")
+            await until_waiting("paging")
+            await until_waiting("early")
+
+
 async def let_a_job_expire():
     """Since 0.2.0, its key stays taken."""
     with running("engine", TIDELOG_RETENTION_CANCELLED="1s"):
@@ -268,6 +296,8 @@ async def build(dsn):
             if hasattr(tidelog, "StrictContext"):
                 await use_what_came_with_0_5_0("plain")
                 await use_what_came_with_0_5_0("encrypted")
+            if hasattr(tidelog, "Step") and hasattr(tidelog.Step("any"), "own_cursor"):
+                await use_what_came_with_0_6_0()
             with running("observe", APP):
                 await until(observer_has_caught_up)
             unseen = await client.enqueue(quote.job(parent="billing/paid"), key="unobserved")

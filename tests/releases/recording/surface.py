@@ -251,6 +251,9 @@ erase user-42
 _QUESTIONS_SINCE_0_5_0 = """
 observers skip sink:echo orders/later
 """
+_QUESTIONS_SINCE_0_6_0 = """
+check shop:app --replay
+"""
 
 
 def documents():
@@ -270,6 +273,8 @@ def documents():
             questions += _QUESTIONS_SINCE_0_3_0
         if hasattr(tidelog, "StrictContext"):
             questions += _QUESTIONS_SINCE_0_5_0
+        if "command tidelog sql" in commands():
+            questions += _QUESTIONS_SINCE_0_6_0
         for line in filter(None, questions.splitlines()):
             surface.setdefault(f"json tidelog {line}", set()).update(_json_fields(_run(line)))
     return {subject: sorted(fields) for subject, fields in surface.items()}
