@@ -37,6 +37,7 @@ from tidelog.observer.errors import BadObserver
 from tidelog.retry import Retry, policy_of
 from tidelog.roles.worker.registry import JobRegistry, Middleware
 from tidelog.settings import Settings, current_project, settings_with_store
+from tidelog.util.annotations import signature_of
 from tidelog.util.compat import warn_renamed
 from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog.values.data_keys import MemoryDataKeys
@@ -219,7 +220,7 @@ class App:
             DefinitionError: the function is async, or needs arguments.
         """
         try:
-            inspect.signature(hook).bind()
+            signature_of(hook).bind()
         except TypeError:
             raise DefinitionError(f"The enqueue hook {hook!r} must be callable without arguments.") from None
         if inspect.iscoroutinefunction(hook):

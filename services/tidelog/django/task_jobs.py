@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial, wraps
-from inspect import Signature, iscoroutinefunction, signature
+from inspect import Signature, iscoroutinefunction
 from traceback import format_exception
 from typing import Any, Final
 
@@ -32,6 +32,7 @@ from tidelog.handler.signature import DefinitionError
 from tidelog.handler.tracebacks import attach_error
 from tidelog.retry import Retry
 from tidelog.roles.worker.endings import Forecast, forecast
+from tidelog.util.annotations import signature_of
 from tidelog.util.redaction import WithoutMessages
 from tidelog_events.identity import queue_name
 
@@ -75,7 +76,8 @@ def _redact_error(record: logging.LogRecord) -> bool:
 
 def _signature(task: Any) -> Signature:
     """The parameters that callers give. A decorator may add arguments, so its own signature counts."""
-    return signature(partial(task.func, None) if task.takes_context else task.func, follow_wrapped=False)
+    function = partial(task.func, None) if task.takes_context else task.func
+    return signature_of(function, follow_wrapped=False)
 
 
 def _handler(task: Any, sender: type, retry: Retry) -> Callable[..., object]:

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from difflib import get_close_matches
 from functools import cached_property
-from typing import Annotated, Any, Final, get_origin, get_type_hints
+from typing import Annotated, Any, Final, get_origin
 
 from pydantic import (
     BaseModel,
@@ -29,6 +29,7 @@ from tidelog.handler.context import JobContext
 from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
 from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
 from tidelog.handler.strict_context import StrictContext
+from tidelog.util.annotations import HINT_ERRORS, handler_hints, hinted_class, signature_of
 from tidelog.values.typed.decoding import decodes_base64, misread, with_lists
 from tidelog.values.typed.hints import UnfitValue, value_type
 from tidelog.values.typed.roundtrip import (
@@ -113,16 +114,15 @@ class HandlerSignature:
         self._output_options: dict[str, Any] = {"by_alias": True} if by_alias else {}
         self._what = what
         self._is_encrypted = is_encrypted
-        hints = _hints(function, what)
-        parameters = list(inspect.signature(function).parameters.values())
-        has_context = bool(parameters) and _is_context(hints.get(parameters[0].name))
-        self.context_name = parameters[0].name if has_context else None
-        context = hints.get(self.context_name or "")
-        self.is_strict = (get_origin(context) or context) is StrictContext
+        parameters = list(signature_of(function).parameters.values())
+        context = hinted_class(function, parameters[0], JobContext, StrictContext) if parameters else None
+        self.context_name = parameters[0].name if context else None
+        self.is_strict = context is StrictContext
         self.is_async = inspect.iscoroutinefunction(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise DefinitionError(f"The handler of {what} yields. Handlers must return their result.")
-        arguments = parameters[1:] if has_context else parameters
+        arguments = parameters[1:] if context else parameters
+        hints = _hints(function, arguments, what)
         self._signature = inspect.Signature(arguments)
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
         self._model = _model(arguments, hints, what, is_encrypted=is_encrypted)
@@ -358,10 +358,10 @@ class HandlerSignature:
             ) from None
 
 
-def _hints(function: Callable[..., object], what: str) -> dict[str, Any]:
+def _hints(function: Callable[..., object], arguments: list[inspect.Parameter], what: str) -> dict[str, Any]:
     try:
-        return get_type_hints(function, include_extras=True)
-    except (NameError, AttributeError, TypeError) as error:
+        return handler_hints(function, [*(each.name for each in arguments), "return"])
+    except HINT_ERRORS as error:
         raise DefinitionError(
             f"The type hints of {what} cannot be read: {error}. Import the types at runtime, not only under "
             "TYPE_CHECKING."

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeVar
 from tidelog.handler.signature import DefinitionError, HandlerSignature, PayloadUndecodable
 from tidelog.topics.output_record import OutputRecord
 from tidelog.topics.source_record import StoredRecord
+from tidelog.util.annotations import signature_of
 from tidelog_events.errors import TidelogError
 from tidelog_events.jsontext import NULL
 
@@ -104,7 +105,7 @@ class Sink:
             raise DefinitionError(f"The sink {self.topic} has `records`, so remove its `key` and `encode`.")
         try:
             with suppress(ValueError):  # a function in C may have no signature
-                inspect.signature(self.records).bind(None, None)
+                signature_of(self.records).bind(None, None)
         except TypeError:
             raise DefinitionError(
                 f"records of the sink {self.topic} must take the output and the source's record."

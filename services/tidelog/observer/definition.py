@@ -7,13 +7,14 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, Literal, NewType, Self, TypeAlias, TypeVar, get_type_hints
+from typing import Final, Literal, NewType, Self, TypeAlias, TypeVar
 
 from tidelog.encryption import Encryption
 from tidelog.handler.django_connections import around_async_handler
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, UnknownObserver
+from tidelog.util.annotations import hinted_class, signature_of
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, WithoutMessages
 from tidelog_events.identity import InvalidName, QueueName, queue_name
 from tidelog_events.instants import MAX_SECONDS, NotAnInstant, from_datetime
@@ -294,14 +295,13 @@ _SIGNATURES: Final = (["transition"], ["context"], ["context", "transition"])
 
 
 def _parameters_of(function: Handler, subject: str) -> tuple[Parameter, ...]:
-    hints = _hints(function)
     required = [
         parameter
-        for parameter in inspect.signature(function).parameters.values()
+        for parameter in signature_of(function).parameters.values()
         if parameter.default is parameter.empty and parameter.kind not in _VARIADIC
     ]
     parameters: list[Parameter] = [
-        "context" if _is_context(hints.get(parameter.name, parameter.annotation)) else "transition"
+        "context" if hinted_class(function, parameter, ObserverContext) else "transition"
         for parameter in required
     ]
     is_positional = all(parameter.kind in _POSITIONAL for parameter in required)
@@ -311,19 +311,6 @@ def _parameters_of(function: Handler, subject: str) -> tuple[Parameter, ...]:
             f"both. {_name_of(function)} takes {', '.join(each.name for each in required) or 'nothing'}."
         )
     return tuple(parameters)
-
-
-def _hints(function: Handler) -> Mapping[str, Any]:
-    try:
-        return get_type_hints(function)
-    except (NameError, TypeError, AttributeError):
-        return {}  # a type is only imported for type checkers. `_is_context` compares the text
-
-
-def _is_context(annotation: object) -> bool:
-    if isinstance(annotation, str):
-        return annotation.rpartition(".")[2] == ObserverContext.__name__
-    return annotation is ObserverContext
 
 
 def _name_of(function: Handler) -> str:

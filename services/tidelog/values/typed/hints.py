@@ -6,12 +6,13 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from types import SimpleNamespace, UnionType
-from typing import Annotated, Any, Final, ParamSpec, TypeVar, Union, get_args, get_origin, get_type_hints
+from types import UnionType
+from typing import Annotated, Any, Final, ParamSpec, TypeVar, Union, get_args, get_origin
 from weakref import WeakKeyDictionary
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
+from tidelog.util.annotations import HINT_ERRORS, hints_of
 from tidelog.values.typed.decoding import decodes_base64, misread
 from tidelog.values.typed.roundtrip import Loss, difference, first_error, is_json, omission
 from tidelog_events.jsontext import JsonBytes, NotStorable, from_python, loads
@@ -224,11 +225,9 @@ def return_hint(function: Callable[..., object]) -> Any:
     if inspect.isclass(function):
         return function
     routine = function if inspect.isroutine(function) else type(function).__call__
-    hint = getattr(routine, "__annotations__", {}).get("return", NO_HINT)
     try:
-        only_result = SimpleNamespace(__annotations__={"return": hint})
-        hint = get_type_hints(only_result, getattr(routine, "__globals__", {}), include_extras=True)["return"]
-    except (NameError, AttributeError, TypeError) as error:
+        hint = hints_of(routine, ["return"]).get("return", NO_HINT)
+    except HINT_ERRORS as error:
         raise UnfitValue(
             f"has a type hint that cannot be read: {error}. Import the type at the top of the module"
         ) from None

@@ -1,0 +1,66 @@
+"""The only place that reads the signatures and type hints of an application's functions.
+
+A hint may be valid only for type checkers, for example if its class is imported under `TYPE_CHECKING`. So
+each hint is resolved by itself, and only if it is needed. Python 3.14 computes the hints of a function
+together, and the plain `inspect.signature` raises if one fails. Here such a hint stays a forward reference.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    _annotations_of = partial(inspect.get_annotations, format=Format.FORWARDREF)
+else:
+    signature_of, _annotations_of = inspect.signature, inspect.get_annotations
+
+HINT_ERRORS: Final = (NameError, AttributeError, TypeError)
+_CLASS: Final = re.compile(r"""['"]?((?:\w+\.)*(\w+))(?:\[.*\])?['"]?""")
+
+
+def hints_of(function: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
+    """The hints that a function has for these parameters, or for `return`. Raises one of `HINT_ERRORS`."""
+    written = _annotations_of(function)
+    needed = SimpleNamespace(
+        __annotations__={name: written[name] for name in names if name in written},
+        __type_params__=getattr(function, "__type_params__", ()),
+    )
+    return get_type_hints(needed, _globals_of(function), include_extras=True)
+
+
+def handler_hints(handler: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
+    """As `hints_of`, but with the rules of `typing` for classes, objects and `no_type_check`."""
+    if inspect.isroutine(inspect.unwrap(handler)) and not hasattr(handler, "__no_type_check__"):
+        return hints_of(handler, names)
+    return get_type_hints(handler, include_extras=True)
+
+
+def hinted_class(function: Callable[..., object], parameter: inspect.Parameter, *known: type) -> type | None:
+    """The known class that a parameter's hint names. Neither it nor its type argument need be imported."""
+    hint = _annotations_of(function).get(parameter.name, parameter.annotation)
+    text = getattr(hint, "__forward_arg__", hint)
+    if isinstance(text, str) and (written := _CLASS.fullmatch(text)):
+        try:
+            hint = eval(written[1], _globals_of(function))  # noqa: S307  a dotted name in the function's source
+        except HINT_ERRORS:
+            return next((each for each in known if each.__name__ == written[2]), None)
+    if isinstance(hint, str) or (get_origin(hint) or hint) is Annotated:  # an alias may be a string
+        with suppress(KeyError, *HINT_ERRORS):
+            hint = hints_of(function, [parameter.name])[parameter.name]
+    if get_origin(hint) is Annotated:
+        hint = get_args(hint)[0]
+    return next((each for each in known if each is (get_origin(hint) or hint)), None)
+
+
+def _globals_of(function: Callable[..., object]) -> dict[str, Any]:
+    return getattr(inspect.unwrap(function), "__globals__", {})

@@ -1,0 +1,138 @@
+"""Only the hints of arguments and results must be readable. Others may be written just for type checkers."""
+
+import sys
+
+import pytest
+
+from tidelog import DefinitionError
+from tidelog.testing import SyncHarness
+
+HEAD = """
+import functools, multiprocessing
+from decimal import Decimal
+from typing import TYPE_CHECKING, Annotated
+from tidelog import App, Sink, StrictContext, StrictContext as Context, ObserverContext as Seen
+if TYPE_CHECKING:
+    import tidelog
+    from bank import Bank
+    from tidelog import JobContext, ObserverContext
+
+app, seen = App(), []
+
+def traced(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+    return wrapper
+"""
+UNREADABLE = ["Bank", "list[Bank] | None", "multiprocessing.Queue[int]", "functools.OnlyInStubs"]
+LAZY = {"future": "from __future__ import annotations"} | (
+    {"lazy": ""} if sys.version_info >= (3, 14) else {}
+)
+
+
+@pytest.fixture(params=LAZY.values(), ids=LAZY)
+def run(request):
+    """Runs the job `work` of a program, and returns its record and what the program has seen."""
+
+    def run(source, **arguments):
+        exec(request.param + HEAD + source, names := {"__name__": __name__})  # noqa: S102
+        with SyncHarness(names["app"]) as h:
+            return h.wait(h.enqueue("work", arguments), timeout=3600), names["seen"]
+
+    return run
+
+
+@pytest.mark.parametrize("hint", UNREADABLE)
+def test_a_step_needs_only_the_hint_of_its_result(run, hint):
+    job, _ = run(f"""
+def charge(bank: {hint}) -> Decimal:
+    return "1.5"
+
+class Till:
+    def __call__(self, bank: {hint}) -> Decimal:
+        return "1.5"
+
+@app.job("work")
+async def work(ctx: StrictContext):
+    functions = charge, traced(charge), functools.partial(charge), Till(), Till().__call__
+    return sum([await ctx.step(f"charge-{{n}}", each, None) for n, each in enumerate(functions)])
+""")
+    assert job.output_value == "7.5"
+
+
+@pytest.mark.parametrize(
+    ("hint", "expected"),
+    [
+        *((f"Context[{hint}]", "StrictContext") for hint in UNREADABLE),
+        ("'StrictContext[Bank]'", "StrictContext"),
+        ("tidelog.StrictContext", "StrictContext"),
+        ("JobContext", "JobContext"),
+        ("JobContext[Bank]", "JobContext"),
+    ],
+)
+def test_a_handler_needs_only_the_class_of_its_context(run, hint, expected):
+    source = f"""
+@app.job("work")
+@traced
+def work(ctx: {hint}, amounts: list[Decimal]) -> str:
+    return f"{{type(ctx).__name__}} {{sum(amounts)}}"
+"""
+    assert run(source, amounts=["1.5", "2"])[0].output_value == f"{expected} 3.5"
+
+
+@pytest.mark.parametrize("hint", UNREADABLE)
+@pytest.mark.parametrize("context", ["ObserverContext", "Seen", "Annotated[Seen, 1]"])
+def test_observers_hooks_and_sinks_need_no_hints(run, hint, context):
+    _, seen = run(f"""
+def records(output: {hint}, source: {hint}) -> {hint}: ...
+
+Sink("receipts", records=records)
+
+@app.on_enqueue
+def hook() -> {hint}:
+    seen.append("hook")
+
+@app.observer("audit", types=["succeeded"])
+async def audit(event: {hint}, ctx: {context}) -> {hint}:
+    seen.append(type(ctx).__name__)
+
+@app.job("work")
+async def work(): ...
+""")
+    assert seen == ["hook", "ObserverContext"]
+
+
+@pytest.mark.parametrize("hint", UNREADABLE)
+@pytest.mark.parametrize("signature", ["(bank: {})", "() -> {}"])
+def test_a_handler_is_refused_if_a_needed_hint_is_unreadable(run, signature, hint):
+    with pytest.raises(DefinitionError, match=r"job 'work' cannot be read.*TYPE_CHECKING"):
+        run(f"@app.job('work')\ndef work{signature.format(hint)}: ...")
+
+
+@pytest.mark.parametrize("hint", UNREADABLE)
+def test_a_step_with_an_unreadable_result_does_not_run(run, hint):
+    job, seen = run(f"""
+def charge() -> {hint}:
+    seen.append("charge")
+
+@app.job("work")
+async def work(ctx: StrictContext):
+    await ctx.step("charge", charge)
+""")
+    assert (job.state, job.attempt, seen) == ("DeadLettered", 1, [])
+    assert "Import the type" in job.terminal_cause
+
+
+if sys.version_info >= (3, 12):
+
+    def test_a_hint_may_name_a_type_parameter(run):
+        source = """
+def same[T](value: T, bank: Bank = None) -> T:
+    return value
+
+@app.job("work")
+async def work[T](ctx: StrictContext, value: T) -> T:
+    return await ctx.step("same", same, value)
+"""
+        assert run(source, value=7)[0].output_value == 7
