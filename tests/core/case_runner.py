@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from tests.core.case_syntax import expand, lines_of, mismatch, short
+from tests.core.case_syntax import lines_of, mismatch, short
+from tests.core.case_validation import checks_of, without_repeats
 from tests.core.log_checker import LogChecker, fields_of
 
 from tidelog.core.replay import BadInput, Replay
@@ -22,27 +23,11 @@ from tidelog_events.identity import Partition
 from tidelog_events.record import JobRecord
 from tidelog_events.wire import WireObject, decode
 
-REQUIRED = {"id", "title", "script"}
-CHECKS = {
-    "expect",
-    "order",
-    "contains",
-    "never",
-    "count",
-    "history",
-    "state",
-    "absent",
-    "exit",
-    "stderr_contains",
-    "any_of",
-}
-
 
 def load(folder: Path) -> list[WireObject]:
     """The cases of all files of a folder."""
-    cases = [case for file in sorted(folder.glob("*.json")) for case in json.loads(file.read_bytes())]
-    for case in cases:
-        assert REQUIRED <= case.keys() <= REQUIRED | CHECKS | {"why", "args", "twice"}, case.get("id")
+    texts = (file.read_bytes() for file in sorted(folder.glob("*.json")))
+    cases = [case for text in texts for case in json.loads(text, object_pairs_hook=without_repeats)]
     assert len({case["id"] for case in cases}) == len(cases), "an id is used twice"
     return cases
 
@@ -68,7 +53,8 @@ class Output:
 
 
 def run(case: WireObject) -> None:
-    """Run a case. Raises an `AssertionError` with the first check that fails."""
+    """Run a case. Raises an `AssertionError` with the first check that fails, or `BadCase`."""
+    checks = checks_of(case)
     script = [line.encode() for line in lines_of(case["script"])]
     options = case.get("args", ["--partitions", "1"])
     partitions = int(options[1])
@@ -76,7 +62,6 @@ def run(case: WireObject) -> None:
     _check_log(output, partitions)
     if case.get("twice"):
         _check_other_process(options, script, output)
-    checks = expand({key: part for key, part in case.items() if key in CHECKS}, {})
     alternatives = checks.pop("any_of", [{}])
     faults = [_fault({**checks, **alternative}, output) for alternative in alternatives]
     assert None in faults, " | ".join(filter(None, faults))

@@ -30,6 +30,8 @@ def lines_of(script: list[Any], counters: Counters | None = None) -> Iterator[st
 def expand(value: Any, counters: Counters) -> Any:
     """Replace the macros in a value."""
     match value:
+        case {"$n": _} | {"$repeat": _} | {"$concat": _} if len(value) > 1:
+            raise ValueError(f"keys beside a macro are ignored: {short(value)}")
         case str() if counters:
             return re.sub(rf"\{{{_TERM}\}}", lambda found: str(_compute(found, counters)), value)
         case list():
@@ -48,7 +50,7 @@ def expand(value: Any, counters: Counters) -> Any:
 
 
 def _expand_entry(entry: Any, counters: Counters) -> list[Any]:
-    if isinstance(entry, dict) and "$range" in entry:
+    if isinstance(entry, dict) and entry.keys() == {"$range"}:
         letter, first, last, part = entry["$range"]
         return [expand(part, {**counters, letter: count}) for count in range(first, last + 1)]
     return [expand(entry, counters)]

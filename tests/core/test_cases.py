@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from tests.core.case_runner import load, run
 from tests.core.case_syntax import mismatch
+from tests.core.case_validation import BadCase
 
 from tidelog_events.wire import WireObject
 
@@ -62,3 +63,41 @@ def test_each_check_can_fail(check: WireObject) -> None:
 def test_patterns(pattern: Any, fitting: Any, other: Any) -> None:
     assert mismatch(pattern, fitting) is None
     assert mismatch(pattern, other) is not None
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        {},
+        {"expects": [{"reply": {}}]},
+        {"expect": []},
+        {"expect": [{"type": "claim"}]},
+        {"expect": [{"job": {}}]},
+        {"never": [{"event": {}}]},
+        {"never": [{"reply": {}, "transition": {}}]},
+        {"never": [{"transition": {"type": "enqueud"}}]},
+        {"never": [{"reply": {"result": {"$regex": "Ok"}}}]},
+        {"never": [{"reply": {"result": {"$re": "Ok", "$len": 2}}}]},
+        {"never": [{"reply": {"result": {"$any": False}}}]},
+        {"count": [[{"transition": {"jobid": "default/a"}}, 0]]},
+        {"state": {"default/a": {"leese": None}}},
+        {"absent": "default/a"},
+        {"exit": 1},
+        {"any_of": [{"exits": 2}]},
+        {"any_of": [{}]},
+        {"exit": 2, "any_of": [{"exit": 0}]},
+        {"exit": 0, "args": ["--seed", "1"]},
+        {"exit": 0, "script": [{"for": "i", "from": 2, "to": 1, "do": []}]},
+        {"exit": 0, "script": [{"raw": "", "at": 0}]},
+    ],
+    ids=str,
+)
+def test_an_entry_that_would_check_nothing_is_refused(entries: WireObject) -> None:
+    with pytest.raises(BadCase):
+        run({"id": "x", "title": "x", "script": [], **entries})
+
+
+def test_a_repeated_key_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "cases.json").write_text('[{"id": "x", "title": "x", "script": [], "exit": 2, "exit": 0}]')
+    with pytest.raises(BadCase, match="repeated"):
+        load(tmp_path)

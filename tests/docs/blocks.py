@@ -16,6 +16,7 @@ PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 GENERATED = {ROOT / "docs" / "reference" / name for name in GENERATED_PAGES}
 
 _INFO = re.compile(r"(?P<info>[^\n]*)\n")
+_COMMENT = re.compile(r"^ *<!--", re.MULTILINE)
 _TITLE = re.compile(r'title="(?P<title>[^"]*)"')
 
 
@@ -46,7 +47,7 @@ class Block:
 def blocks_of(page: Path) -> list[Block]:
     """Return the fenced blocks of a page, and the hidden ones (`<!-- run: python`)."""
     document = Document.parse(str(page), _fenced, _hidden)
-    return [
+    blocks = [
         Block(
             page,
             language=example.parsed["language"],
@@ -57,6 +58,9 @@ def blocks_of(page: Path) -> list[Block]:
         )
         for example in document.examples()
     ]
+    comments = len(_COMMENT.findall(document.text))
+    assert comments == sum(each.is_hidden for each in blocks), f"{page}: a comment is not `<!-- run: python`"
+    return blocks
 
 
 def _fenced(document: Document) -> Iterator[Region]:
@@ -71,7 +75,8 @@ def _hidden(document: Document) -> Iterator[Region]:
 
 def _parsed(region: Region, info: str, *, is_hidden: bool) -> Region:
     language, _, rest = info.strip().partition(" ")
-    title = _TITLE.search(rest)
+    title = _TITLE.fullmatch(rest)
+    assert title or not rest, f"nothing understands the options of the block `{info}`"
     region.parsed = {
         "language": language,
         "title": "" if title is None else title["title"],

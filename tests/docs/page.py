@@ -117,6 +117,8 @@ class Page:
         Raises:
             AssertionError: the block is wrong, or nothing can check it.
         """
+        assert block.source.strip(), f"{block} is empty"
+        assert block.title != OUTPUT or block.language == "text", f"{block}: only text is compared as output"
         query, self._query = self._query, None
         for shown, actual in self._words.items():
             block = replace(block, source=block.source.replace(shown, actual))
@@ -315,7 +317,7 @@ class Page:
         documents = block.source.splitlines() if block.title in self._files else [block.source]
         for document in documents:
             json.loads(document)
-        if not block.title:
+        if block.title not in self._files:
             _check_message(orjson.loads(block.source), str(block))
 
     def _sql(self, block: Block) -> None:
@@ -359,6 +361,8 @@ class Page:
 
     def _text(self, block: Block, query: Block | None) -> None:
         """Compare an output. Repeats the query before it, since users' own SQL is half a second behind."""
+        is_manifest = block.page == ROOT / "docs/deploying.md"  # `tests/deploy` finds them by their titles
+        assert is_manifest or block.title in ("", OUTPUT, *self._files), f"{block}: nothing checks this title"
         deadline = time.monotonic() + SECONDS
         while block.title == OUTPUT:
             try:

@@ -149,6 +149,13 @@ WRONG = {
         "```python\nimport asyncio\n\nawait asyncio.sleep(0)\n```",
         "run as a script",
     ),
+    "misspelt comment": ("<!-- rum: python\nassert False\n-->", "a comment is not"),
+    "check on the line of its comment": ("<!-- run: python assert False -->", "nothing understands"),
+    "title without quotes": ("```text title=Output\n3\n```", "nothing understands"),
+    "misspelt title": ('```text title="output"\n3\n```', "nothing checks this title"),
+    "output that is not text": ('```python title="Output"\n3\n```', "only text is compared"),
+    "message with a title": ('```json title="Hello"\n{"hello": "world"}\n```', "no message of Tidelog"),
+    "empty block": ("```console\n\n```", "is empty"),
     "hidden command": ("<!-- run: console\n$ tidelog --version\n-->", "readers need this step"),
 }
 

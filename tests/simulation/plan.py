@@ -31,7 +31,7 @@ _BAD_CONNECTIONS = [
 ]
 
 
-class Setup(msgspec.Struct, omit_defaults=True):
+class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """The installation. Small limits bring a few dozen jobs to the paths that millions take in production.
 
     Attributes:
@@ -79,7 +79,7 @@ class Setup(msgspec.Struct, omit_defaults=True):
         return [f"{role}-{number}" for role, count in counts.items() for number in range(count)]
 
 
-class Action(msgspec.Struct, tag="action", array_like=True):
+class Action(msgspec.Struct, tag="action", array_like=True, forbid_unknown_fields=True):
     """The client does one of `ACTIONS`. `number` names its jobs, and seeds its choices."""
 
     at: float
@@ -87,7 +87,7 @@ class Action(msgspec.Struct, tag="action", array_like=True):
     number: int
 
 
-class Injection(msgspec.Struct, tag="fault", array_like=True):
+class Injection(msgspec.Struct, tag="fault", array_like=True, forbid_unknown_fields=True):
     """A fault begins on a host, or on all. A crash, freeze or suspension waits for `steps` of that host."""
 
     at: float
@@ -97,7 +97,7 @@ class Injection(msgspec.Struct, tag="fault", array_like=True):
     steps: int
 
 
-class Plan(msgspec.Struct):
+class Plan(msgspec.Struct, forbid_unknown_fields=True):
     """A run. Its seed decides all that the steps leave open: latencies, interleavings and ids."""
 
     seed: int
