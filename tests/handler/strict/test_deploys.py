@@ -443,3 +443,12 @@ def test_only_a_strict_handler_has_removed_steps():
 
     with pytest.raises(DefinitionError, match="must be a StrictContext"):
         App().job("work", removed_steps=["audit"])(handler)
+
+
+async def test_an_undone_saga_that_waits_for_its_retry_does_no_new_work_after_the_fix(shop):
+    h = await shop.start(trip(shop, "town")["async"], retry=Retry(3, delays=[60]))
+    assert h.job(JOB).state == "Scheduled"
+    shop.deploy(trip(shop, "city")["async"], version=2)
+    job = await shop.finish()
+    assert (job.state, shop.effects) == ("DeadLettered", ["flight", "cancel", "unlock"])
+    assert "'cancel-flight'" in job.terminal_cause

@@ -139,3 +139,15 @@ async def test_in_a_harness_no_loser_gets_a_step_ahead_of_the_winner(shop):
 
     await shop.run(handler)
     assert shop.effects == list("ace")
+
+
+async def test_calls_that_wait_behind_a_wave_do_not_begin_once_their_race_is_lost(shop, wire):
+    async def handler(ctx: StrictContext):
+        calls = (ctx.call(name, "pay", {"text": "x" * 30_000}, queue="far") for name in NAMES[:20])
+        return (await ctx.race("race", paid=ctx.gather(*calls), stopped=ctx.wait_for("stop", timeout=60)))[0]
+
+    wire.fault = lambda replies: asyncio.sleep(1, replies)
+    h = await shop.start(handler)
+    await h.signal_job(JOB, "stop")
+    assert (await shop.finish()).output_value == "stopped"
+    assert 0 < len(h.jobs(queue="far")) <= 6  # a wave holds two, and the second reply brings the signal
