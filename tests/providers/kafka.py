@@ -1,4 +1,4 @@
-"""Kafka for the tests: the broker in `TIDELOG_TEST_KAFKA`, else a container, else Java (`kafka_jars`)."""
+"""Kafka for the tests: the broker in `TIDELOG_TEST_KAFKA`, else Java (`kafka_jars`), else a container."""
 
 from __future__ import annotations
 

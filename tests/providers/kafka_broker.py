@@ -1,4 +1,4 @@
-"""A Kafka broker that tests can pause, kill and restart, in a container or on Java.
+"""A Kafka broker that tests can pause, kill and restart, on Java or in a container.
 
     python -m tests.providers.kafka_broker
 
@@ -21,7 +21,7 @@ from base64 import urlsafe_b64encode
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from tests.providers.kafka_jars import VERSION, KafkaMissing, NoBroker, jars, java
 from tests.providers.kafka_secured import make_listener
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from testcontainers.core.container import DockerContainer
 
 READY_SECONDS = 120.0
+CONTAINER_SECONDS = 50.0
+"""A new container must commit a transaction within this time."""
 _IMAGE = f"apache/kafka:{VERSION}"
 _HEAP = ["-Xms256m", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 """For a quick start: without the optimising compiler."""
@@ -213,9 +215,19 @@ class JavaBroker(Broker):
 
 
 class DockerBroker(Broker):
-    """A container of Kafka's image. Its port on this host is fixed, so that its address is too."""
+    """A container of Kafka's image. Its port on this host is fixed, so that its address is too.
+
+    It has run only behind a stand-in for Docker's API, and never on a real engine.
+
+    Attributes:
+        refusal: why an earlier container was useless, so that each process waits for that only once.
+    """
+
+    refusal: ClassVar[str | None] = None
 
     def __init__(self) -> None:
+        if self.refusal:
+            raise KafkaMissing(self.refusal)
         # Not at the top: without Docker the tests do not need the package.
         from docker.errors import DockerException
         from testcontainers.core.container import DockerContainer
@@ -227,9 +239,10 @@ class DockerBroker(Broker):
             raise KafkaMissing(f"Docker could not provide {_IMAGE}: {error}") from error
         (port,) = free_ports(1)
         self.address = f"127.0.0.1:{port}"
-        container.with_bind_ports(9092, port)
+        # The port is the same inside, because for transactions a broker calls its own advertised address.
+        container.ports[f"{port}/tcp"] = ("127.0.0.1", port)
         properties = _PROPERTIES | {
-            "listeners": "PLAINTEXT://0.0.0.0:9092,CONTROLLER://localhost:9093",
+            "listeners": f"PLAINTEXT://0.0.0.0:{port},CONTROLLER://localhost:9093",
             "advertised.listeners": f"PLAINTEXT://{self.address}",
             "controller.quorum.voters": "1@localhost:9093",
         }
@@ -250,17 +263,52 @@ class DockerBroker(Broker):
     def start(self) -> None:
         if self._is_created:
             self._container.get_wrapped_container().start()
-        else:
+            self._wait_until_ready(
+                lambda: True, lambda: f"The container {_IMAGE} did not respond at {self.address}."
+            )
+        elif fault := self._create():
+            self.stop()
+            DockerBroker.refusal = f"The container {_IMAGE} {fault}"
+            raise KafkaMissing(DockerBroker.refusal)
+
+    def _create(self) -> str | None:
+        """Start the container for the first time. Returns what makes it useless, if anything."""
+        from docker.errors import DockerException
+
+        deadline = time.monotonic() + CONTAINER_SECONDS
+        self._is_created = True
+        try:
             self._container.start()
-            self._is_created = True
-        self._wait_until_ready(
-            lambda: True, lambda: f"The container {_IMAGE} did not respond at {self.address}."
-        )
+        except (DockerException, OSError) as error:
+            return f"did not start: {error}."
+        if (reason := _why_no_commit(self.address, deadline)) is None:
+            return None
+        if not _responds(self.address):
+            reason = "nothing responds there, as happens with a remote engine or in a dev container"
+        return f"cannot commit a transaction at {self.address} within {CONTAINER_SECONDS:g} s: {reason}."
 
     def stop(self) -> None:
         if self._is_created:
             self._is_created = False
             self._container.stop()
+
+
+def _why_no_commit(address: str, deadline: float) -> str | None:
+    """Commit two transactions, because the first is acknowledged before its markers are written."""
+    from confluent_kafka import KafkaException, Producer
+
+    name = f"probe-{uuid.uuid4().hex}"
+    options = {"transactional.id": name, "reconnect.backoff.max.ms": 200, "log_level": 0}
+    producer = Producer({"bootstrap.servers": address, **options})
+    try:
+        producer.init_transactions(max(deadline - time.monotonic(), 0.1))
+        for _ in range(2):
+            producer.begin_transaction()
+            producer.produce(name, b"")
+            producer.commit_transaction(max(deadline - time.monotonic(), 0.1))
+    except KafkaException as error:
+        return error.args[0].str()
+    return None
 
 
 def _pull() -> None:
@@ -271,16 +319,13 @@ def _pull() -> None:
 
 
 def own_broker(folder: Path) -> Broker:
-    """A broker in a container or, without Docker, in a process. Raises `NoBroker`."""
-    if not has_docker():
-        return JavaBroker(folder)
+    """A broker on Java or, failing that, in a container. Raises `NoBroker`."""
     try:
-        return DockerBroker()
-    except KafkaMissing as in_docker:
-        try:
-            return JavaBroker(folder)
-        except KafkaMissing as on_java:
-            raise in_docker from on_java
+        return JavaBroker(folder)
+    except KafkaMissing:
+        if not has_docker():
+            raise
+    return DockerBroker()
 
 
 def single_broker(port: int, controller_port: int) -> dict[str, str]:

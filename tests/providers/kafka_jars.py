@@ -19,8 +19,8 @@ _CACHE = CACHE / "kafka"
 _MAVEN_SECONDS = 600
 
 WAYS = (
-    f"For a Kafka broker, install Docker, or Java {JAVA_AT_LEAST} or later with Maven (as root on Debian: "
-    'make programs ARGS="java mvn"). The tools of Kafka need Java even with Docker.'
+    f"For a Kafka broker, install Java {JAVA_AT_LEAST} or later with Maven (as root on Debian: "
+    'make programs ARGS="java mvn"). A local Docker engine runs the broker too, but not the tools of Kafka.'
 )
 
 
