@@ -39,7 +39,7 @@ lowest: $(READY) ## Install the lowest versions that pyproject.toml allows, and 
 django: $(READY) ## Test with Django 6, and install into new projects; DJANGO_PYTHON=… names a Python 3.12+; ARGS="-k wheel"
 	@scripts/check-django $(VENV) .cache/django $(ARGS)
 
-newest: $(READY) ## Test handlers, the harness, the README and the tutorial on the newest Python; NEWEST_PYTHON=… names one; ARGS="-k steps"
+newest: $(READY) ## Run all of make test, and the tutorial, on the newest Python; NEWEST_PYTHON=… names one; ARGS="-k steps"
 	@scripts/check-newest $(VENV) .cache/newest $(ARGS)
 
 compatible: $(READY) ## Run the tests of earlier releases against this tree; ARGS="--release 0.3.0 -k steps"
@@ -125,7 +125,7 @@ upgrade: $(READY) ## Upgrade from each release while jobs run, on both logs, and
 	@$(BIN)/python -m tests.releases.rolling $(ARGS)
 	@$(if $(ARGS),true,$(BIN)/python -m pytest tests/deploy/from_releases.py)
 
-release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.6.0, and COMMIT unless it is HEAD
+release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.7.0, and COMMIT unless it is HEAD
 	@$(BIN)/python -m tests.releases.add "$(VERSION)" $(or $(COMMIT),HEAD)
 
 docs: $(READY) ## Build the documentation site into build/site

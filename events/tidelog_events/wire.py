@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial, reduce
 from operator import attrgetter, or_
@@ -67,6 +68,16 @@ def read_tag(tag: Any) -> Tag:
     return key, value
 
 
+def _lazy_annotations(namespace: dict[str, Any]) -> dict[str, Any]:
+    """Since Python 3.14, the body of a class may hold a function in place of its annotations."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        if annotate := annotationlib.get_annotate_from_class_namespace(namespace):
+            return annotationlib.call_annotate_function(annotate, annotationlib.Format.FORWARDREF)
+    return {}
+
+
 class _MessageMeta(msgspec.StructMeta):
     """Makes `class Enqueue(Command, JobSpec)` possible. msgspec supports only one base class with fields.
 
@@ -75,8 +86,8 @@ class _MessageMeta(msgspec.StructMeta):
     """
 
     def __new__(meta, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
-        annotations = namespace.setdefault("__annotations__", {})
         for base in bases[1:]:
+            annotations = namespace.setdefault("__annotations__", _lazy_annotations(namespace))
             hints = get_type_hints(base, include_extras=True)
             for copied in fields(base):
                 if copied.name not in annotations:

@@ -126,10 +126,12 @@ def running_loop() -> Iterator[asyncio.AbstractEventLoop]:
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
-    yield loop
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
+    try:
+        yield loop
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
 
 
 def counts() -> Iterator[int]:
@@ -207,6 +209,7 @@ def test_a_patch_of_the_async_client_applies_too() -> None:
         h.assert_not_enqueued()
 
 
+@pytest.mark.real_clock
 def test_a_call_times_out_while_the_event_loop_is_blocked() -> None:
     unblocked = threading.Event()
     calls = []

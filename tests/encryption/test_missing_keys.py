@@ -3,6 +3,7 @@
 # ruff: noqa: ARG001, BLE001
 
 import asyncio
+import inspect
 import json
 import pickle
 from concurrent.futures import ThreadPoolExecutor
@@ -102,7 +103,7 @@ def careless(read):
         except Exception as error:
             return name_of(error)
 
-    app.job("child", retry=ONCE)(child if asyncio.iscoroutinefunction(read) else child_in_thread)
+    app.job("child", retry=ONCE)(child if inspect.iscoroutinefunction(read) else child_in_thread)
     return app
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
@@ -171,7 +172,7 @@ async def test_a_job_exists_if_its_transaction_is_committed(
     async with await PostgresLog.open(postgres_dsn) as log:
         await log.create_topics(topics.specs(partitions=3))
         for commit in (False, True):
-            if asyncio.iscoroutinefunction(use):
+            if inspect.iscoroutinefunction(use):
                 await use(postgres_dsn, enqueue_both, commit=commit)
             else:
                 await asyncio.to_thread(use, postgres_dsn, enqueue_both, commit=commit)
@@ -196,7 +197,7 @@ async def test_a_large_payload_is_stored_in_the_transaction_if_its_database_has_
         await log.create_topics(settings.topics.specs(partitions=1))
         for commit in (False, True):
             run = partial(use, postgres_dsn, lambda connection: enqueue(connection, job), commit=commit)
-            await (run() if asyncio.iscoroutinefunction(use) else asyncio.to_thread(run))
+            await (run() if inspect.iscoroutinefunction(use) else asyncio.to_thread(run))
         [record] = await read_to_end(log, settings.topics.commands, 0)
     async with open_codec(None, settings) as codec:
         assert len(await codec.large.store.ids()) == 1

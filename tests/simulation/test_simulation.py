@@ -120,10 +120,10 @@ def test_a_defect_stays_fixed(call, path):
 
 def test_a_failing_run_is_shrunk_and_its_command_repeats_it(call):
     name = "projector_drops_an_event"
-    short = (plan for plan in map(plan_of, SEEDS) if 4 < len(plan.steps) < 8)
-    whole = next(plan for plan in short if call(simulate, plan, name).violation)
-    plan = call(shrink, whole, name)
-    assert len(plan.steps) <= 2
+    # With any seed, a family has a job that succeeds in a retry, which is the event that gets dropped.
+    actions = [Action(0.5, "family", number) for number in range(5)]
+    plan = call(shrink, Plan(0, Setup(partitions=2, engines=2), actions), name)
+    assert (plan.setup, len(plan.steps)) == (Setup(), 1)
     invariant, message = call(simulate, plan, name).violation
 
     _, *arguments = shlex.split(command_for(plan, name))
@@ -131,3 +131,9 @@ def test_a_failing_run_is_shrunk_and_its_command_repeats_it(call):
         [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert (repeated.returncode, repeated.stdout) == (1, f"It breaks the invariant {invariant}: {message}\n")
+
+
+def test_a_stored_plan_with_an_unknown_setting_is_refused(tmp_path):
+    (file := tmp_path / "plan.json").write_text('{"seed": 0, "setup": {"engine": 2}, "steps": []}')
+    with pytest.raises(ValueError, match="unknown field `engine`"):
+        read_plan(file)

@@ -56,6 +56,7 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
 
     paragraphs = cleandoc(function.__doc__ or "").split("\n\n")
     run.__doc__ = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+    run.__annotations__ = function.__annotations__  # since Python 3.14, `wraps` loses changes to them
     return run
 
 
