@@ -553,3 +553,17 @@ async def test_a_cipher_without_a_client_connects_to_postgres_only_for_data_keys
         assert codec.key is None
     async with open_codec(Encryption(Keys({"old": OLD})), settings) as codec:
         assert MARK.encode() not in codec.key.encrypt(f'"{MARK}"'.encode(), Place("signal", "default"))
+
+
+async def test_a_defect_in_the_encryption_of_a_traceback_does_not_store_it_in_the_clear(monkeypatch):
+    app = shop()
+
+    @app.job("leak", retry=ONCE)
+    async def leak() -> None:
+        raise ValueError(NAME)
+
+    monkeypatch.setattr("tidelog.roles.worker.outcomes.add_log", None)
+    async with Harness(app) as h:
+        job = await h.wait(await h.enqueue(leak.job()))
+        assert (job.state, job.terminal_cause) == ("DeadLettered", "ValueError")
+        assert MARK not in repr(h.history(job.job_id))

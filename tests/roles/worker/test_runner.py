@@ -381,3 +381,39 @@ def test_a_job_is_returned_if_the_application_has_closed_its_event_loop() -> Non
     jobs.start("work")
     [ended] = jobs.events
     assert ended.outcome == ReturnedOutcome(job_id="q/1", attempt=1, lease=1)
+
+
+def defect(*_: object, **__: object) -> None:
+    raise RuntimeError("a defect, password=sesame")
+
+
+@pytest.mark.parametrize("wire_name", ["as_async", "as_plain"])
+@pytest.mark.parametrize("place", ["runner.Began", "runner._enter", "endings.verdict_on", "outcomes.add_log"])
+async def test_a_defect_of_the_worker_is_logged_and_ends_the_attempt(
+    jobs: Jobs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, place: str, wire_name: str
+) -> None:
+    def as_plain() -> None:
+        raise ConnectionError
+
+    async def as_async() -> None:
+        raise ConnectionError
+
+    jobs.declare(as_async, as_plain)
+    monkeypatch.setattr(f"tidelog.roles.worker.{place}", defect)
+    outcome = await jobs.run(wire_name)
+    assert isinstance(outcome, Failure)
+    assert "Attempt 1 of job q/1 met an error outside its handler" in caplog.text
+    assert "RuntimeError: a defect" in caplog.text
+    assert "sesame" not in f"{caplog.text} {outcome}"
+
+
+async def test_a_defect_while_a_lenient_handler_waits_fails_the_attempt(
+    jobs: Jobs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def nap(ctx: JobContext) -> None:
+        await asyncio.gather(ctx.sleep("short", 60), ctx.sleep("long", 90))
+
+    jobs.declare(nap)
+    monkeypatch.setattr("tidelog.handler.durable.lenient.sequencer.Sequencer._look", defect)
+    assert isinstance(await jobs.run("nap"), Failure)
+    assert "RuntimeError: a defect" in caplog.text

@@ -154,6 +154,14 @@ class Endings:
                 steps.failures.advise(outcome, error)
         return outcome
 
+    def broken(self, run: HandlerRun, error: BaseException) -> Outcome | None:
+        """The outcome of an attempt in which the worker's own code raised. Never raises."""
+        outcomes.log_fault(run.grant, error, run.redact)
+        if run.stop is StopReason.LEASE_LOST:
+            return None
+        self._executor.raised(run.grant, error)
+        return outcomes.failed(run.grant, failure_text(error, run.redact))
+
     def _return(self, grant: Grant, reason: str, outlook: str) -> Outcome:
         """Return a job that cannot start now, with exponential backoff."""
         # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would

@@ -84,6 +84,18 @@ def log_failure(
         logger.handle(record)
 
 
+def log_fault(grant: Grant, error: BaseException, redact: Redact) -> None:
+    """Log an exception of the worker's own code, with its traceback. Never raises."""
+    message = "Attempt %d of job %s met an error outside its handler. Please report it with this traceback."
+    with suppress(Exception):
+        arguments, fields = (grant.attempt, grant.job_id), job_fields(grant)
+        record = logger.makeRecord(
+            logger.name, logging.ERROR, __file__, 0, message, arguments, None, None, fields
+        )
+        attach_error(record, error, redact)
+        logger.handle(record)
+
+
 def log_lost_lease(grant: Grant, why: str) -> None:
     """Log that an attempt is abandoned."""
     logger.warning(

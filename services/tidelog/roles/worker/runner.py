@@ -176,8 +176,8 @@ class Runner:
         if self.scoreboard is not None:
             self.scoreboard.add(run)
         if not (definition.signature.is_async or self._middleware or codec):
-            self._executor.submit(grant, lambda: self._run_in_thread(run))
-        elif not self._calls.call_soon(lambda: self._run_on_loop(run)):
+            self._executor.submit(grant, lambda: self._guard(self._run_in_thread, run))
+        elif not self._calls.call_soon(lambda: self._guard(self._run_on_loop, run)):
             # The application closed its event loop before the worker ended.
             self._end(run, outcomes.returned(grant))
 
@@ -285,7 +285,9 @@ class Runner:
         return True
 
     def _end(self, run: HandlerRun, outcome: Outcome | None) -> None:
-        if self._runs.pop(run.key, None) is not None:
+        if self._runs.pop(run.key, None) is None:
+            return
+        try:
             if self.scoreboard is not None:
                 self.scoreboard.put(run.key, None)
             if run.codec is not None:
@@ -297,7 +299,19 @@ class Runner:
             if self._metrics is not None and run.has_begun:
                 self._metrics.end(run.grant, outcome, time.monotonic() - run.began_at)
             _debug(run.grant, f"ended: {'nothing to report' if outcome is None else outcome.TYPE}")
+        except Exception as error:  # noqa: BLE001  the outcome stands, since the handler's work is done
+            outcomes.log_fault(run.grant, error, run.redact)
+            if run.is_encrypted and isinstance(outcome, Failure):
+                outcome.failure_detail = None  # it may not be encrypted yet
+        finally:
             self._on_event(Ended(run.key, outcome))
+
+    def _guard(self, work: Callable[[HandlerRun], None], run: HandlerRun) -> None:
+        """Fail the attempt if our own code raises. Without an outcome, its lease would be renewed forever."""
+        try:
+            work(run)
+        except BaseException as error:  # noqa: BLE001
+            self._end(run, self._endings.broken(run, error))
 
     def _run_on_loop(self, run: HandlerRun) -> None:
         if run.codec is not None and run.stop is None:
@@ -332,6 +346,8 @@ class Runner:
     def _task_done(self, run: HandlerRun, task: asyncio.Task[None]) -> None:
         if task.cancelled():  # it was cancelled before it entered its coroutine
             self._end(run, stopped_outcome(run))
+        elif (error := task.exception()) is not None:
+            self._end(run, self._endings.broken(run, error))
 
     def _run_in_thread(self, run: HandlerRun) -> None:
         if self._begin(run):
