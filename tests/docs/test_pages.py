@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
@@ -80,6 +82,18 @@ def test_the_agent_survives_a_crash_and_answers_in_a_browser(
                 running.run(block)
         running.end()
     assert (tmp_path / "calls").read_text() == "read_terms refund "
+
+
+@pytest.mark.long
+def test_the_files_of_the_tutorial_pass_mypy(tmp_path: Path) -> None:
+    for block in reversed(blocks_of(TUTORIAL)):  # the other files import the last version of a file
+        if block.title.endswith(".py"):
+            prefix = f"line_{block.line}_" if (tmp_path / block.title).exists() else ""
+            (tmp_path / f"{prefix}{block.title}").write_text(block.source, encoding="utf-8")
+    assert (tmp_path / "alerts.py").exists()
+    command = [sys.executable, "-m", "mypy", "--strict", *map(str, tmp_path.glob("*.py"))]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def own_database(dsn: str) -> dict[str, str]:
