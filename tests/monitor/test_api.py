@@ -356,6 +356,32 @@ def test_an_array_of_jobs_is_enqueued_completely_or_not_at_all(api: httpx.Client
     assert api.get("/api/v1/jobs/arrays-1/none").status_code == 404
 
 
+def test_no_bulk_action_drops_a_filter(site: Site, api: httpx.Client) -> None:
+    enqueue(api, {"queue": "kept", "tags": ["a"]})
+    path = "/bulk/cancel?queue=kept"
+    with site.browser() as browser:
+        for name in (
+            "queue",
+            "wire_name",
+            "workflow_id",
+            "member_of",
+            "schedule_id",
+            "worker_id",
+            "failure_group",
+        ):
+            twice = f"{path}&{name}=a&{name}=b"
+            for refused in (api.post(f"/api/v1{twice}"), browser.get(f"{twice}&at=1")):
+                assert (refused.status_code, name in refused.text) == (422, True)
+            if name != "queue":
+                assert api.post(f"/api/v1{path}&{name}=").json()["matched"] == 0
+        for lost in ("workflow_id=", "since=", "tab=faild", "tab=due&tab=all", "arguments=a&arguments="):
+            assert browser.get(f"{path}&at=1&{lost}").status_code == 422
+        assert "Cancel 1 job?" in browser.get(f"{path}&at=1&tab=all&wire_name=&tag=&arguments=").text
+    assert len(api.get("/api/v1/jobs?queue=other&queue=kept").json()["jobs"]) == 1
+    assert api.post(f"/api/v1{path}&tag=").json()["matched"] == 0
+    assert api.post(f"/api/v1{path}&queue=kept&tag=a&tag=b").json()["done"] == 1
+
+
 def test_all_jobs_of_a_list_are_cancelled_in_steps(site: Site, api: httpx.Client) -> None:
     enqueue(api, *[{"queue": "bulk"}] * 3)
     assert api.post("/api/v1/bulk/cancel").status_code == 422  # without a filter

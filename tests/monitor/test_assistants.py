@@ -67,6 +67,15 @@ async def test_a_misspelt_filter_is_refused(tmp_path: Path) -> None:
     assert refused.startswith("error: There is no parameter 'states'. `purge_jobs` takes after, bulk_id, ")
 
 
+async def test_a_filter_that_would_be_dropped_is_refused(tmp_path: Path) -> None:
+    app = monitor_app(
+        Settings(postgres=f"embedded:{tmp_path}/none", monitor_access=f"{tmp_path}/monitor.toml")
+    )
+    async with Client(mcp_server(app, Access("ann", Grants.parse("all")))) as client:
+        assert "error: `tag` is an empty list" in await call(client, "cancel_jobs", queue="mail", tag=[])
+        assert "`wire_name` has several values" in await call(client, "purge_jobs", wire_name=["a", "b"])
+
+
 async def test_an_installation_that_hides_payloads_hides_them_from_assistants(tmp_path: Path) -> None:
     settings = Settings(monitor_access=f"{tmp_path}/monitor.toml", monitor_sensitive=False)
     async with Client(mcp_server(monitor_app(settings), Access("ann", Grants.parse("all")))) as client:

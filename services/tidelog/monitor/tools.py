@@ -110,6 +110,8 @@ def mcp_server(app: FastAPI, access: Access | None = None) -> Server:
             if name not in known:  # a misspelt filter would select all jobs
                 takes = f"`{params.name}` takes {', '.join(sorted(known)) or 'none'}."
                 return _result(f"There is no parameter {name!r}. {takes}", is_error=True)
+            if operation.method != "GET" and name in operation.query and arguments[name] in ([], [None]):
+                return _result(f"`{name}` is an empty list. Give it a value, or leave it out.", is_error=True)
         status, body = await _call(app, operation, user, arguments)
         return _result(body.decode(), is_error=status >= 400)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
+from inspect import signature
 from math import ceil
 from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
@@ -152,6 +153,13 @@ def job_filter(
     )
 
 
+def refuse_repeated_filters(request: Request, *others: str) -> None:
+    """Raise `Problem` if a filter for one value has several. Only the last one would count."""
+    for name in (*signature(job_filter).parameters, *others):
+        if name not in {"state", "tag", "order"} and len(set(request.query_params.getlist(name))) > 1:
+            raise Problem(422, f"The filter `{name}` has several values, so nothing was done. Give it one.")
+
+
 @V1.get("/jobs", operation_id="jobs", responses=returns(JobPage))
 async def list_jobs(
     request: Request,
@@ -241,6 +249,7 @@ def _declare_bulk(action: BulkAction) -> None:
         ] = None,
         bulk_id: Annotated[str | None, Query(pattern=r"^[A-Za-z0-9._-]{1,60}$")] = None,
     ) -> Response:
+        refuse_repeated_filters(request)
         if replace(filters, order=JobOrder.LATEST) == JobFilter():
             raise Problem(422, "Name at least one filter. This would affect all jobs.")
         client = await connections_of(request).client()

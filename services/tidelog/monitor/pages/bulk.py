@@ -19,8 +19,9 @@ from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, narrow
+from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
-from tidelog.monitor.pages.job_list import TABS, arguments_of, filters_in_words, read_tab, selected
+from tidelog.monitor.pages.job_list import FILTERS, TABS, arguments_of, filters_in_words, read_tab, selected
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.security.access import Scope
@@ -44,6 +45,8 @@ _MAX_JOBS: Final = 500
 _MAX_EXAMPLES: Final = 5
 _NUMBER: Final = re.compile(r"[0-9]{1,17}")
 _VERSION: Final = re.compile(r"-1|\d{1,18}")
+_FORM_FIELDS: Final = ("queue", "wire_name", "tag")
+"""The form above a list sends these filters even if the user has left them blank."""
 _VERBS: Final = {"cancel": "Cancel", "requeue": "Requeue", "rerun": "Rerun", "purge": "Delete"}
 _PAST: Final = {"cancel": "cancelled", "requeue": "requeued", "rerun": "rerun", "purge": "deleted"}
 
@@ -93,6 +96,13 @@ def _filters(page: Page, bulk: BulkAction) -> JobFilter:
         raise Problem(422, "This address is incomplete. Choose the action above the list of jobs.")
     if page.request.query_params.get("arguments", "").strip():
         raise Problem(422, "This would ignore the search for arguments. Tick the jobs that it has found.")
+    refuse_repeated_filters(page.request, "tab", "arguments")
+    for name, value in page.request.query_params.multi_items():
+        is_empty = not value and name in FILTERS and name not in _FORM_FIELDS
+        if is_empty or (name == "tab" and value not in list(JobTab)):
+            raise Problem(
+                422, f"The filter `{name}` has no valid value. Correct it in the address, or remove it."
+            )
     filters = selected(page.request.query_params, Instant(int(at)))
     if replace(filters, order=JobOrder.LATEST) == JobFilter():
         raise Problem(422, "Choose at least one filter. This would affect all jobs.")
