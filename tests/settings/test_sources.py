@@ -68,3 +68,32 @@ def test_the_access_file_may_have_a_byte_order_mark(folder):
 @pytest.mark.parametrize("week", ["1w", "6d 24h", timedelta(weeks=1), 604_800])
 def test_durations(week):
     assert Settings(retention_succeeded=week).retention_succeeded == 604_800
+
+
+@pytest.mark.parametrize(
+    ("name", "scheme"),
+    [
+        ("postgres", "embedded:"),
+        ("log", "embedded:"),
+        ("store", ""),
+        ("monitor_access", ""),
+        ("kafka_ca_file", ""),
+    ],
+)
+def test_a_tilde_is_the_home_directory_unless_an_earlier_release_has_stored_data_under_it(
+    folder, monkeypatch, name, scheme
+):
+    monkeypatch.setenv("HOME", f"{folder}/home")
+    (folder / "tidelog.toml").write_text(f'{name} = "{scheme}~/data"')
+    (folder / "~").mkdir()
+    (folder / "home").mkdir()
+    for parent in ("home", "~"):
+        (folder / parent / "data").touch()
+        assert getattr(Settings(), name) == f"{scheme}{folder}/{parent}/data"
+
+
+def test_a_path_may_be_an_object_and_a_misspelt_argument_is_reported(folder, caplog):
+    assert Settings(store=folder / "store", postgress="postgresql://ann:sesame@db").store == f"{folder}/store"
+    (warning,) = caplog.messages
+    assert "'postgress' of Settings is not a setting" in warning
+    assert "sesame" not in warning

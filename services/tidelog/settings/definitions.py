@@ -36,13 +36,14 @@ from tidelog.log.kafka.options import (
 )
 from tidelog.log.topics import DEFAULT_PARTITIONS, DEFAULT_PREFIX, Topics
 from tidelog.settings.errors import SettingsError, reason_in, settings_error
-from tidelog.settings.ignored import warn_of_env_file, warn_of_unknown, warn_of_unused
+from tidelog.settings.ignored import warn_of_env_file, warn_of_unknown, warn_of_unused, warn_unless_known
 from tidelog.settings.project import current_project
 from tidelog.settings.sources import PREFIX, names_of, read_settings_file, source_of
 from tidelog.settings.value_types import (
     DAY,
     POSTGRES_SCHEMES,
     SQLITE_SCHEME,
+    AbsolutePath,
     Duration,
     File,
     Names,
@@ -68,6 +69,7 @@ from tidelog.settings.value_types import (
     read_value_limit,
     read_value_store,
 )
+from tidelog.util.paths import expand_home
 from tidelog_events.instants import from_seconds
 from tidelog_projections.tables.history import History
 
@@ -180,7 +182,7 @@ class Settings(BaseSettings):
     retention_quarantined: Duration = 14 * DAY
     log_retention: Annotated[float, BeforeValidator(read_log_retention)] | None = None
     remember: Duration = 90 * DAY
-    store: Annotated[str, AfterValidator(lambda value: str(Path(value).absolute()))] = ".tidelog/store"
+    store: AbsolutePath = ".tidelog/store"
     history: History = History.DETAIL
     archive: Switch = False
     large_values: Annotated[str | None, BeforeValidator(read_value_store), Field(repr=False)] = None
@@ -208,9 +210,7 @@ class Settings(BaseSettings):
         "gzip"
     )
     kafka_session_timeout: Annotated[Duration, AfterValidator(check_session_timeout)] = SESSION_SECONDS
-    monitor_access: Annotated[str, AfterValidator(lambda value: str(Path(value).absolute()))] = (
-        ".tidelog/monitor.toml"
-    )
+    monitor_access: AbsolutePath = ".tidelog/monitor.toml"
     monitor_anonymous: Switch = True
     monitor_sensitive: Switch = True
     monitor_stable_errors: Switch = False
@@ -293,7 +293,7 @@ class Settings(BaseSettings):
         """Replace a log in SQLite. Warn of unknown names, and of settings that have no effect."""
         keys = read_settings_file().keys()
         if self.log.startswith(SQLITE_SCHEME):
-            self._sqlite_log = Path(self.log.removeprefix(SQLITE_SCHEME)).absolute()
+            self._sqlite_log = expand_home(self.log.removeprefix(SQLITE_SCHEME)).absolute()
             self.__dict__["log"] = self.postgres  # the model is frozen
         if (project := current_project()) is not None:
             self.__dict__["outbox"] += tuple(project.outboxes(self.postgres, self.outbox))
@@ -311,6 +311,11 @@ class Settings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003 - neither are these
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """The sources. The first one takes precedence."""
+        # Pydantic takes a positional argument for this switch, so the default database would be used.
+        if not isinstance(getattr(env_settings, "case_sensitive", None), int | None):
+            raise TypeError("Pass each setting by its name: Settings(postgres=…)")
+        for name in init_settings() if cls is Settings else ():  # a subclass may have aliases
+            warn_unless_known(f"The argument {name!r} of Settings", name.lower(), list(cls.model_fields))
         values = read_settings_file()
         if (project := current_project()) is not None:
             values = project.defaults() | values | project.given()

@@ -61,12 +61,13 @@ def warn_of_unknown(variables: Mapping[str, str], keys: Iterable[str], known: li
         is_ours = upper.startswith(PREFIX) and not upper.startswith(_TESTS_PREFIX)
         if is_ours and not _SERVICE_LINK.search(f"{name}={variables[name]}"):
             field = upper.removeprefix(PREFIX).lower()
-            _warn_unless_known(f"The environment variable {name}", field, known)
+            warn_unless_known(f"The environment variable {name}", field, known)
     for key in keys:
-        _warn_unless_known(f"The key {key!r} of {SETTINGS_FILE}", key, known)
+        warn_unless_known(f"The key {key!r} of {SETTINGS_FILE}", key, known)
 
 
-def _warn_unless_known(what: str, field: str, known: list[str]) -> None:
+def warn_unless_known(what: str, field: str, known: list[str]) -> None:
+    """Warn of a name that is none of the `known` fields, and suggest a similar one."""
     if field not in known:
         near = get_close_matches(field, known, 1)
         hint = f" Did you mean {names_of(near[0])}?" if near else ""

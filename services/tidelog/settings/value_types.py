@@ -17,6 +17,7 @@ from pydantic import AfterValidator, BeforeValidator, ByteSize, Field, TypeAdapt
 from pydantic_settings import NoDecode
 
 from tidelog.log.kafka.options import KAFKA_SCHEME
+from tidelog.util.paths import expand_home
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import in_seconds, parse_duration
 from tidelog_projections.errors import InvalidAddress
@@ -92,7 +93,7 @@ def read_address(schemes: tuple[str, ...], value: str) -> str:
         return value.strip()
     if any(value.startswith(scheme) and value != scheme for scheme in schemes):
         scheme, colon, path = value.partition(":")
-        return f"{scheme}:{Path(path).absolute()}" if scheme + colon == "embedded:" else value
+        return f"{scheme}:{expand_home(path).absolute()}" if scheme + colon == "embedded:" else value
     raise ValueError(f"must start with {' or '.join(('postgresql://', *schemes))}, followed by an address")
 
 
@@ -125,7 +126,7 @@ def check_prefix(value: str) -> str:
 def _read_file(value: str) -> str:
     if not Path(value).is_file() and not is_offline.get():
         raise ValueError("this file does not exist")
-    return str(Path(value).absolute())
+    return value
 
 
 def check_session_timeout(seconds: float) -> float:
@@ -226,7 +227,12 @@ Names = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_read_names)]
 PartitionCount = Annotated[int, BeforeValidator(_reject_bool), Field(ge=1, le=_MAX_PARTITIONS)]
 Switch = Annotated[bool, BeforeValidator(_read_switch)]
 Duration = Annotated[float, BeforeValidator(_read_duration)]
-File = Annotated[str, AfterValidator(_read_file)]
+AbsolutePath = Annotated[
+    str,
+    BeforeValidator(lambda value: str(value) if isinstance(value, Path) else value),
+    AfterValidator(lambda value: str(expand_home(value).absolute())),
+]
+File = Annotated[AbsolutePath, AfterValidator(_read_file)]
 Url = Annotated[str, AfterValidator(_check_url)]
 Text = Annotated[str, AfterValidator(_check_not_empty)]
 ReplicaCount = Annotated[int, BeforeValidator(_reject_bool), Field(ge=1, le=_MAX_REPLICAS)]
