@@ -1,5 +1,6 @@
 """Options as people type them, and `--env-file`."""
 
+import json
 import socket
 from datetime import UTC, datetime, timedelta
 from urllib.request import urlopen
@@ -55,6 +56,7 @@ def test_a_payload_from_a_file_or_standard_input(running, tmp_path):
         ("jobs --env-file missing.env", "cannot read missing.env"),
         ("jobs --env-file", "needs a file"),
         ("demo --port 1", "--port needs --incident"),
+        ("retry mail/1", "Use 'requeue' for a failed job"),
     ],
 )
 def test_mistakes_are_named(tmp_path, arguments, message):
@@ -98,3 +100,48 @@ def test_up_reads_an_env_file_and_serves_the_dashboard_on_the_given_port(install
             assert page.status == 200
         up.stop()
     assert "--env-file" not in "".join(up.said), "no warning about a file that was read"
+
+
+def test_a_tilde_that_the_shell_has_left_is_expanded(tmp_path):
+    (tmp_path / "wrong.env").write_bytes(b"\0")
+    result = CliRunner().invoke(app, ["jobs", "--env-file=~/wrong.env"], env={"HOME": str(tmp_path)})
+    assert "UTF-8" in result.output
+
+
+@pytest.mark.parametrize("name", ["cancel", "requeue", "rerun", "purge"])
+def test_no_change_drops_a_filter(tmp_path, monkeypatch, capsys, name):
+    monkeypatch.chdir(tmp_path)
+    root = typer.main.get_command(app)
+
+    def refusal(*arguments):
+        with pytest.raises(SystemExit) as ended:
+            root.main([name, "--state", "Scheduled", *arguments])
+        return ended.value.code, " ".join(capsys.readouterr().err.replace("│", "").split())
+
+    filters = [each.opts[0] for each in root.commands[name].params if each.rich_help_panel == "Filters"]
+    assert "--tag" in filters
+    for option in filters:
+        code, message = refusal(option, "")
+        assert (code, option.lstrip("-") in message) == (1 if option == "--queue" else 2, True), message
+        if option != "--state":
+            code, message = refusal(option, "1h", "--json", f"{option}=2h")
+            assert (code, f"{option}: it is repeated" in message) == (2, True), message
+
+
+def test_reading_and_other_options_keep_their_meaning_and_warn(running):
+    running.enqueue("greet", "twice/1", None, "--delay", "1h", "--tag", "--queue")
+    listed = running.run("jobs", "--queue", "other", "--queue", "twice", "--workflow", "", "--json")
+    assert [job["job_id"] for job in json.loads(listed.stdout)["jobs"]] == ["twice/1"]
+    assert "--queue is repeated" in listed.stderr
+    assert "--workflow is empty" in listed.stderr
+    filters = ["--tag", "--queue", "--queue", "twice", "--queue=twice", "--state=Leased", "--state=Scheduled"]
+    done = running.run("cancel", *filters, "--actor", "ann", "--actor", "bob")
+    assert done.stdout.startswith("1 cancelled")
+    assert (done.stderr.count("is repeated"), "--actor is repeated" in done.stderr) == (1, True)
+
+
+def test_roles_and_nested_commands_warn_of_a_repeated_option(tmp_path):
+    run = Installation.at(tmp_path).run
+    warning = run("up", "--queues", "mail", "--queues", "orders", "--log-format", "json", "--help").stderr
+    assert "Separate several values with commas" in json.loads(warning)["message"]
+    assert "--limit is repeated" in run("observers", "redrive", "--limit=1", "--limit=2", "--help").stderr

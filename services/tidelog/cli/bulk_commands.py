@@ -105,7 +105,8 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         as_json: JsonOption = False,
     ) -> None:
         filters = given_filters(
-            state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until
+            *(state, queue, wire_name, tag, workflow, batch, schedule, worker, failure, since, until),
+            changes_jobs=job_id is None,
         )
         if (job_id is None) is not bool(filters) or (
             job_id is not None and ((dry_run and name != "rerun") or limit or snapshot is not None)

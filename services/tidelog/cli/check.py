@@ -15,6 +15,7 @@ from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import AppArgument, JsonOption, duration_option
 from tidelog.runtime.connections import open_log, open_projection
+from tidelog.util.paths import expand_home
 from tidelog_events.spellings import decode_text
 
 if TYPE_CHECKING:
@@ -103,7 +104,7 @@ def _read_shapes(path: Path) -> Shapes:
     from tidelog.admin.check.shapes import Shapes
 
     try:
-        return msgspec.json.decode(decode_text(path.read_bytes()), type=Shapes)
+        return msgspec.json.decode(decode_text(expand_home(path).read_bytes()), type=Shapes)
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}.") from None
     except (msgspec.DecodeError, UnicodeError) as error:
@@ -114,6 +115,6 @@ def _write_shapes(path: Path, shapes: Shapes) -> None:
     import msgspec
 
     try:
-        path.write_bytes(msgspec.json.format(msgspec.json.encode(shapes)) + b"\n")
+        expand_home(path).write_bytes(msgspec.json.format(msgspec.json.encode(shapes)) + b"\n")
     except OSError as error:
         raise UsageError(f"{path} cannot be written: {error.strerror}.") from None

@@ -21,6 +21,7 @@ from dotenv.parser import parse_stream
 from dotenv.variables import Atom, Variable, parse_variables
 
 from tidelog.cli.console import print_message
+from tidelog.util.paths import expand_home
 from tidelog_events.spellings import decode_text
 
 _ASSIGNED: Final = re.compile(
@@ -80,7 +81,7 @@ def read_env_files(paths: Sequence[Path], environment: Mapping[str, str]) -> dic
 def _parse(path: Path, broken: dict[str, str]) -> Iterator[tuple[str, str, tuple[Atom, ...] | None]]:
     """The place, name and value of each definition. Adds what cannot be parsed to `broken`, by its place."""
     try:
-        text = decode_text(path.read_bytes())
+        text = decode_text(expand_home(path).read_bytes())
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
         raise typer.BadParameter(f"cannot read {path}: {reason}") from None

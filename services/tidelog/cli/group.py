@@ -1,15 +1,20 @@
-"""What all commands share: `--env-file`, and the look of flags and arguments in the help."""
+"""What all commands share: `--env-file`, repeated options, and the look of the help."""
 
 from __future__ import annotations
 
+import logging
 import os
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeAlias
 
 import typer
-from typer.core import TyperArgument, TyperGroup
+from typer.core import TyperArgument, TyperGroup, TyperOption
+
+from tidelog.cli.console import print_message
+from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 
 _ENV_FILE: Final = "--env-file"
+_WITH_COMMAS: Final = ("--queues", "--weights", "--delays", "--only")
 
 
 def _load_env_files(paths: list[Path] | None) -> None:
@@ -54,6 +59,17 @@ class RootGroup(TyperGroup):
                 (own if argument.startswith(f"{_ENV_FILE}=") else others).append(argument)
         return super().parse_args(ctx, own + others)
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """The name, the command and its arguments. Refuses a command that would lose a filter."""
+        if args[0] == "retry":  # its name in other job systems, from which Typer cannot guess ours
+            ctx.fail(
+                "No such command 'retry'. Use 'requeue' for a failed job, or 'rerun' for a copy of a job."
+            )
+        name, command, arguments = super().resolve_command(ctx, args)
+        if command is not None:
+            _check_repeats(command, arguments)
+        return name, command, arguments
+
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """The command with this name, or None."""
         command = super().get_command(ctx, cmd_name)
@@ -65,6 +81,33 @@ class RootGroup(TyperGroup):
                 if isinstance(parameter, TyperArgument) and parameter.name in defaults:
                     parameter.required = parameter.show_default = False
         return command
+
+
+def _check_repeats(command: Any, arguments: list[str]) -> None:
+    """Typer keeps only the last value of an option. Scripts may rely on that, but a lost filter does harm."""
+    options = {name: each for each in command.params if isinstance(each, TyperOption) for name in each.opts}
+    given: dict[str, list[str]] = {}
+    rest = iter(arguments)
+    while (argument := next(rest, "--")) != "--":
+        name, equals, value = argument.partition("=")
+        if argument in getattr(command, "commands", ()):
+            _check_repeats(command.commands[argument], list(rest))
+        elif name in options and not options[name].is_flag:
+            given.setdefault(name, []).append(value if equals else next(rest, ""))
+    for name, values in given.items():
+        if options[name].multiple or len(set(values)) == 1:
+            continue
+        if options[name].rich_help_panel == "Filters" and "--actor" in options:  # only changes have an actor
+            raise typer.BadParameter(
+                "it is repeated with another value, so nothing was done. Give this filter once.",
+                param_hint=name,
+            )
+        if given.get("--log-format", [])[-1:] == [LogFormat.JSON]:  # the command has not set up its log yet
+            set_up_logging(LogLevel.WARNING, LogFormat.JSON)
+        hint = " Separate several values with commas." if name in _WITH_COMMAS else ""
+        print_message(
+            f"tidelog: {name} is repeated, and only its last value counts.{hint}", level=logging.WARNING
+        )
 
 
 def _hide_types_of_flags(command: Any, ctx: Any) -> None:

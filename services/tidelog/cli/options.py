@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, cast
 
 import typer
 
+from tidelog.cli.console import print_message
 from tidelog.cli.exits import CommandFailed, UsageError
 from tidelog.cli.logs import LogFormat, LogLevel
 from tidelog_events.spellings import decode_text, parse_duration, parse_state
@@ -229,10 +230,20 @@ def given_filters(
     failure: str | None,
     since: str | None,
     until: str | None,
+    *,
+    changes_jobs: bool = False,
 ) -> JobFilters:
-    """The filters that were given, as arguments of `Client.jobs`."""
+    """The filters that were given, as arguments of `Client.jobs`. With `changes_jobs`, none may be empty."""
     from tidelog.client.lists.job_query import matching_tags
 
+    # The parsers of the other filters refuse an empty value.
+    texts = {"wire-name": wire_name, "tag": tag, "workflow": workflow, "batch": batch}
+    texts |= {"schedule": schedule, "worker": worker, "failure": failure}
+    for name in (name for name, text in texts.items() if text == ""):
+        problem = f"--{name} is empty, perhaps because a shell variable is not set."
+        if changes_jobs:
+            raise UsageError(f"{problem} Nothing was done. Give the filter a value, or leave it out.")
+        print_message(f"tidelog: {problem} It matches {'no' if name == 'tag' else 'every'} job.")
     given: JobFilters = {
         "states": [_parse_state(state) for state in states or ()],
         "queue": None if queue is None else parse_queue(queue),
