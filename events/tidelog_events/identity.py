@@ -49,9 +49,9 @@ class InvalidName(ValueError):
     """A name or an id has an invalid form."""
 
 
-def queue_name(text: str) -> QueueName:
+def queue_name(text: object) -> QueueName:
     """Check a queue name. Raises `InvalidName`."""
-    if _QUEUE.fullmatch(text) is None:
+    if not isinstance(text, str) or _QUEUE.fullmatch(text) is None:
         raise InvalidName(
             f"{text!r} is not a queue name. Use 1 to {MAX_QUEUE_CHARS} characters of A-Z a-z 0-9 . _ -"
         )

@@ -12,6 +12,10 @@ class Instant(int):
 
     __slots__ = ()
 
+    def to_datetime(self) -> datetime:
+        """This time as an aware datetime in UTC, as in `job.enqueued_at.to_datetime()`."""
+        return to_datetime(self)
+
 
 class Micros(int):
     """A duration in microseconds. In JSON, a number of seconds."""

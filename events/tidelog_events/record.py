@@ -52,7 +52,7 @@ from tidelog_events.transitions import (
     StepsDropped,
     Succeeded,
 )
-from tidelog_events.wire import NO_TAGS, Tags, derive
+from tidelog_events.wire import NO_TAGS, Tags, derive, encodable, to_wire
 
 
 class JobRecord(JobHeader, JobSpec):
@@ -128,6 +128,11 @@ class JobRecord(JobHeader, JobSpec):
     def stops_order(self) -> bool:
         """Whether the job is dead-lettered or quarantined, and blocks the later jobs of its `order_key`."""
         return self.order_position is not None and self.state.is_terminal
+
+    def to_json(self) -> dict[str, Any]:
+        """All fields as plain JSON values, with the payload and the output. Times are RFC 3339 strings."""
+        # The encoder would bypass the attributes that raise for a value that cannot be decrypted.
+        return to_wire(derive(JobRecord, self, signal=self.signal and encodable(self.signal)))
 
     @classmethod
     def created(cls, event: Enqueued) -> Self:

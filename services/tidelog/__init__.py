@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from tidelog.values.errors import StoreUnavailable, ValueUnreadable
     from tidelog.values.typed.hints import returning
     from tidelog_events.errors import TidelogError
+    from tidelog_events.instants import Instant
     from tidelog_events.record import JobRecord
     from tidelog_events.replies import Result
     from tidelog_events.schedule_record import ScheduleView
@@ -106,6 +107,7 @@ __all__ = [
     "DependencyMode",
     "Duplicate",
     "GiveUp",
+    "Instant",
     "InvalidArguments",
     "InvalidCommand",
     "InvalidStep",
@@ -219,6 +221,7 @@ _PUBLIC_MODULES = (
     "tidelog.roles.worker.registry",
     "tidelog.values.typed.hints",
     "tidelog_events.errors",
+    "tidelog_events.instants",
     "tidelog_events.record",
     "tidelog_events.replies",
     "tidelog_events.schedule_record",

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import timedelta
+from pathlib import PurePath
 from typing import NoReturn
 
 from tidelog.client.background import ClientThread
@@ -17,6 +18,7 @@ from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, shown
 from tidelog.client.sending.exchange import Exchange
 from tidelog.client.sync import SyncClient
+from tidelog.client.unopened import explains_misuse
 from tidelog.encryption import Encryption
 from tidelog.handler.definitions import JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
@@ -96,8 +98,7 @@ class App:
         schedules: the declared schedules.
 
     Raises:
-        DefinitionError: the name is empty, too long or not printable; or `redact` or a thread hook is not
-            a plain function.
+        DefinitionError: the name is empty, too long or not printable, or an argument has the wrong type.
     """
 
     def __init__(
@@ -112,6 +113,9 @@ class App:
         encryption: Encryption | None = None,
         stop_on_doubt: bool = False,
     ) -> None:
+        _check_settings(settings)
+        if not callable(lifespan or _without_lifespan):
+            raise DefinitionError("lifespan must be a function with @contextlib.asynccontextmanager.")
         if not isinstance(encryption, Encryption | None):
             raise DefinitionError(f"encryption is a {type(encryption).__name__}; pass Encryption(Keys(...)).")
         if redact is not None and not callable(redact):
@@ -127,9 +131,11 @@ class App:
         if encryption is not None:
             encryption.client = lambda timeout: self._client_override or self._key_thread.client(timeout)
         self.name = None if name is None else check_app_name(name)
+        if inspect.isasyncgenfunction(lifespan):
+            lifespan = asynccontextmanager(lifespan)
         self.lifespan = lifespan or _without_lifespan
         self.registry = JobRegistry(
-            middleware=middleware,
+            middleware=_check_middleware(middleware),
             thread_hooks=check_hooks(thread_hooks),
             redact=str if redact is None else redact,
             stop_on_doubt=stop_on_doubt,
@@ -353,6 +359,7 @@ class App:
         self.schedules.add(schedule)
         return schedule
 
+    @explains_misuse
     @asynccontextmanager
     async def client(self) -> AsyncIterator[Client]:
         """Open a client, and close it after the block.
@@ -441,6 +448,21 @@ class App:
 def known_settings(app: App) -> Settings | None:
     """The settings that an application was given or has read. Unlike `App.settings`, this reads none."""
     return app._settings  # noqa: SLF001
+
+
+def _check_settings(settings: object) -> None:
+    """A lazy proxy works, and `isinstance` would load it. A wrong value may hold a password."""
+    if issubclass(type(settings), (str, dict, PurePath)) or settings is Settings:
+        raise DefinitionError(
+            'The first argument of App is a Settings object. Write App(name="shop") to name the '
+            "application, or App(Settings(postgres=...)) to configure it."
+        )
+
+
+def _check_middleware(given: object) -> tuple[Middleware, ...]:
+    if isinstance(given, Iterable) and all(map(callable, middleware := tuple(given))):
+        return middleware
+    raise DefinitionError("middleware must be a list of async functions: middleware=[function].")
 
 
 def _no_log() -> NoReturn:

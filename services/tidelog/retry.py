@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum
+from itertools import islice
 from math import isfinite
 from typing import Final, Literal, TypeAlias, cast, get_args
 from zlib import crc32
 
 from msgspec import UNSET
 
+from tidelog_events.bounds import MAX_DELAYS
 from tidelog_events.instants import MAX_SECONDS, Instant, Micros, from_seconds, later
 from tidelog_events.replies import Grant
 from tidelog_events.retry import DEFAULT_MAX_ATTEMPTS, RetryPolicy
@@ -58,7 +60,7 @@ class Retry:
             worker are not affected. Only allowed in the declaration of a handler.
 
     Raises:
-        TypeError: `retry_on` has something that is not an exception class.
+        TypeError: `give_up_on` or `retry_on` has something that is not an exception class.
         ValueError: a number is out of range.
     """
 
@@ -66,15 +68,29 @@ class Retry:
     delays: Sequence[float | timedelta] | None = None
     max_expiries: int | None = None
     jitter: float = 0.0
-    give_up_on: tuple[type[Exception], ...] = ()
+    give_up_on: type[BaseException] | Collection[type[BaseException]] = ()
     retry_on: type[BaseException] | Collection[type[BaseException]] | None = None
 
     def __post_init__(self) -> None:
-        _ = self.policy  # raises `ValueError` here instead of at the enqueue
-        if not 0 <= self.jitter <= 1:
-            raise ValueError(f"jitter is {self.jitter}; it must be 0 to 1")
+        delays: object = self.delays
+        if isinstance(delays, str | int | float | timedelta):
+            object.__setattr__(self, "delays", (delays,))
+        elif isinstance(delays, Iterator):  # it can be read only once, and may be endless
+            object.__setattr__(self, "delays", tuple(islice(delays, MAX_DELAYS + 1)))
+        try:
+            _ = self.policy  # raises `ValueError` here instead of at the enqueue
+            if not 0 <= self.jitter <= 1:
+                raise ValueError(f"jitter is {self.jitter}; it must be 0 to 1")
+        except TypeError:
+            raise TypeError(
+                f"{self!r} needs numbers: Retry(max_attempts=3, delays=[1, 10], jitter=0.5)"
+            ) from None
+        try:
+            gives_up(Exception(), self)  # what `issubclass` takes stays as it is, such as nested tuples
+        except TypeError:
+            object.__setattr__(self, "give_up_on", _exception_classes("give_up_on", self.give_up_on or ()))
         if self.retry_on is not None:
-            object.__setattr__(self, "retry_on", _exception_classes(self.retry_on))
+            object.__setattr__(self, "retry_on", _exception_classes("retry_on", self.retry_on))
 
     @property
     def policy(self) -> RetryPolicy:
@@ -91,7 +107,7 @@ class Retry:
 
     def due_after(self, error: BaseException, grant: Grant, now: Instant) -> NextDue:
         """When a job is retried after an exception of its handler. The engine does not apply this."""
-        if issubclass(type(error), self.give_up_on):
+        if gives_up(error, self):
             return None
         if not self.jitter or grant.retry.is_exhausted(grant.charged):
             return BY_POLICY
@@ -101,11 +117,16 @@ class Retry:
         return later(now, Micros(round(delay * (1 + self.jitter * share))))
 
 
-def _exception_classes(given: object) -> tuple[type[BaseException], ...]:
-    classes = tuple(given) if isinstance(given, Collection) else get_args(given) or (given,)
+def _exception_classes(name: str, given: object) -> tuple[type[BaseException], ...]:
+    classes = tuple(given) if isinstance(given, Collection | Iterator) else get_args(given) or (given,)
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
-        raise TypeError(f"retry_on is {given!r}; pass exception classes: retry_on=(ConnectionError, …)")
+        raise TypeError(f"{name} is {given!r}; pass exception classes: {name}=(ConnectionError, …)")
     return classes
+
+
+def gives_up(error: BaseException, rules: Retry | None) -> bool:
+    """Whether `give_up_on` names the class of this exception."""
+    return rules is not None and issubclass(type(error), cast("tuple[type, ...]", rules.give_up_on))
 
 
 def is_retried(error: BaseException, rules: Retry | None) -> bool:

@@ -17,12 +17,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.states import REQUEUEABLE_STATES, STATE_ORDINALS, TERMINAL_STATES, JobState
-from tidelog_events.wire import Message, Tag, Tags
+from tidelog_events.wire import Message, Tag, Tags, to_wire
 from tidelog_projections.postgres.paging import (
     DEFAULT_PAGE,
     Arguments,
@@ -132,6 +132,10 @@ class JobSummary(Message):
     sequence: Sequence = NO_SEQUENCE
     order_key: str | None = None
     enqueue_sequence: Sequence = NO_SEQUENCE
+
+    def to_json(self) -> dict[str, Any]:
+        """All fields as plain JSON values. Times are RFC 3339 strings."""
+        return to_wire(self)
 
 
 @dataclass(frozen=True, slots=True)

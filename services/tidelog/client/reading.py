@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
+from tidelog.client.building.checking import deadline_after
 from tidelog.client.errors import ClientClosed, NoProjection, ProjectionBehind
 from tidelog.util.clock import gather
 from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, ScheduleId, Sequence
@@ -170,7 +171,7 @@ class Reads:
         """Wait as `LazyProjection.catch_up` does. Returns the seconds that are left of the timeout."""
         if not isinstance(self._source, LazyProjection):
             return timeout
-        deadline = time.monotonic() + timeout
+        deadline = deadline_after(timeout)
         await self._source.catch_up(partition, timeout, sequence)
         return max(0.0, deadline - time.monotonic())
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Self, TypeVar
 
+from tidelog.client.building.checking import deadline_after
 from tidelog.client.errors import NoProjection
 from tidelog.client.sending.dispatcher import Dispatcher
 from tidelog_events.identity import JobId
@@ -30,7 +31,7 @@ class EndWatch:
         self.job_id = job_id
         self.timeout = timeout
         self.secret = secret
-        self.deadline = time.monotonic() + timeout
+        self.deadline = deadline_after(timeout)
         self._reply = asyncio.create_task(self._ask(dispatcher, after))
 
     async def _ask(self, dispatcher: Dispatcher, after: float) -> WatchReply | None:

@@ -138,9 +138,9 @@ def monthly(day: int | Literal["last"], at: str) -> str:
     return f"{_clock(at)} {day} * *"
 
 
-def _clock(at: str) -> str:
+def _clock(at: object) -> str:
     """The cron fields of a time: optional seconds, minute and hour."""
-    found = _TIME.fullmatch(at)
+    found = _TIME.fullmatch(at) if isinstance(at, str) else None
     if found is None:
         raise DefinitionError(f"{at!r} is not a time of day. Use HH:MM or HH:MM:SS, such as '03:00'.")
     hour, minute, second = found.groups()

@@ -33,8 +33,10 @@ def actor_of(name: str | None) -> str:
     return "app" if name is None else f"app {name}"
 
 
-def check_app_name(name: str) -> str:
+def check_app_name(name: object) -> str:
     """Return the name of an application. Raises `DefinitionError` if it is not valid."""
+    if not isinstance(name, str):
+        raise DefinitionError(f"The App name {name!r} must be a string.")
     if not name or len(name) > _MAX_APP_NAME_CHARS or not name.isprintable():
         raise DefinitionError(
             f"The App name {shown(name)} must be 1 to {_MAX_APP_NAME_CHARS} printable characters."

@@ -221,11 +221,13 @@ def declare_observer(
         BadObserver: an argument is invalid. The decorator raises it if the function is.
     """
     subject = f"observer {observer_id!r}"
+    if not isinstance(observer_id, str):
+        raise BadObserver(f'{observer_id!r} is not an observer id. Pass one: @app.observer("alerts").')
     if _OBSERVER_ID.fullmatch(observer_id) is None:
         raise BadObserver(
             f"{observer_id!r} is not a valid observer id. Use 1 to 100 characters of A-Z a-z 0-9 . _ -"
         )
-    if not 0 < timeout <= MAX_SECONDS:
+    if not timeout or not 0 < timeout <= MAX_SECONDS:
         raise BadObserver(f"The timeout of {subject} is {timeout} s; it must be more than 0 s.")
     _check_start(subject, start)
 

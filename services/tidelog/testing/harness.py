@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from pydantic_settings import BaseSettings
 
 from tidelog.app import App, known_settings
-from tidelog.client.building.checking import check_job_id
+from tidelog.client.building.checking import check_job_id, check_time
 from tidelog.client.building.ids import ids_from, push_source, remove_source
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.client import Client
@@ -112,7 +112,7 @@ class Harness(Assertions):
         start: the initial time, with a time zone. 2026-01-01T00:00:00Z by default.
         partitions: the number of partitions, as in `TIDELOG_PARTITIONS`.
         worker: queues, concurrency and leases of the worker. By default it serves the queues of the declared
-            jobs.
+            jobs. It ignores `quarantine_after`, and quarantines a job without a handler at once.
         state: the `ctx.state` of handlers, instead of what the lifespan of the application yields. The
             lifespan is entered when jobs may run for the first time.
         raise_failures: raise a handler's exception in the test, from the call that ran the handler. If an
@@ -150,6 +150,10 @@ class Harness(Assertions):
         replay: bool = False,
         eager: bool = False,
     ) -> None:
+        if not hasattr(app, "registry"):
+            raise TypeError(f"app is {app!r}; import your App and pass the object itself")
+        if worker and not hasattr(worker, "policy"):
+            raise TypeError(f"worker is {worker!r}; write WorkerSettings(concurrency=…)")
         patience = in_seconds(patience)
         if partitions < 1:
             raise ValueError(f"partitions is {partitions}; it must be 1 or more")
@@ -163,7 +167,7 @@ class Harness(Assertions):
         self._simulation = Simulation(
             app.registry,
             app.observers,
-            start=from_datetime(start),
+            start=check_time("start", start),
             partitions=partitions,
             remember=_remember_of(app),
             settings=worker or WorkerSettings(),

@@ -40,7 +40,9 @@ class OutputRecord:
     ) -> None:
         if time is not None and not _is_timestamp(time):
             raise ValueError("the time of a record must be a datetime with a time zone, in 1970 or later")
-        pairs = headers.items() if isinstance(headers, Mapping) else headers
+        pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
+        if str in map(type, pairs):
+            raise TypeError('the headers of a record must be pairs, or a mapping: headers={"name": "value"}')
         object.__setattr__(self, "value", _encoded(value, "value"))
         object.__setattr__(self, "key", _encoded(str(key) if type(key) is int else key, "key"))
         object.__setattr__(self, "headers", tuple(_header(name, text) for name, text in pairs))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from datetime import datetime
 from functools import lru_cache
 from typing import Final, TypeVar
@@ -74,10 +75,18 @@ def check_data_key(name: str) -> str:
     return name
 
 
+def deadline_after(timeout: float | None) -> float:
+    """When a timeout ends, on the monotonic clock. Raises `TypeError` for None."""
+    if timeout is None:
+        raise TypeError("timeout is None, but every wait has a limit. Pass seconds, such as timeout=3600")
+    return time.monotonic() + timeout
+
+
 def check_time(option: str, moment: object) -> Instant:
     """Check a time, which needs a time zone. Raises `TypeError` or `ValueError`."""
     if not isinstance(moment, datetime):
-        raise TypeError(f"{option} is {moment!r}; it must be a datetime with a time zone")
+        hint = ". Call its to_datetime()" if isinstance(moment, Instant) else ""
+        raise TypeError(f"{option} is {moment!r}; it must be a datetime with a time zone{hint}")
     try:
         return from_datetime(moment)
     except NotAnInstant as error:

@@ -257,6 +257,8 @@ class NewJob:
         if concurrency_key is not None:
             options["concurrency_key"] = concurrency_key
         if signal is not None:
+            if not hasattr(signal, "key"):
+                raise TypeError(f"signal is {signal!r}; write Signal(key=…)")
             options["signal"] = {"key": signal.key, "timeout_seconds": in_seconds(signal.timeout)}
         if batch or member_of is not None:
             options |= {"batch": batch, "member_of": member_of, "job_id": self.job_id}
@@ -502,9 +504,12 @@ def encoded_tags(tags: Sequence[TagLike]) -> list[Json]:
 
 
 def _encoded_tag(tag: TagLike) -> Json:
-    if isinstance(tag, tuple):
-        return dict([tag])
-    return tag if isinstance(tag, str) else dict(tag)
+    try:
+        if isinstance(tag, tuple):
+            return dict([tag])
+        return tag if isinstance(tag, str) else dict(tag)
+    except (TypeError, ValueError):
+        raise InvalidCommand("tags", f'a tag is {tag!r}; it must be "label" or {{"key": "value"}}') from None
 
 
 def _check_limits(job: NewJob, payload: bytes) -> JsonBytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence, Set
 from dataclasses import dataclass, replace
@@ -33,6 +34,8 @@ from tidelog_events.wire import Tag, plain, read_tag
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, MAX_PAGE
 from tidelog_projections.read.jobs import JobFilter, JobOrder, JobPage, JobSummary
 from tidelog_projections.read.payloads import PayloadTest
+
+_logger = logging.getLogger("tidelog.client.client")
 
 _MAX_TAG_TEXT: Final = 2 * MAX_TAG_CHARS + 1
 _CONTINUED: Final = re.compile(r"([0-9]{1,18})\.(.+)")
@@ -158,7 +161,10 @@ class JobList:
     ```
     """
 
-    def __init__(self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads) -> None:
+    def __init__(
+        self, filters: JobFilter, dispatcher: Dispatcher, reads: Reads, empty_filters: Sequence[str] = ()
+    ) -> None:
+        self._empty_filters = empty_filters
         self._filters = filters
         self._dispatcher = dispatcher
         self._reads = reads
@@ -287,6 +293,11 @@ class JobList:
             each: position.sequence for each, position in found.items() if self._partition in {None, each}
         }
 
+    def _warn_of_empty_filters(self, action: BulkAction) -> None:
+        message = "The filter `%s` of this %s is empty, so it matches every job. If you mean that, omit it."
+        for name in self._empty_filters:
+            _logger.warning(message, name, action.name)
+
     async def _apply(
         self,
         action: BulkAction,
@@ -302,6 +313,7 @@ class JobList:
         on_progress: Callable[[BulkResult], object] | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> BulkResult:
+        self._warn_of_empty_filters(action)
         seconds = in_seconds(timeout)
         filters = narrow(self._filters, action, oldest_first=oldest_first)
         total = BulkResult(after=after, bulk_id=new_id() if bulk_id is None else bulk_id)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
+from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial
 from typing import Unpack
 
-from tidelog.client.building.checking import check_job_id, check_queue, check_schedule_id
+from tidelog.client.building.checking import check_job_id, check_queue, check_schedule_id, deadline_after
 from tidelog.client.errors import DEFAULT_TIMEOUT, NoProjection
 from tidelog.client.lists.job_query import JobFilters, JobList, read_filters
 from tidelog.client.methods.base import ClientBase
@@ -36,7 +36,7 @@ class ReadMethods(ClientBase):
             ProjectionBehind: Postgres did not show these effects within `timeout` seconds.
         """
         timeout = in_seconds(timeout)
-        known, deadline = check_job_id(job_id), time.monotonic() + timeout
+        known, deadline = check_job_id(job_id), deadline_after(timeout)
         record = await (await self.reads.current(self._partition_of(known), timeout)).job(known)
         return None if record is None else await self._readable(record, deadline)
 
@@ -48,7 +48,7 @@ class ReadMethods(ClientBase):
         In an observer, pass the `sequence` of the job's event, so that Postgres has caught up with it.
         """
         timeout = in_seconds(timeout)
-        known, deadline = check_job_id(job_id), time.monotonic() + timeout
+        known, deadline = check_job_id(job_id), deadline_after(timeout)
         needed = NO_SEQUENCE if sequence is None else Sequence(sequence)
         model = await self.reads.current(self._partition_of(known), timeout, needed)
         found = await model.steps(known)
@@ -94,9 +94,9 @@ class ReadMethods(ClientBase):
 
         Args:
             wanted: all filters as one object, for programs that build it themselves.
-            states: jobs in one of these states.
+            states: jobs in one of these states. An empty list matches every job.
             queue, wire_name, workflow_id, schedule_id: jobs with this value.
-            tags: jobs with one of these tags.
+            tags: jobs with one of these tags. An empty list matches every job.
             member_of: the members of this batch.
             worker_id: jobs that this worker runs.
             failure_group: jobs that failed for the same reason as the one with this `failure_group`.
@@ -111,7 +111,12 @@ class ReadMethods(ClientBase):
         """
         if wanted is None and "state" in filters:
             raise TypeError("'state' is not a filter of client.jobs. Pass a list: jobs(states=[…])")
-        return JobList(wanted or read_filters(**filters), self._dispatcher, self.reads)
+        if wanted and (any(filters.values()) or isinstance(wanted, Iterable)):
+            raise TypeError("Pass all filters of client.jobs by name: jobs(queue=…, states=[…])")
+        found = wanted or read_filters(**filters)
+        lists = {"states": found.states, "tags": found.any_tag}
+        empty = [name for name, values in lists.items() if name in filters and not values]
+        return JobList(found, self._dispatcher, self.reads, empty)
 
     async def schedule(
         self, schedule_id: str, *, timeout: float | timedelta = DEFAULT_TIMEOUT

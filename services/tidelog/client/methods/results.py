@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from copy import copy
@@ -13,7 +12,7 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final, Unpack, overload
 
 from tidelog.client.blocking import returns_output
-from tidelog.client.building.checking import check_job_id
+from tidelog.client.building.checking import check_job_id, deadline_after
 from tidelog.client.building.enqueue_hooks import runs_hooks
 from tidelog.client.building.job_request import CalledJob, JobRequest, OutputT
 from tidelog.client.building.newjob import JobOptions, NewJob
@@ -182,7 +181,7 @@ class ResultMethods(EnqueueMethods):
             ProjectionBehind: as for `get`.
         """
         timeout, known = in_seconds(timeout), check_job_id(job_id)
-        deadline = time.monotonic() + timeout
+        deadline = deadline_after(timeout)
         if self._on_wait is not None:
             self._on_wait()
         # Without catching up, a job that this client has just requeued would still look ended.

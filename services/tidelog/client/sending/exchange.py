@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple, Protocol, TypeVar
 
+from tidelog.client.building.checking import deadline_after
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import ClientClosed
 from tidelog.client.sending.inbox import Inbox, reply_id
@@ -129,7 +130,7 @@ class _Call:
         self.replies: dict[CommandId, Reply] = {}
         self._is_sent = False  # whether the log may have some of the commands
         self._timeout = timeout
-        self._end = time.monotonic() + timeout
+        self._end = deadline_after(timeout)
         self._failure: str | None = None
         self._changed = asyncio.Event()
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, I
 from graphlib import CycleError, TopologicalSorter
 from typing import Final, Literal, Protocol, TypeAlias, TypeVar, get_args
 
+from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob
 from tidelog.client.errors import (
     BatchIncomplete,
@@ -52,6 +53,8 @@ async def without_blocking(jobs: Iterable[T] | AsyncIterable[T]) -> AsyncIterato
         async for job in jobs:
             yield job
         return
+    if isinstance(jobs, str | NewJob | JobRequest):  # each letter of a string would become a job
+        raise TypeError(f"jobs is a single {type(jobs).__name__}; pass a list of jobs")
     for number, job in enumerate(jobs, 1):
         yield job
         if number % _YIELD_INTERVAL == 0:

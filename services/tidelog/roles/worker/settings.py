@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from tidelog.roles.worker.dispatch import BadDispatch, DispatchPolicy, Strict, Weighted
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
@@ -80,6 +80,10 @@ class WorkerSettings:
     prefetch: int = 0
 
     def __post_init__(self) -> None:
+        if isinstance(queues := cast("object", self.queues), str) and queues:
+            object.__setattr__(self, "queues", tuple(map(str.strip, queues.split(","))))
+        if self.weights is not None and not hasattr(self.weights, "items"):
+            raise BadWorkerSettings(f'weights is {self.weights!r}; write a mapping such as {{"mail": 3}}.')
         if self.queues and self.weights is not None:
             raise BadWorkerSettings("Give a worker either queues or weights, not both.")
         if not 1 <= self.concurrency <= MAX_CONCURRENCY:
