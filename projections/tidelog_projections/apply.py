@@ -15,6 +15,7 @@ from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import Instant
 from tidelog_events.transitions import QueueEvent, ScheduleEvent, Transition
 from tidelog_projections.errors import Unstorable
+from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
 from tidelog_projections.read.archive import ARCHIVE, split_for_archive
 from tidelog_projections.tables.failures import PUT_FAILURES
@@ -38,9 +39,6 @@ if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
 TransitionT = TypeVar("TransitionT", bound=Transition)
-
-SWAP_LOCK: Final = 0x71DE_0002
-"""Advisory lock: shared by every batch, exclusive while a rebuild replaces the schema."""
 
 _UNSTORABLE: Final = (
     asyncpg.DataError,

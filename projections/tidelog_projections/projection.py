@@ -18,7 +18,7 @@ from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
 from tidelog_projections import apply
 from tidelog_projections.postgres.connection import SCHEMA, STATEMENT_SECONDS, Postgres
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
-from tidelog_projections.postgres.migration import SCHEMA_VERSION, ensure_schema
+from tidelog_projections.postgres.migration import SCHEMA_VERSION, upgrade
 from tidelog_projections.postgres.polling import SharedPoll
 from tidelog_projections.postgres.wakeups import Waker
 from tidelog_projections.read import payloads, queries, queues
@@ -118,7 +118,7 @@ class Projection:
                 statement_seconds=statement_seconds,
             )
             try:
-                schema_found = await postgres.run(ensure_schema) if migrate else SCHEMA_VERSION
+                schema_found = await upgrade(postgres.run) if migrate else SCHEMA_VERSION
             except BaseException:
                 await postgres.close()
                 raise

@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Final
 import asyncpg
 
 from tidelog_events.transitions import JobTransition
-from tidelog_projections.apply import SWAP_LOCK, apply, begin, end_batches, put_position, write_changes
+from tidelog_projections.apply import apply, begin, end_batches, put_position, write_changes
 from tidelog_projections.errors import LockLost, ProjectionRefused, RebuildRunning
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
 from tidelog_projections.postgres.exclusive import SILENT_SECONDS, ExclusiveLock, exclusive
+from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.read import lost_jobs
 from tidelog_projections.swap import NEW_SCHEMA, TABLE_SECONDS, prepare, swap
 from tidelog_projections.tables.fold import Changes, QueueRow

@@ -16,22 +16,24 @@ row of their own: the number of the newest is in the column `extended_to`.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
+import time
 from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib.resources import files
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import asyncpg
 
 from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
-from tidelog_projections.postgres import old_stats
+from tidelog_projections.postgres import holders, old_stats
 from tidelog_projections.postgres.attachments import keeping_attachments
 from tidelog_projections.postgres.connection import SCHEMA
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from tidelog_projections.postgres.connection import Connection
 
@@ -39,6 +41,13 @@ _logger: Final = logging.getLogger(__name__)
 
 _MIGRATION_LOCK: Final = 0x71DE_0001
 """Advisory lock: held while the schema is created or changed."""
+SWAP_LOCK: Final = 0x71DE_0002
+"""Advisory lock: shared by every batch, exclusive while an upgrade or a rebuild changes the projection."""
+_LOCK_SECONDS: Final = 2
+"""How long a migration waits for a lock, while others wait behind it. Autovacuum yields after a second."""
+_PAUSE_SECONDS: Final = 60
+"""The longest pause before a migration tries again."""
+_PATIENCE_SECONDS: Final = 3_600
 MIN_SERVER_MAJOR: Final = 14
 _MIGRATION_SECONDS: Final = 3_600.0
 """Timeout of a migration, and of waiting for another process. Indexing a long history takes minutes."""
@@ -46,6 +55,9 @@ _DROPPED: Final = frozenset({"index jobs_by_due", "index records_key", "index re
 """Tidelog's own objects that migrations drop. Anything else that is lost counts as a user's."""
 _HAS_VERSION: Final = (
     "SELECT EXISTS (SELECT FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = 'schema_version')"
+)
+_IS_EXTENDED: Final = (
+    "SELECT true FROM pg_attribute WHERE attrelid = to_regclass('schema_version') AND attname = 'extended_to'"
 )
 _MISSING_GRANT: Final = """
 SELECT format('GRANT CREATE ON DATABASE %I TO %I', current_database(), current_user)
@@ -55,6 +67,8 @@ _VIEW: Final = re.compile(r"^CREATE OR REPLACE VIEW (\w+) AS$(.*?);$", re.MULTIL
 _IS_TABLE: Final = "SELECT relkind <> 'v' FROM pg_class WHERE oid = to_regclass($1)"
 _VIEW_QUERY: Final = "SELECT pg_get_viewdef(to_regclass($1))"
 _DROP_DRAFT: Final = "ROLLBACK TO draft; RELEASE draft"
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,24 +115,68 @@ PROJECTION: Final = Schema.read(SCHEMA, "tidelog_projections")
 SCHEMA_VERSION: Final = PROJECTION.version
 
 
+class _RunsWork(Protocol):
+    def __call__(self, work: Callable[[Connection], Awaitable[T]], /) -> Awaitable[T]: ...
+
+
+async def upgrade(run: _RunsWork, schema: Schema = PROJECTION) -> int:
+    """Repeat `ensure_schema` while other sessions are in its way. `run` gives each try a connection.
+
+    Raises:
+        SchemaTooNew: a later release upgraded the schema.
+        ProjectionRefused: as for `find_version` and `ensure_schema`, or the tables were in use for an hour.
+    """
+
+    async def find_holders(connection: Connection) -> dict[str, str]:
+        return await holders.of_schema(connection, schema.name, SWAP_LOCK if schema.name == SCHEMA else None)
+
+    async def attempt(connection: Connection) -> int | dict[str, str]:
+        """The earlier version, or the transactions that have used the schema throughout a failed try."""
+        _check_server(connection)
+        if await _is_current(connection, schema):
+            return schema.version
+        before = await find_holders(connection)
+        try:
+            return await ensure_schema(connection, schema)
+        except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
+            return {key: name for key, name in (await find_holders(connection)).items() if key in before}
+
+    deadline = time.monotonic() + _PATIENCE_SECONDS
+    while not isinstance(found := await run(attempt), int):
+        names = " and ".join(sorted(found.values())) or "other sessions"
+        if time.monotonic() > deadline:
+            raise ProjectionRefused(
+                f"the schema {schema.name!r} was not upgraded, because it was still in use by {names} after"
+                " an hour. Run `tidelog init` when that transaction has ended"
+            )
+        _logger.warning("The upgrade of the schema %s waits for %s, and will try again.", schema.name, names)
+        # Each try holds up the users of the tables, so the next one waits until a holder has gone.
+        for _ in range(_PAUSE_SECONDS):
+            await asyncio.sleep(1)
+            if not found or found.keys() - (await run(find_holders)).keys():
+                break
+    return found
+
+
 async def ensure_schema(connection: Connection, schema: Schema = PROJECTION) -> int:
-    """Create the schema of the projection or of the log, or upgrade it. Returns its earlier version.
+    """Try once to create or upgrade the schema of the projection or of the log. Returns its earlier version.
 
     Raises:
         SchemaTooNew: a later release upgraded it.
-        ProjectionRefused: the server is older than Postgres 14, or its encoding is not UTF-8, or the upgrade
-            would lose something that a user has attached.
+        ProjectionRefused: the upgrade would lose something that a user has attached.
+        LockNotAvailableError, DeadlockDetectedError: another session is in the way. Nothing has changed.
     """
-    _check_server(connection)
-    if await _is_current(connection, schema):
-        return schema.version
     # In "read committed", the statements after the lock see what another process has migrated.
     async with connection.transaction(isolation="read_committed"):
+        await connection.execute("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0")
         await connection.execute(
             "SELECT pg_advisory_xact_lock($1)", _MIGRATION_LOCK, timeout=_MIGRATION_SECONDS
         )
         version = await _version(connection, schema.name)
         if not await _is_current(connection, schema):
+            await connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_SECONDS}s'")
+            if schema.name == SCHEMA:  # projectors take it before any table, so none can deadlock with us
+                await connection.execute("SELECT pg_advisory_xact_lock($1)", SWAP_LOCK)
             await migrate(connection, schema)
     return version
 
@@ -127,7 +185,7 @@ async def find_version(connection: Connection) -> int:
     """The version of the projection's schema, even if this release does not support it. 0 if there is none.
 
     Raises:
-        ProjectionRefused: as for `ensure_schema`.
+        ProjectionRefused: the server is older than Postgres 14, or its encoding is not UTF-8.
     """
     _check_server(connection)
     return await _version(connection, SCHEMA)
@@ -200,7 +258,9 @@ async def _record_version(connection: Connection, number: int, last_row: int | N
     if last_row is None or number <= last_row:
         await connection.execute("INSERT INTO schema_version (version) VALUES ($1)", number)
     else:
-        await connection.execute("ALTER TABLE schema_version ADD COLUMN IF NOT EXISTS extended_to integer")
+        # `IF NOT EXISTS` would lock the table, which appends read, and so wait for a backup.
+        if not await connection.fetchval(_IS_EXTENDED):
+            await connection.execute("ALTER TABLE schema_version ADD COLUMN extended_to integer")
         await connection.execute(
             "UPDATE schema_version SET extended_to = $1 WHERE version = $2", number, last_row
         )

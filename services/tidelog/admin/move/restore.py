@@ -53,9 +53,9 @@ from tidelog_events.commands import Command, Enqueue
 from tidelog_events.identity import JobId, partition_of
 from tidelog_events.instants import Instant
 from tidelog_events.parsing import NotACommand, parse_command, read_object
-from tidelog_projections.apply import SWAP_LOCK
 from tidelog_projections.errors import ProjectionRefused
 from tidelog_projections.postgres.exclusive import exclusive
+from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.read import lost_jobs
 
 if TYPE_CHECKING:

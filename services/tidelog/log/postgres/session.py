@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import asyncpg
@@ -25,7 +26,7 @@ from tidelog_projections.postgres.address import PostgresAddress
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
-from tidelog_projections.postgres.migration import Schema, ensure_schema
+from tidelog_projections.postgres.migration import Schema, upgrade
 
 if TYPE_CHECKING:
     Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record]"
@@ -207,9 +208,7 @@ class Session:
                 )
             return
         try:
-            await self.run(
-                lambda connection: ensure_schema(connection, read_schema()), timeout=_PREPARE_SECONDS
-            )
+            await upgrade(partial(self.run, timeout=_PREPARE_SECONDS), read_schema())
         except ProjectionError as error:
             raise LogError(
                 f"Postgres at {self.address} cannot hold the {self._purpose.noun}: {error}"
