@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.providers.kafka_jars import java
 from tests.providers.packages import CACHE, INSTALL_SECONDS, CommandFailed, apt, install, run
+from tests.providers.postgres import packaged_programs
 from tests.providers.programs import BIN, Missing, chromium, docker_compose, find_program, program
 
 
@@ -38,13 +39,18 @@ def _from_conda_forge(name: str, package: str) -> None:
 _INSTALLERS: dict[str, Callable[[], None]] = {
     "java": partial(install, "default-jre-headless"),
     "mvn": partial(install, "maven"),
-    **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "chromium")},
+    **{name: partial(install, name) for name in ("pgbouncer", "curl", "npm", "chromium", "postgresql")},
     "promtool": _extract_promtool,
     "docker-compose": partial(_from_conda_forge, "docker-compose", "docker-compose"),
     "kubectl": partial(_from_conda_forge, "kubectl", "kubernetes-client"),
     "actionlint": partial(_from_conda_forge, "actionlint", "actionlint"),
 }
-_FINDERS = {"java": java, "chromium": chromium, "docker-compose": docker_compose}
+_FINDERS = {
+    "java": java,
+    "chromium": chromium,
+    "docker-compose": docker_compose,
+    "postgresql": packaged_programs,
+}
 
 
 def main(names: list[str]) -> None:

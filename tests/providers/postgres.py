@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,11 +14,12 @@ from urllib.parse import urlsplit, urlunsplit
 from uuid import uuid4
 
 import asyncpg
+from tests.providers.programs import Missing
 
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
 
 ADDRESS_VARIABLE = "TIDELOG_TEST_POSTGRES"
-"""The DSN of a user who can create a database for each test, or `docker` for a container."""
+"""The DSN of a user who can create a database for each test, `docker` for a container, or `packaged`."""
 _IMAGE = "postgres:16-alpine"
 
 
@@ -26,6 +29,9 @@ def running_postgres() -> Iterator[str]:
     address = os.environ.get(ADDRESS_VARIABLE)
     if address == "docker":
         with _container() as dsn:
+            yield dsn
+    elif address == "packaged":
+        with packaged_postgres() as dsn:
             yield dsn
     elif address:
         yield address
@@ -37,6 +43,41 @@ def running_postgres() -> Iterator[str]:
                 yield server.dsn
             finally:
                 server.stop_blocking()
+
+
+def packaged_programs() -> Path:
+    """The folder with the programs of Debian's newest Postgres that has JIT. Raises `Missing`."""
+    found = sorted(Path("/usr/lib/postgresql").glob("*/lib/llvmjit.so"))
+    if not found:
+        raise Missing("Install Debian's or Ubuntu's package postgresql. As root, `make programs` does that.")
+    return found[-1].parents[1] / "bin"
+
+
+@contextmanager
+def packaged_postgres(*settings: str) -> Iterator[str]:
+    """The DSN of a server as users have one: with JIT, and with the defaults for all but these settings."""
+    programs, user = packaged_programs(), "postgres" if os.geteuid() == 0 else None
+    with server_folder() as folder:
+        if user:
+            shutil.chown(folder, user)
+
+        def run(program: str, *arguments: str) -> None:
+            command = [programs / program, "-D", "data", *arguments]
+            environment = os.environ | {"LC_ALL": "C"}
+            subprocess.run(
+                command, user=user, cwd=folder, env=environment, check=True, stdout=subprocess.DEVNULL
+            )
+
+        run("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-sync")
+        with (folder / "data/postgresql.conf").open("a", encoding="utf-8") as file:
+            file.write(
+                "\n".join(["listen_addresses = ''", f"unix_socket_directories = '{folder}'", *settings])
+            )
+        run("pg_ctl", "-l", "log", "-w", "start")
+        try:
+            yield f"postgresql://postgres@/postgres?host={folder}"
+        finally:
+            run("pg_ctl", "-m", "immediate", "-w", "stop")
 
 
 @contextmanager

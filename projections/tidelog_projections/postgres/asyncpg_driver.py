@@ -16,6 +16,7 @@ from urllib.parse import urlencode
 import asyncpg
 
 from tidelog_projections.postgres.address import DRIVER_OPTIONS, Host, PostgresAddress
+from tidelog_projections.postgres.jit import PooledConnection
 from tidelog_projections.postgres.tls_errors import explain_tls
 
 if TYPE_CHECKING:
@@ -28,6 +29,8 @@ ERRORS: Final = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.Internal
 CLOSED_ERRORS: Final = (asyncpg.InterfaceError, AttributeError)
 """What asyncpg raises on a closed connection. AttributeError means that it closed during a statement."""
 
+_CACHED_STATEMENTS: Final = 100
+"""Prepared statements of a connection. Without them, small batches take up to 1.8 times as long."""
 _SOCKET_OPTIONS: Final = {
     "keepalives_idle": "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE",  # macOS
     "keepalives_interval": "TCP_KEEPINTVL",
@@ -52,7 +55,7 @@ async def open_connection(
     settings: Mapping[str, str],
     timeout: float,
     statement_seconds: float | None,
-    cached_statements: int,
+    is_pooled: bool,
 ) -> Connection:
     """Connect to one host of an address. Raises one of `ERRORS`, whose text has no password."""
     options = _driver_options(address)
@@ -63,7 +66,8 @@ async def open_connection(
             port=host.port,
             timeout=timeout,
             command_timeout=statement_seconds,
-            statement_cache_size=cached_statements,
+            statement_cache_size=0 if is_pooled else _CACHED_STATEMENTS,
+            connection_class=PooledConnection if is_pooled else asyncpg.Connection,
             server_settings=dict(settings),
         )
     except asyncpg.TargetServerAttributeNotMatched:

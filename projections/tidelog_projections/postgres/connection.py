@@ -17,6 +17,7 @@ from tidelog_projections.errors import ProjectionRefused, ProjectionUnavailable,
 from tidelog_projections.postgres.address import PostgresAddress
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
+from tidelog_projections.postgres.jit import PooledConnection
 
 if TYPE_CHECKING:
     from asyncpg.pool import PoolConnectionProxy
@@ -70,12 +71,19 @@ class Postgres:
             timeout=min(_CONNECT_SECONDS, statement_seconds),
             statement_seconds=statement_seconds,
         )
+
+        async def set_up(connection: Connection) -> None:
+            await _set_codecs(connection)
+            # For asyncpg, every connection is an instance of every subclass.
+            if type(connection) is PooledConnection and connector.server is not None:
+                connection.avoids_jit = connector.server.keeps_jit
+
         pool = await asyncpg.create_pool(
             # The pool would try to keep a minimum while Postgres is down, and log a traceback each time.
             min_size=0,
             max_size=max_connections,
             connect=connector.connect,
-            init=_set_codecs,
+            init=set_up,
             reset=_keep_session,
         )
 

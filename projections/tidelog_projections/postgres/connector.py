@@ -20,14 +20,13 @@ import asyncpg
 from tidelog_projections.errors import InvalidAddress
 from tidelog_projections.postgres.address import provided
 from tidelog_projections.postgres.asyncpg_driver import ERRORS, lose, open_connection
+from tidelog_projections.postgres.jit import look_up_types
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.address import Host, PostgresAddress
     from tidelog_projections.postgres.asyncpg_driver import Connection
 
 APPLICATION_NAME: Final = "tidelog"
-_CACHED_STATEMENTS: Final = 100
-"""Prepared statements of a connection. Without them, small batches take up to 1.8 times as long."""
 _SLOW_SECONDS: Final = 2.0
 """After so long, a statement or an attempt to connect may be waiting for a server that is gone."""
 _MAX_ABANDONED: Final = 2
@@ -35,7 +34,7 @@ _MAX_ABANDONED: Final = 2
 
 _DESCRIBE: Final = """
 SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_setting('transaction_read_only') = 'off',
-    current_setting('default_transaction_isolation') = 'read committed'
+    current_setting('default_transaction_isolation') = 'read committed', current_setting('jit') = 'on'
 """
 _STILL_RUNNING: Final = """
 SELECT pid FROM pg_stat_activity WHERE pid = ANY($1) AND state = 'active' AND pid <> pg_backend_pid()
@@ -83,6 +82,8 @@ class Server(NamedTuple):
     is_pooled: bool
     """Whether it is behind a pooler such as PgBouncer. Each transaction may then run on another connection of
     the server, where a prepared statement is missing or is another client's."""
+    keeps_jit: bool
+    """Whether JIT is on, and only a transaction can turn it off. See `jit.py`."""
 
 
 _Attempt: TypeAlias = "asyncio.Task[tuple[Connection, Server]]"
@@ -255,15 +256,24 @@ class Connector:
             if is_pooled and not was_pooled:
                 connection.terminate()
                 connection = await self._open_connection(host, is_pooled=True)
-            ((started_at, is_writable, is_read_committed),) = await connection.fetch(_DESCRIBE)
+            ((started_at, is_writable, is_read_committed, has_jit),) = await connection.fetch(_DESCRIBE)
             if not is_pooled:
+                await connection.execute("SET jit = off")
                 with suppress(asyncpg.InvalidParameterValueError, asyncpg.UndefinedObjectError):
                     # Ends a statement that waits for a lock after its client has gone. Some systems lack it.
                     await connection.execute("SET client_connection_check_interval = '2s'")
+            elif has_jit:
+                try:
+                    await look_up_types(connection)
+                except asyncpg.PostgresConnectionError:  # a pooler in statement mode allows no transactions
+                    connection.terminate()
+                    connection, has_jit = await self._open_connection(host, is_pooled=True), False
         except BaseException:
             connection.terminate()
             raise
-        return connection, Server(started_at, is_writable, is_read_committed, is_pooled)
+        return connection, Server(
+            started_at, is_writable, is_read_committed, is_pooled, is_pooled and has_jit
+        )
 
     async def _open_connection(self, host: Host, *, is_pooled: bool) -> Connection:
         return await open_connection(
@@ -272,7 +282,7 @@ class Connector:
             settings={"application_name": APPLICATION_NAME, **self.address.settings, **self.settings},
             timeout=self._timeout,
             statement_seconds=self._statement_seconds,
-            cached_statements=0 if is_pooled else _CACHED_STATEMENTS,
+            is_pooled=is_pooled,
         )
 
     def _pile_up(self) -> ConnectionError:

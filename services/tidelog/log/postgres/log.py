@@ -168,7 +168,7 @@ class PostgresLog(Log):
         members: dict[str, dict[str, set[TopicPartition]]] = {}
         committed: dict[str, dict[TopicPartition, int]] = {}
         notes: dict[str, dict[TopicPartition, str]] = {}
-        for row in await self._session.fetch(_GROUPS, prefix):
+        for row in await self._session.scan(_GROUPS, prefix):
             name, topic = row["name"], row["topic"]
             if row["member"] is not None:
                 share = members.setdefault(name, {}).setdefault(row["member"], set())

@@ -143,14 +143,14 @@ class Outbox:
 
     async def status(self) -> OutboxStatus:
         """Count the jobs that wait to be forwarded."""
-        ((jobs, oldest),) = await self._session.fetch(_WAITING, self._topic.partition_ids)
-        others = tuple((p, n, at) for p, n, at in await self._session.fetch(_OTHERS, self._topic.id))
+        ((jobs, oldest),) = await self._session.scan(_WAITING, self._topic.partition_ids)
+        others = tuple((p, n, at) for p, n, at in await self._session.scan(_OTHERS, self._topic.id))
         since = None if oldest is None else Instant(oldest * 1_000)
         return OutboxStatus(self.address, jobs, since, others=others)
 
     async def newest_id(self, up_to: int = 2**63 - 1) -> int | None:
         """The highest id of a record that waits to be forwarded. None if none does."""
-        ((found,),) = await self._session.fetch(_NEWEST_ID, self._topic.partition_ids, up_to)
+        ((found,),) = await self._session.scan(_NEWEST_ID, self._topic.partition_ids, up_to)
         return None if found is None else int(found)
 
     async def close(self) -> None:

@@ -26,6 +26,7 @@ from tidelog_projections.postgres.address import PostgresAddress
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
+from tidelog_projections.postgres.jit import NO_JIT
 from tidelog_projections.postgres.migration import Schema, upgrade
 
 if TYPE_CHECKING:
@@ -231,6 +232,23 @@ class Session:
         return await self.run(
             lambda connection: connection.fetch(sql, *arguments), timeout=timeout, is_short=is_short
         )
+
+    async def scan(self, sql: str, *arguments: Any) -> Rows:
+        """Like `fetch`, for a query outside the log's functions whose estimated cost grows with the log."""
+        if self._connector.server is None or not self._connector.server.keeps_jit:
+            return await self.fetch(sql, *arguments)
+
+        async def without_jit(connection: Connection) -> Rows:
+            await connection.execute(f"BEGIN; {NO_JIT}")
+            try:
+                rows = await connection.fetch(sql, *arguments)
+            except asyncpg.PostgresError:
+                connection.terminate()  # after any other error, `run` does that
+                raise
+            await connection.execute("COMMIT")
+            return rows
+
+        return await self.run(without_jit, timeout=STATEMENT_SECONDS)
 
     async def run(
         self, work: Callable[[Connection], Awaitable[T]], *, timeout: float, is_short: bool = False

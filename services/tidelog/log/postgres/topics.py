@@ -145,7 +145,7 @@ class TopicCatalog:
     async def partition_bytes(self, name: str) -> list[int]:
         """As `Log.partition_bytes`."""
         topic = await self.find(name)
-        return [size for (size,) in await self._session.fetch(_PARTITION_BYTES, topic.partition_ids)]
+        return [size for (size,) in await self._session.scan(_PARTITION_BYTES, topic.partition_ids)]
 
     async def check_not_moved(self, *names: str) -> None:
         """Raise `LogMoved` if any named or cached topic has moved to another log."""

@@ -18,6 +18,9 @@
 -- `search_path` is part of each function, because callers have their own. Without it, write `pg_catalog.` unless the
 -- arguments have the exact types: otherwise another role's function in `public` could be the better match.
 --
+-- The functions turn JIT off, which would compile their statements for every call once the tables are large. Those without
+-- settings read no table that grows.
+--
 -- Appends assign to `ignored` instead of using PERFORM, which would start a query for each call.
 
 -- The server's clock, in milliseconds since 1970.
@@ -39,7 +42,7 @@ FROM blocks;
 -- Fences all earlier writers of the id. Waits until their transactions have ended.
 -- Epochs are random, because a server that has lost the last one must not give it to another writer.
 CREATE OR REPLACE FUNCTION open_writer(transactional_id text) RETURNS bigint
-LANGUAGE sql SET search_path FROM CURRENT AS $$
+LANGUAGE sql SET search_path FROM CURRENT SET jit = off AS $$
     INSERT INTO writers AS w VALUES (open_writer.transactional_id, hashtextextended(gen_random_uuid()::text, 0), now())
     ON CONFLICT (transactional_id) DO UPDATE SET epoch = excluded.epoch, used_at = excluded.used_at RETURNING epoch
 $$;
@@ -49,7 +52,7 @@ $$;
 CREATE OR REPLACE FUNCTION append(
     writer text, epoch bigint, partition_ids integer[], are_compacted boolean[],
     keys bytea[], "values" bytea[], headers bytea[]
-) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 DECLARE
     last_use timestamptz;
     ignored text;
@@ -155,7 +158,7 @@ END $$;
 -- Take consecutive ids, and return the last. Appends take no common lock, so another one may get an id in between.
 -- Then these stay unused, as after a rollback. That is rare: such blocks go to partitions with one writer.
 CREATE OR REPLACE FUNCTION take_ids(partition_id integer, length integer) RETURNS bigint
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 DECLARE
     ids CONSTANT regclass := 'record_ids_' || partition_id;
     first_id bigint;
@@ -176,7 +179,8 @@ END $$;
 CREATE OR REPLACE FUNCTION append_blocks(
     writer text, epoch bigint, partition_ids integer[], are_compacted boolean[],
     keys bytea[], "values" bytea[], headers bytea[], lengths integer[], sizes integer[]
-) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan AS $$
+) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT
+SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     ignored text;
 BEGIN
@@ -278,7 +282,7 @@ END $$;
 -- return the bounds of the partitions. `001_log.sql` explains why ids are not offsets.
 CREATE OR REPLACE FUNCTION publish(partition_ids integer[], max_rows integer)
 RETURNS TABLE (partition_id integer, start_offset bigint, end_offset bigint)
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 #variable_conflict use_column
 DECLARE
@@ -375,7 +379,7 @@ CREATE OR REPLACE FUNCTION read_stored(partition_ids integer[], offsets bigint[]
 RETURNS TABLE (
     partition_id integer, "offset" bigint, first_id bigint, id bigint, appended_at bigint, length integer, size integer,
     key bytea, value bytea, headers bytea, block bytea, outline bytea, is_limit boolean
-) LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+) LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET enable_sort = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     wanted bigint;
@@ -420,7 +424,7 @@ CREATE OR REPLACE FUNCTION publish_and_read(
 ) RETURNS TABLE (
     partition_id integer, "offset" bigint, end_offset bigint, key bytea, value bytea, headers bytea, block bytea,
     is_limit boolean
-) LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+) LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
     is_behind boolean := false;
@@ -442,7 +446,7 @@ END $$;
 -- payload of the notification: the first offset, the first id and the number of records. With it, readers call
 -- `read_newest`. It is empty if they must search, because others may come first, or the records may be too large.
 CREATE OR REPLACE FUNCTION publish_newest(partition_id integer, first_id bigint, length integer) RETURNS text
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     first_offset bigint;
@@ -460,7 +464,7 @@ END $$;
 -- The records that a notification names. Every role of the database may send one, so the ids come from the span.
 CREATE OR REPLACE FUNCTION read_newest(partition_id integer, first_offset bigint, length integer)
 RETURNS TABLE (key bytea, value bytea, headers bytea) LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     from_id bigint;
 BEGIN
@@ -473,7 +477,7 @@ END $$;
 -- The offset after the last row or block that was appended before `at` (milliseconds since 1970).
 -- Bisects, because times grow with the offsets, except where a clock was set back.
 CREATE OR REPLACE FUNCTION offset_at(partition_id integer, low bigint, high bigint, at bigint) RETURNS bigint
-LANGUAGE plpgsql STABLE SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off AS $$
 DECLARE
     middle bigint;
     found record;
@@ -494,7 +498,7 @@ END $$;
 
 -- The members whose last heartbeat has not expired.
 CREATE OR REPLACE FUNCTION living_members(group_id integer) RETURNS TABLE (member text, partitions integer[])
-LANGUAGE sql STABLE SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+LANGUAGE sql STABLE SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off AS $$
     SELECT m.member, m.partitions FROM members m
     WHERE m.group_id = living_members.group_id AND m.member IN (
         SELECT h.member FROM heartbeats h
@@ -505,7 +509,7 @@ $$;
 -- Say that a member lives for so many seconds more, delete the dead ones, and return the living.
 CREATE OR REPLACE FUNCTION renew_member(group_id integer, sender text, seconds double precision)
 RETURNS TABLE (member text, partitions integer[])
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 #variable_conflict use_column
 BEGIN
@@ -519,7 +523,8 @@ END $$;
 -- offset is lost in a crash, so the commit need not wait for the disk.
 CREATE OR REPLACE FUNCTION commit_offsets(
     group_id integer, member text, partitions integer[], offsets bigint[], notes text[]
-) RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+) RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT
+SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     item record;
@@ -543,7 +548,7 @@ END $$;
 -- The newest offset that the group has committed for each partition.
 CREATE OR REPLACE FUNCTION committed_offsets(group_id integer)
 RETURNS TABLE (partition integer, next_offset bigint, note text)
-LANGUAGE sql STABLE SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+LANGUAGE sql STABLE SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off AS $$
     SELECT p.partition, o.next_offset, o.note
     FROM groups g JOIN partitions p ON p.topic_id = g.topic_id CROSS JOIN LATERAL (
         SELECT * FROM group_offsets o
@@ -556,7 +561,7 @@ $$;
 
 -- Whether one of these members is the one that cleans for all processes.
 CREATE OR REPLACE FUNCTION has_cleaner(members text[]) RETURNS boolean
-LANGUAGE sql STABLE SET search_path FROM CURRENT AS $$
+LANGUAGE sql STABLE SET search_path FROM CURRENT SET jit = off AS $$
     SELECT coalesce((
         SELECT l.member FROM groups g, living_members(g.id) l ORDER BY g.id, l.member LIMIT 1
     ) = ANY (has_cleaner.members), false)
@@ -564,7 +569,8 @@ $$;
 
 -- The epoch that all cleaners share; NULL while the log is not finalized. A crash or a failover ends it, as it ends
 -- those of writers: the log may then have lost records that a cleaner has read.
-CREATE OR REPLACE FUNCTION cleaner_epoch() RETURNS bigint LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+CREATE OR REPLACE FUNCTION cleaner_epoch() RETURNS bigint LANGUAGE plpgsql SET search_path FROM CURRENT
+SET jit = off AS $$
 BEGIN
     IF NOT is_finalized() THEN
         RETURN NULL;
@@ -573,13 +579,13 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION is_cleaner_epoch(epoch bigint) RETURNS boolean
-LANGUAGE sql STABLE SET search_path FROM CURRENT AS $$
+LANGUAGE sql STABLE SET search_path FROM CURRENT SET jit = off AS $$
     SELECT EXISTS (SELECT FROM writers w WHERE w.transactional_id = 'the cleaner' AND w.epoch = $1)
 $$;
 
 -- Lock the progress of a partition for a change. Returns false if another process changes it, or has changed it.
 CREATE OR REPLACE FUNCTION lock_progress(known progress) RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     IF NOT pg_try_advisory_xact_lock(1910374410, known.partition_id) THEN
@@ -592,7 +598,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION save_progress(changed progress) RETURNS void
-LANGUAGE sql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+LANGUAGE sql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off AS $$
     INSERT INTO progress (partition_id, start_offset, compacted_to, merged_to)
     VALUES (changed.partition_id, changed.start_offset, changed.compacted_to, changed.merged_to);
     DELETE FROM progress b WHERE b.partition_id = changed.partition_id AND b.version = changed.version;
@@ -603,7 +609,7 @@ $$;
 --
 -- Until the log is finalized, this also compacts, a partition after `compact_after` records. Then `cleaner.py` does.
 CREATE OR REPLACE FUNCTION clean(now bigint, compact_after bigint) RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     slice CONSTANT bigint := 2000;
@@ -688,7 +694,8 @@ END $$;
 CREATE OR REPLACE FUNCTION replace_stored(
     epoch bigint, p integer, from_offset bigint, from_id bigint, to_id bigint, old_length integer,
     lengths integer[], first_ids bigint[], ids bigint[], times bigint[], sizes integer[], packed bytea[], outlines bytea[]
-) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+) RETURNS boolean LANGUAGE plpgsql SET search_path FROM CURRENT
+SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     after_offset CONSTANT bigint := from_offset + to_id - from_id + 1;
@@ -740,7 +747,7 @@ END $$;
 
 -- Join neighbouring spans: `publish` makes one or more for each append. Returns whether there may be more.
 CREATE OR REPLACE FUNCTION merge_spans() RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     p progress;
@@ -818,7 +825,7 @@ END $$;
 -- Transactions that notify commit one after another, each with its own wait for the disk. So of those that do it
 -- at the same time only one does. The payload tells readers to look again some milliseconds later, for the others.
 CREATE OR REPLACE FUNCTION notify_at_commit(partition_id integer) RETURNS void
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 DECLARE
     flag CONSTANT text := 'tidelog.notified_' || partition_id;
 BEGIN
@@ -864,7 +871,7 @@ CREATE OR REPLACE FUNCTION tidelog.enqueue(
     expires_in double precision DEFAULT NULL,
     deadline timestamptz DEFAULT NULL,
     cancel_at_deadline boolean DEFAULT false
-) RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS $$
+) RETURNS text LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
     -- A UUIDv7: the time, and the random part of a UUIDv4.
@@ -1064,7 +1071,7 @@ END $$;
 -- Returns nothing if another process is forwarding.
 CREATE OR REPLACE FUNCTION read_outbox(commands text, max_records integer, max_bytes bigint)
 RETURNS TABLE (partition_id integer, "offset" bigint, key bytea, value bytea)
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
     ids integer[];
@@ -1083,25 +1090,34 @@ END $$;
 
 -- Delete the records of some partitions before these offsets. `publish` gave the offsets in this transaction.
 CREATE OR REPLACE FUNCTION delete_forwarded(partition_ids integer[], next_offsets bigint[]) RETURNS void
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     forwarded record;
     p progress;
+    span spans;
+    low bigint;
 BEGIN
     FOR forwarded IN SELECT * FROM unnest(partition_ids, next_offsets) f (id, next_offset) ORDER BY f.id LOOP
         SELECT * INTO p FROM progress b WHERE b.partition_id = forwarded.id ORDER BY b.version DESC LIMIT 1;
         CONTINUE WHEN forwarded.next_offset <= p.start_offset;
-        DELETE FROM records r USING spans s
-        WHERE s.partition_id = p.partition_id AND s.start_offset < forwarded.next_offset
-            AND s.end_offset > p.start_offset AND r.partition_id = p.partition_id AND r.id >= s.first_id
-            AND r.id < s.first_id + least(s.end_offset, forwarded.next_offset) - s.start_offset;
+        -- Every search has a lower bound. Otherwise it would pass all dead rows that an old snapshot keeps.
+        low := coalesce((
+            SELECT s.start_offset FROM spans s WHERE s.partition_id = p.partition_id AND s.start_offset < p.start_offset
+            ORDER BY s.start_offset DESC LIMIT 1
+        ), p.start_offset);
+        FOR span IN
+            SELECT * FROM spans s
+            WHERE s.partition_id = p.partition_id AND s.start_offset >= low AND s.start_offset < forwarded.next_offset
+        LOOP
+            DELETE FROM records r WHERE r.partition_id = p.partition_id
+                AND r.id >= span.first_id + greatest(0, p.start_offset - span.start_offset)
+                AND r.id < span.first_id + least(span.end_offset, forwarded.next_offset) - span.start_offset;
+        END LOOP;
         CONTINUE WHEN NOT lock_progress(p);  -- the next call does the rest
-        -- The newest span stays: it says how far the partition was looked at.
-        DELETE FROM spans s
-        WHERE s.partition_id = p.partition_id AND s.end_offset <= forwarded.next_offset AND s.start_offset < (
-            SELECT n.start_offset FROM spans n
-            WHERE n.partition_id = p.partition_id ORDER BY n.start_offset DESC LIMIT 1
-        );
+        -- The span of the last deleted record stays. It is the next call's lower bound, and it may be the newest one.
+        DELETE FROM spans s WHERE s.partition_id = p.partition_id AND s.start_offset >= low
+            AND s.start_offset < forwarded.next_offset AND s.end_offset < forwarded.next_offset;
         p.start_offset := forwarded.next_offset;
         PERFORM save_progress(p);
     END LOOP;
@@ -1110,7 +1126,7 @@ END $$;
 -- ======== 6. Topics and their sequences =============================================================================
 
 CREATE OR REPLACE FUNCTION create_topic(name text, partitions integer, cleanup text, retention_ms bigint)
-RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 DECLARE
     new_topic integer;
     new_partition integer;
@@ -1133,7 +1149,7 @@ END $$;
 
 -- `tidelog move-log` puts this trigger on a log that has moved. Its argument is the error message.
 CREATE OR REPLACE FUNCTION refuse_unless_forwarded() RETURNS trigger
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 BEGIN
     IF EXISTS (
         SELECT FROM forwarded f WHERE f.partition_id = NEW.partition_id AND f.accepts_until < clock_timestamp()
@@ -1149,7 +1165,7 @@ END $$;
 
 -- Move each sequence of the log past the ids that are in use.
 CREATE OR REPLACE FUNCTION repair_sequences() RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET jit = off AS $$
 DECLARE
     item record;
 BEGIN
@@ -1180,7 +1196,7 @@ END $$;
 
 -- Whether the sequence of a partition is behind its rows.
 CREATE OR REPLACE FUNCTION is_behind(partition_id integer) RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET enable_seqscan = off SET enable_bitmapscan = off
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
 SET enable_sort = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     ids CONSTANT regclass := 'record_ids_' || partition_id;
@@ -1245,7 +1261,7 @@ END $$;
 -- Let the log have blocks. Workers of 0.2.0 refuse to start at version 12. Only compaction in SQL has used the
 -- indexes. Appends wait behind the lock for dropping them, so this gives up if a long transaction is in the way.
 CREATE OR REPLACE FUNCTION finalize() RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '3s' AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET lock_timeout = '3s' AS $$
 BEGIN
     DROP INDEX IF EXISTS records_key, records_tombstones;
     INSERT INTO schema_version (version) VALUES (12) ON CONFLICT DO NOTHING;
@@ -1260,7 +1276,8 @@ BEGIN
 END $$;
 
 -- Refuse a process of 0.2.0, or note that one is still running.
-CREATE OR REPLACE FUNCTION admit_old_release() RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+CREATE OR REPLACE FUNCTION admit_old_release() RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT
+SET jit = off AS $$
 BEGIN
     IF is_finalized() THEN
         RAISE 'this log has compressed blocks, which Tidelog 0.2.0 cannot read. Upgrade this process'
@@ -1272,14 +1289,14 @@ END $$;
 
 CREATE OR REPLACE FUNCTION publish(partition_ids integer[])
 RETURNS TABLE (partition_id integer, start_offset bigint, end_offset bigint)
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 BEGIN
     PERFORM admit_old_release();
     RETURN QUERY SELECT * FROM publish(partition_ids, 20000);
 END $$;
 
 CREATE OR REPLACE FUNCTION heartbeat(group_id integer, sender text, seconds double precision)
-RETURNS TABLE (member text, partitions integer[]) LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+RETURNS TABLE (member text, partitions integer[]) LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 BEGIN
     PERFORM admit_old_release();
     RETURN QUERY SELECT * FROM renew_member(group_id, sender, seconds);
@@ -1288,7 +1305,7 @@ END $$;
 -- Read single rows; `read_outbox` uses it too. A call may begin before the log is finalized and then find a block.
 CREATE OR REPLACE FUNCTION read(partition_ids integer[], offsets bigint[], max_records integer, max_bytes bigint)
 RETURNS TABLE (partition_id integer, "offset" bigint, key bytea, value bytea, headers bytea)
-LANGUAGE plpgsql STABLE SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql STABLE SET search_path FROM CURRENT SET jit = off AS $$
 DECLARE
     is_block boolean;
 BEGIN
@@ -1306,7 +1323,7 @@ END $$;
 CREATE OR REPLACE FUNCTION publish_and_read(
     partition_ids integer[], offsets bigint[], max_records integer, max_bytes bigint
 ) RETURNS TABLE (partition_id integer, "offset" bigint, end_offset bigint, key bytea, value bytea, headers bytea)
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
     is_behind boolean := false;

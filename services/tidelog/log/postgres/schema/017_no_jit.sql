@@ -1,0 +1,1 @@
+-- The functions in `functions.sql` turn JIT off, and `delete_forwarded` skips the rows that it has deleted before.
