@@ -15,6 +15,7 @@ from tidelog_events.identity import JobId, Partition, QueueName
 from tidelog_events.instants import Instant
 from tidelog_events.transitions import QueueEvent, ScheduleEvent, Transition
 from tidelog_projections.errors import Unstorable
+from tidelog_projections.postgres.lookups import SETTINGS, joined
 from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.postgres.statements import execute_rows, insert, keep_newer, names, storable, unnest
 from tidelog_projections.read.archive import ARCHIVE, split_for_archive
@@ -52,15 +53,7 @@ _UNSTORABLE: Final = (
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
 # No need to wait for the disk: if a commit is lost, so is its position, and the batch is read again.
-# Statements are planned once, because that takes longer than writing a few rows. Without these settings, the
-# plans for empty tables would be to scan them, even when they are full.
-_SETTINGS: Final = {
-    "synchronous_commit": "off",
-    "plan_cache_mode": "force_generic_plan",
-    "enable_seqscan": "off",
-    "enable_hashjoin": "off",
-    "enable_mergejoin": "off",
-}
+_SETTINGS: Final = {"synchronous_commit": "off", **SETTINGS}
 _SET: Final = ", ".join(f"set_config('{name}', '{value}', true)" for name, value in _SETTINGS.items())
 _BEGIN: Final = (
     f"SELECT set_config('search_path', $1, true), {_SET},"
@@ -97,9 +90,10 @@ _DELETE_EMPTY_COUNTS: Final = f"""
 WITH shrunk AS (SELECT * FROM {unnest(_COUNT_COLUMNS[:-1])}),
 counts AS (
     DELETE FROM job_counts c USING shrunk s
-    WHERE c.wire_name = s.wire_name AND c.queue = s.queue AND c.state = s.state AND c.count = 0
+    WHERE {joined("c.wire_name", "s.wire_name")} AND c.queue = s.queue AND c.state = s.state AND c.count = 0
 )
-DELETE FROM queue_depths d USING shrunk s WHERE d.queue = s.queue AND d.state = s.state AND d.count = 0
+DELETE FROM queue_depths d USING shrunk s
+WHERE {joined("d.queue", "s.queue")} AND d.state = s.state AND d.count = 0
 """
 
 _INSERT_AUDIT: Final = insert(
@@ -122,6 +116,10 @@ _INSERT_REJECTS: Final = insert(
     (("partition", "integer"), ("log_offset", "bigint"), ("reason", "text"), ("value", "bytea")),
     "DO NOTHING",
 )
+
+
+class _RowChanged(Exception):
+    """A user has changed the row of a live job during our update. Only jobs that are read are locked."""
 
 
 async def apply(
@@ -177,7 +175,8 @@ async def apply(
                     changes.add(event)
                 if archive:
                     await execute_rows(connection, ARCHIVE, changes.deletions)
-                await write_changes(connection, changes)
+                if not await write_changes(connection, changes) and live is not None:
+                    raise _RowChanged
                 if live is not None and known is not None:
                     live.update(known, changes)
             rejects = (
@@ -193,7 +192,7 @@ async def apply(
     try:
         if live is not None:
             # A new job has a row if the purge of an earlier one with its id was rejected.
-            with suppress(asyncpg.UniqueViolationError):
+            with suppress(asyncpg.UniqueViolationError, _RowChanged):
                 return await write(live)
         return await write(None)
     except _UNSTORABLE as error:
@@ -243,10 +242,10 @@ async def _read_queues(connection: Connection, events: list[Transition]) -> dict
     return {row["queue"]: QueueRow(**dict(row)) for row in await connection.fetch(_READ_QUEUES, list(queues))}
 
 
-async def write_changes(connection: Connection, changes: Changes) -> None:
-    """Write everything except the position, in the caller's transaction."""
+async def write_changes(connection: Connection, changes: Changes) -> bool:
+    """Write everything except the position, in the caller's transaction. Returns what `write_jobs` does."""
     changes.count()
-    await write_jobs(connection, changes)
+    is_complete = await write_jobs(connection, changes)
     await _write_queues(connection, changes)
     await execute_rows(connection, PUT_FAILURES, changes.failures.rows())
     await execute_rows(connection, PUT_WORKERS, changes.workers.rows())
@@ -257,6 +256,7 @@ async def write_changes(connection: Connection, changes: Changes) -> None:
     await execute_rows(connection, ADD_ACTIVITY, changes.activity.rows())
     await write_schedules(connection, changes.schedules)
     await execute_rows(connection, _INSERT_AUDIT, changes.audit)
+    return is_complete
 
 
 async def _write_queues(connection: Connection, changes: Changes) -> None:

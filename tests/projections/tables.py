@@ -58,6 +58,12 @@ class Tables:
         finally:
             await connection.close()
 
+    async def until_blocking(self) -> None:
+        """Wait until another session waits for a lock of this one."""
+        waiters = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        while not await self.rows(waiters):
+            pass
+
     async def rows(self, query: str, *arguments: object) -> Rows:
         """The rows of a query."""
         return [dict(row) for row in await self.connection.fetch(query, *arguments)]

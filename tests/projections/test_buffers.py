@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bench.monitor import QUERIES, explain, fill, most_buffers
-from tests.projections.story import batch_of, random_story
 
 from tidelog_projections.projection import Projection
 
@@ -44,18 +43,3 @@ async def test_no_query_scans_a_table_and_each_index_is_needed(projection, monke
         )
     useless = [row["name"] for row in indexes if not await _excessive(projection, row["name"])]
     assert useless == []
-
-
-async def test_writing_events_scans_no_table(dsn: str) -> None:
-    """Statements are planned for empty tables, and these plans are kept when the tables grow."""
-    async with await Projection.connect(dsn, max_connections=1) as projection:
-        events = random_story(seed=1, steps=400).events
-        for start in range(0, len(events), 100):
-            await projection.apply(batch_of(events[start : start + 100]))
-        async with projection.postgres.session() as connection:
-            await connection.execute("SELECT pg_stat_force_next_flush()")
-            scanned = await connection.fetch(
-                "SELECT relname, seq_scan, idx_scan FROM pg_stat_user_tables WHERE schemaname = 'tidelog'"
-            )
-    assert {row["relname"] for row in scanned if row["seq_scan"]} == set()
-    assert {row["relname"] for row in scanned if row["idx_scan"]} > {"jobs", "queues", "schedules"}

@@ -20,7 +20,6 @@ from tidelog_projections.projection import Projection
 ALL_TABLES = (
     "SELECT string_agg(schemaname || '.' || tablename, ',') FROM pg_tables WHERE schemaname ~ '^tidelog'"
 )
-WAITERS = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
 
 
 @asynccontextmanager
@@ -80,8 +79,7 @@ async def test_an_upgrade_locks_no_table_while_a_batch_is_written(postgres_dsn):
             await begin(projector.connection, "tidelog")
             await projector.rows("LOCK jobs IN ROW EXCLUSIVE MODE")
             upgrading = asyncio.create_task(upgrade(postgres_dsn))
-            while not await projector.rows(WAITERS):
-                pass
+            await projector.until_blocking()
             await projector.rows("LOCK job_steps IN ROW EXCLUSIVE MODE NOWAIT")
         await upgrading
 

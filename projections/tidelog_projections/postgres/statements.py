@@ -75,14 +75,20 @@ async def execute_rows(connection: Connection, statement: str, rows: Iterable[Ro
     await execute_columns(connection, statement, [list(column) for column in zip(*rows, strict=True)])
 
 
-async def execute_columns(connection: Connection, statement: str, columns: list[list[object]]) -> None:
-    """Execute a statement with one array for each column, if there are rows.
+async def execute_columns(connection: Connection, statement: str, columns: list[list[object]]) -> int:
+    """Execute a statement with one array for each column, if there are rows. Returns how many it has written.
 
     Most columns are null in most batches. They are sent as empty arrays, which `unnest` fills up with null.
     """
-    if columns and columns[0]:
-        arrays = ([] if column.count(None) == len(column) else column for column in columns)
-        await connection.execute(statement, *arrays)
+    if not columns or not columns[0]:
+        return 0
+    arrays = ([] if column.count(None) == len(column) else column for column in columns)
+    return row_count(await connection.execute(statement, *arrays))
+
+
+def row_count(status: str) -> int:
+    """The number of rows in the status of a statement, such as `UPDATE 3`."""
+    return int(status.rpartition(" ")[2])
 
 
 async def copy_columns(

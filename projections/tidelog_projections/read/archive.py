@@ -13,6 +13,7 @@ from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import Enqueued, JobEvent, Purged, Transition
 from tidelog_events.wire import Tags, read_tag, write_tag
+from tidelog_projections.postgres.lookups import select
 from tidelog_projections.postgres.paging import (
     DEFAULT_PAGE,
     Arguments,
@@ -52,6 +53,7 @@ class ArchivePage:
 
 _COPIED: Final = (*JOB_COLUMN_NAMES, "state_ordinal", "leased_at", "at", "last_error", "failure_group")
 _COLUMNS: Final = f"{', '.join(_COPIED)}, tags, parents, purged_at"
+_OF_NEW: Final = "ARRAY[new.job_id]"
 ARCHIVE: Final = f"""
 INSERT INTO jobs_archive ({_COLUMNS})
 SELECT {", ".join(f"j.{name}" for name in _COPIED)},
@@ -59,13 +61,16 @@ SELECT {", ".join(f"j.{name}" for name in _COPIED)},
         (SELECT jsonb_agg(
             CASE WHEN t.value IS NULL THEN to_jsonb(t.key) ELSE jsonb_build_object(t.key, t.value) END
             ORDER BY t.position
-        ) FROM job_tags t WHERE t.job_id = j.job_id),
+        ) FROM ({select("position, key, value", "job_tags", "job_id", _OF_NEW)}) t),
         '[]'
     ),
-    ARRAY(SELECT d.parent_id FROM job_dependencies d WHERE d.job_id = j.job_id ORDER BY d.position),
+    ARRAY(
+        SELECT parent_id FROM ({select("parent_id, position", "job_dependencies", "job_id", _OF_NEW)}) d
+        ORDER BY position
+    ),
     new.purged_at
 FROM {unnest(DELETIONS)}
-JOIN jobs j ON j.job_id = new.job_id AND j.sequence < new.sequence
+JOIN LATERAL ({select(", ".join(_COPIED), "jobs", "job_id", _OF_NEW)}) j ON j.sequence < new.sequence
 ON CONFLICT (job_id, enqueue_sequence) DO NOTHING
 """
 """Copies the jobs that are about to be deleted, in the schema of the search path."""

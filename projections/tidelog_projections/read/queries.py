@@ -9,7 +9,7 @@ from tidelog_events.bounds import MAX_HISTORY_ROWS
 from tidelog_events.identity import JobId, Partition, Sequence, WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
-from tidelog_events.states import STATE_ORDINALS, TERMINAL_STATES, DependencyMode, JobState
+from tidelog_events.states import TERMINAL_STATES, DependencyMode, JobState
 from tidelog_projections.postgres.paging import MAX_PAGE
 from tidelog_projections.postgres.statements import names, storable
 from tidelog_projections.read.jobs import JobFilter, JobPage
@@ -116,12 +116,12 @@ _CHILDREN: Final = (
 )
 _POSITIONS: Final = f"SELECT {POSITION_COLUMNS} FROM tidelog.projection_position"
 _JOBS: Final = f"{_RECORD} WHERE j.job_id = ANY($1::text[])"
-_ENDED_JOBS: Final = f"{_JOBS} AND j.state_ordinal = ANY($2::smallint[])"
+# With `state_ordinal`, the planner might search all ended jobs, if there were few at the last analysis.
+_ENDED_JOBS: Final = f"{_JOBS} AND j.state = ANY($2::text[]) ORDER BY j.job_id"
 # An id may be reused. Members of an earlier batch with this id are older than the batch.
 _MEMBERS: Final = (
     f"{_RECORD} WHERE j.member_of = $1 AND j.enqueue_sequence > $2 ORDER BY j.enqueue_sequence LIMIT $3"
 )
-_TERMINAL_ORDINALS: Final = sorted(STATE_ORDINALS[state] for state in TERMINAL_STATES)
 
 
 async def job(connection: Connection, job_id: JobId) -> JobRecord | None:
@@ -188,7 +188,7 @@ async def positions(connection: Connection) -> dict[Partition, ProjectionPositio
 
 async def ended_jobs(connection: Connection, job_ids: Collection[JobId]) -> dict[JobId, JobRecord]:
     """Find which of these jobs have ended."""
-    rows = await connection.fetch(_ENDED_JOBS, list(map(storable, job_ids)), _TERMINAL_ORDINALS)
+    rows = await connection.fetch(_ENDED_JOBS, list(map(storable, job_ids)), list(TERMINAL_STATES))
     return {record.job_id: record for record in map(read_record, rows)}
 
 

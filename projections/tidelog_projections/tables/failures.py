@@ -24,6 +24,7 @@ from tidelog_events.transitions import (
     Returned,
     Succeeded,
 )
+from tidelog_projections.postgres.lookups import joined
 from tidelog_projections.postgres.statements import Row, names, storable, unnest
 from tidelog_projections.tables.statistics import OTHER, NameLimit
 
@@ -167,7 +168,7 @@ _COLUMNS: Final = (
     ("last_ended_at", "timestamptz"),
     *((name, "bigint") for name in _COUNTS),
 )
-_KEY: Final = "g.failure_group = new.failure_group AND g.queue = new.queue"
+_KEY: Final = f"{joined('g.failure_group', 'new.failure_group')} AND g.queue = new.queue"
 
 # The lock on the partition's position prevents concurrent inserts of the same row: a queue has one partition.
 PUT_FAILURES: Final = f"""

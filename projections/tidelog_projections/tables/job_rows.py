@@ -12,6 +12,7 @@ from tidelog_events.jsontext import NULL
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_events.transitions import JOB_EVENT_CLASSES, Enqueued, Purged
 from tidelog_events.wire import NO_TAGS
+from tidelog_projections.postgres.lookups import joined, row_of_new, rows_with, select
 from tidelog_projections.postgres.statements import (
     copy_columns,
     execute_columns,
@@ -87,13 +88,14 @@ class LiveJobs:
                 jobs[job_id] = JobChange(record, first, change.leased_at, change.failure)
 
 
-_READ: Final = (
-    f"SELECT {', '.join(column.name for column in READ_COLUMNS)},"
-    " first_worker_id, leased_at, failure_group, last_error FROM jobs WHERE job_id = ANY($1::text[])"
+_READ_NAMES: Final = (
+    f"{', '.join(column.name for column in READ_COLUMNS)},"
+    " first_worker_id, leased_at, failure_group, last_error"
 )
+_READ: Final = f"{select(_READ_NAMES, 'jobs', 'job_id')} FOR NO KEY UPDATE"
 _READ_TAGS: Final = (
     "SELECT job_id, array_agg(key ORDER BY position) AS keys, array_agg(value ORDER BY position) AS values"
-    " FROM job_tags WHERE job_id = ANY($1::text[]) GROUP BY job_id"
+    f" FROM ({select('job_id, position, key, value', 'job_tags', 'job_id')}) AS tags GROUP BY job_id"
 )
 _OF_A_JOB: Final = frozenset({*JOB_EVENT_CLASSES, Purged})
 _ADD_TAGS: Final = frozenset(cls for cls in JOB_EVENT_CLASSES if "tags" in cls.CHANGES)
@@ -102,18 +104,18 @@ _ADD_TAGS: Final = frozenset(cls for cls in JOB_EVENT_CLASSES if "tags" in cls.C
 async def read_jobs(
     connection: Connection, events: Iterable[Transition], live: Mapping[JobId, JobChange] | None
 ) -> dict[JobId, JobChange]:
-    """The stored jobs that events name, as `Changes` needs them.
+    """The stored jobs that events name, as `Changes` needs them. It locks the rows that it reads.
 
-    With `live`, these are not read, and jobs that the events enqueue are assumed to have no row. If one has,
-    `write_jobs` raises `UniqueViolationError`.
+    Jobs in `live` are read only for a purge. With `live`, jobs that the events enqueue are assumed to have no
+    row. If one has, `write_jobs` raises `UniqueViolationError`.
     """
     named: list[Any] = [event for event in events if type(event) in _OF_A_JOB]
     job_ids = {event.job_id for event in named}
     stored: dict[JobId, JobChange] = {}
     if live is not None:
-        stored = {job_id: live[job_id] for job_id in job_ids if job_id in live}
-        new = {event.job_id for event in named if type(event) is Enqueued}
-        new -= {event.job_id for event in named if type(event) is Purged}
+        purged = {event.job_id for event in named if type(event) is Purged}
+        stored = {job_id: live[job_id] for job_id in job_ids - purged if job_id in live}
+        new = {event.job_id for event in named if type(event) is Enqueued} - purged
         job_ids = job_ids - new - stored.keys()
     if job_ids:
         for row in await connection.fetch(_READ, list(job_ids)):
@@ -132,18 +134,20 @@ async def read_jobs(
 
 DELETIONS: Final = (("job_id", "text"), ("sequence", "bigint"), ("purged_at", "timestamptz"))
 """The columns of `Deletion`."""
+_GONE: Final = "ARRAY(TABLE gone)"
 # Tags, parents and recorded steps have no sequence. They are deleted with the row of their job, or if
 # the job has no row.
 _DELETE: Final = f"""
-WITH deleted AS (SELECT * FROM {unnest(DELETIONS)}),
-kept AS (SELECT d.job_id FROM deleted d JOIN jobs j ON j.job_id = d.job_id AND j.sequence >= d.sequence),
-gone AS (SELECT job_id FROM deleted EXCEPT SELECT job_id FROM kept),
-history AS (DELETE FROM {{history}} t USING deleted d WHERE t.job_id = d.job_id),
-tags AS (DELETE FROM job_tags t USING gone WHERE t.job_id = gone.job_id),
-recorded AS (DELETE FROM job_steps s USING gone WHERE s.job_id = gone.job_id),
-notes AS (DELETE FROM step_notes n USING gone WHERE n.job_id = gone.job_id),
-parents AS (DELETE FROM job_dependencies d USING gone WHERE d.job_id = gone.job_id)
-DELETE FROM jobs j USING gone WHERE j.job_id = gone.job_id
+WITH gone AS (
+    SELECT job_id FROM {unnest(DELETIONS)}
+    WHERE (({select("sequence", "jobs", "job_id", "ARRAY[new.job_id]")}) >= new.sequence) IS NOT TRUE
+),
+history AS (DELETE FROM {{history}} WHERE job_id = ANY($1)),
+tags AS (DELETE FROM job_tags WHERE {rows_with("job_tags", "job_id", _GONE)}),
+recorded AS (DELETE FROM job_steps WHERE job_id = ANY({_GONE})),
+notes AS (DELETE FROM step_notes WHERE job_id = ANY({_GONE})),
+parents AS (DELETE FROM job_dependencies WHERE {rows_with("job_dependencies", "job_id", _GONE)})
+DELETE FROM jobs WHERE {rows_with("jobs", "job_id", _GONE)}
 """
 
 _FIELDS: Final = tuple(column for column in JOB_COLUMNS if column.name != "output")
@@ -166,7 +170,8 @@ _REPLACED: Final = (*((column.name, column.type) for column in CHANGING_COLUMNS)
 _UPDATE: Final = f"""
 UPDATE jobs SET {", ".join(f"{name} = new.{name}" for name, _ in _REPLACED if name != "job_id")},
     {", ".join(f"{name} = coalesce(new.{name}, jobs.{name})" for name, _ in _KEPT_IF_NULL)}
-FROM {unnest((*_REPLACED, *_KEPT_IF_NULL))} WHERE jobs.job_id = new.job_id AND jobs.sequence <= new.sequence
+FROM {unnest((*_REPLACED, *_KEPT_IF_NULL))}
+WHERE {row_of_new("jobs", "job_id", "jobs.sequence <= new.sequence")}
 """
 _INSERT_TAGS: Final = insert(
     "job_tags",
@@ -178,22 +183,23 @@ _INSERT_PARENTS: Final = insert(
 )
 _TRIM_STEPS: Final = (
     f"DELETE FROM {ALL_TRANSITIONS} t USING unnest($1::text[], $2::integer[]) AS newest (job_id, ordinal)"
-    f" WHERE t.job_id = newest.job_id AND t.ordinal <= newest.ordinal - {MAX_HISTORY_ROWS}"
+    f" WHERE {joined('t.job_id', 'newest.job_id')} AND t.ordinal <= newest.ordinal - {MAX_HISTORY_ROWS}"
 )
 
 
-async def write_jobs(connection: Connection, changes: Changes) -> None:
-    """Write the changes of jobs, in the caller's transaction."""
+async def write_jobs(connection: Connection, changes: Changes) -> bool:
+    """Write the changes of jobs, in the caller's transaction. Returns whether each update found its row."""
     await execute_rows(connection, _DELETE.format(history=changes.history_table), changes.deletions)
     written = [change for change in changes.jobs.values() if change.record is not None]
     if new := [change for change in written if change.is_new]:
         await copy_columns(connection, "jobs", _INSERTED, _arrays(new, _FIELDS))
-    if changed := [change for change in written if change.is_changed and not change.is_new]:
-        await execute_columns(connection, _UPDATE, _arrays(changed, CHANGING_COLUMNS))
+    changed = [change for change in written if change.is_changed and not change.is_new]
+    updated = await execute_columns(connection, _UPDATE, _arrays(changed, CHANGING_COLUMNS)) if changed else 0
     await _write_tags_and_parents(connection, changes)
     await _write_steps(connection, changes)
     await changes.job_steps.write(connection)
     await changes.step_notes.write(connection)
+    return updated == len(changed)
 
 
 def _arrays(changes: list[JobChange], fields: tuple[JobColumn, ...]) -> list[list[object]]:

@@ -12,6 +12,7 @@ from tidelog_events.calls import Child
 from tidelog_events.steps import StepKind, StepRecord
 from tidelog_events.transitions import JobEvent, JobSignalled, Requeued, StepRecorded, StepsDropped
 from tidelog_events.wire import decode, derive, encode
+from tidelog_projections.postgres.lookups import joined
 from tidelog_projections.postgres.statements import execute_rows, insert, storable, unnest
 
 if TYPE_CHECKING:
@@ -42,20 +43,18 @@ _INSERT: Final = insert(
     _COLUMNS,
     "(job_id, position) DO UPDATE SET " + ", ".join(f"{name} = excluded.{name}" for name, _ in _COLUMNS[2:]),
 )
-_DROP: Final = (
-    f"DELETE FROM job_steps s USING {unnest(_COLUMNS[:2])}"
-    " WHERE s.job_id = new.job_id AND s.position >= new.position"
+_DROP_OF_JOB: Final = (
+    f"DELETE FROM job_steps s USING {unnest(_COLUMNS[:2])} WHERE {joined('s.job_id', 'new.job_id')}"
 )
-_DROP_SINGLE: Final = (
-    f"DELETE FROM job_steps s USING {unnest(_COLUMNS[:2])}"
-    " WHERE s.job_id = new.job_id AND s.position = new.position"
-)
+_DROP: Final = f"{_DROP_OF_JOB} AND s.position >= new.position"
+_DROP_SINGLE: Final = f"{_DROP_OF_JOB} AND s.position = new.position"
 # Postgres checks the primary key after each row, so rows move up by way of negative positions.
 _MOVE_ASIDE: Final = (
     "UPDATE job_steps s SET position = -moved.number FROM ("
     "  SELECT job_id, position, row_number() OVER (PARTITION BY job_id ORDER BY position) AS number"
     "  FROM job_steps WHERE job_id = ANY($1::text[])"
-    ") moved WHERE s.job_id = moved.job_id AND s.position = moved.position AND s.position >= moved.number"
+    f") moved WHERE {joined('s.job_id', 'moved.job_id')}"
+    " AND s.position = moved.position AND s.position >= moved.number"
 )
 _MOVE_BACK: Final = (
     "UPDATE job_steps SET position = -position - 1 WHERE job_id = ANY($1::text[]) AND position < 0"

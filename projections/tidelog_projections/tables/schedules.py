@@ -20,6 +20,7 @@ from tidelog_events.schedule_record import ScheduleRecord, ScheduleSkip, Schedul
 from tidelog_events.states import CatchUp, JobState
 from tidelog_events.transitions import ScheduleEvent, SchedulePut, ScheduleRemoved, ScheduleTicked
 from tidelog_events.wire import Message, Tags, decode, encode, read_tag, write_tag
+from tidelog_projections.postgres.lookups import joined, row_of_new, rows_with, select
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
 from tidelog_projections.postgres.statements import (
     Row,
@@ -162,40 +163,39 @@ _SKIP_COLUMNS: Final = (
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
-_READ_CHANGING: Final = (
-    f"SELECT {names(_CHANGING_COLUMNS)}, queue, partition, put_at FROM schedules"
-    " WHERE schedule_id = ANY($1::text[])"
+_LOCK: Final = f"{select('', 'schedules', 'schedule_id')} FOR NO KEY UPDATE"
+_OLDER_ROW: Final = row_of_new("schedules", "schedule_id", "schedules.sequence < new.sequence")
+_READ_CHANGING: Final = select(
+    f"{names(_CHANGING_COLUMNS)}, queue, partition, put_at", "schedules", "schedule_id"
 )
-_DELETE: Final = """
-WITH deleted AS (SELECT * FROM unnest($1::text[], $2::bigint[]) AS d (schedule_id, sequence)),
+_DELETE: Final = f"""
+WITH new AS (SELECT * FROM unnest($1::text[], $2::bigint[]) AS deleted (schedule_id, sequence)),
 skips AS (
-    DELETE FROM schedule_skips s USING deleted d
-    WHERE s.schedule_id = d.schedule_id AND s.sequence < d.sequence
+    DELETE FROM schedule_skips s USING new
+    WHERE {joined("s.schedule_id", "new.schedule_id")} AND s.sequence < new.sequence
 )
-DELETE FROM schedules s USING deleted d WHERE s.schedule_id = d.schedule_id AND s.sequence < d.sequence
+DELETE FROM schedules USING new WHERE {_OLDER_ROW}
 """
 _PUT: Final = insert("schedules", _COLUMNS, keep_newer("schedules", "schedule_id", _COLUMNS))
 _UPDATE: Final = (
     "UPDATE schedules SET "
     + ", ".join(f"{name} = new.{name}" for name, _ in _CHANGING_COLUMNS[1:])
-    + f" FROM {unnest(_CHANGING_COLUMNS)}"
-    " WHERE schedules.schedule_id = new.schedule_id AND schedules.sequence < new.sequence"
+    + f" FROM {unnest(_CHANGING_COLUMNS)} WHERE {_OLDER_ROW}"
 )
 _INSERT_SKIPS: Final = insert("schedule_skips", _SKIP_COLUMNS, "DO NOTHING")
 _TRIM_SKIPS: Final = f"""
 DELETE FROM schedule_skips s USING unnest($1::text[]) AS skipping (schedule_id)
-WHERE s.schedule_id = skipping.schedule_id AND s.tick < (
+WHERE {joined("s.schedule_id", "skipping.schedule_id")} AND s.tick < (
     SELECT newest.tick FROM schedule_skips newest WHERE newest.schedule_id = skipping.schedule_id
     ORDER BY newest.tick DESC OFFSET {MAX_SCHEDULE_SKIPS - 1} LIMIT 1
 )
 """
 
 # Read from `jobs`, because a batch may end between a new job and the event that names it as the last one.
-_SET_JOB_STATES: Final = """
-UPDATE schedules s SET last_job_state = job.state
-FROM schedules old LEFT JOIN jobs job ON job.job_id = old.last_job_id
-WHERE old.schedule_id = ANY($1::text[]) AND s.schedule_id = old.schedule_id
-    AND s.last_job_state IS DISTINCT FROM job.state
+_JOB_STATE: Final = select("state", "jobs", "job_id", "ARRAY[schedules.last_job_id]")
+_SET_JOB_STATES: Final = f"""
+UPDATE schedules SET last_job_state = ({_JOB_STATE})
+WHERE {rows_with("schedules", "schedule_id")} AND last_job_state IS DISTINCT FROM ({_JOB_STATE})
 """
 
 
@@ -214,6 +214,9 @@ async def read_schedules(
 
 async def write_schedules(connection: Connection, schedules: ScheduleChanges) -> None:
     """Write what has changed, in the caller's transaction."""
+    if not (touched := list(schedules.runs | schedules.changes.keys())):
+        return
+    await connection.execute(_LOCK, touched)
     deleted: list[Row] = []
     defined: list[Row] = []
     changed: list[Row] = []
@@ -233,9 +236,7 @@ async def write_schedules(connection: Connection, schedules: ScheduleChanges) ->
     await execute_rows(connection, _UPDATE, changed)
     await execute_rows(connection, _INSERT_SKIPS, skips)
     await execute_rows(connection, _TRIM_SKIPS, {row[:1] for row in skips})
-    touched = schedules.runs | schedules.changes.keys()
-    if touched:
-        await connection.execute(_SET_JOB_STATES, list(touched))
+    await connection.execute(_SET_JOB_STATES, touched)
 
 
 def _changing_row(record: ScheduleRecord) -> Row:

@@ -18,6 +18,7 @@ from tidelog_events.transitions import (
     Returned,
     StepRecorded,
 )
+from tidelog_projections.postgres.lookups import joined
 from tidelog_projections.postgres.statements import execute_rows, insert, storable, unnest
 from tidelog_projections.tables.failures import STEP_GROUP, error_key, group_of
 
@@ -74,7 +75,7 @@ _SETTLE: Final = f"""
 UPDATE step_notes n SET error = NULL, attempt = CASE WHEN has_ended THEN 0 ELSE attempt END,
     is_undone = n.name = undone
 FROM {unnest((("job_id", "text"), ("has_ended", "boolean"), ("undone", "text")))}
-WHERE n.job_id = new.job_id AND (has_ended OR error <> '')
+WHERE {joined("n.job_id", "new.job_id")} AND (has_ended OR error <> '')
 """
 _READ: Final = f"SELECT {', '.join(StoredNote._fields)} FROM tidelog.step_notes WHERE job_id = $1"
 

@@ -19,6 +19,7 @@ from tidelog_events.transitions import (
     RetryScheduled,
     Succeeded,
 )
+from tidelog_projections.postgres.lookups import joined
 from tidelog_projections.postgres.statements import Row, names, storable, unnest
 
 if TYPE_CHECKING:
@@ -144,7 +145,7 @@ known AS (
         failed = w.failed + given.failed,
         expired = w.expired + given.expired,
         lease_expiry = greatest(w.lease_expiry, given.lease_expiry)
-    FROM given WHERE w.worker_id = given.worker_id AND w.partition = given.partition
+    FROM given WHERE {joined("w.worker_id", "given.worker_id")} AND w.partition = given.partition
     RETURNING w.worker_id, w.partition
 )
 INSERT INTO worker_shares ({names(_COLUMNS)})

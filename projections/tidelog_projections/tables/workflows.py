@@ -16,6 +16,7 @@ from tidelog_events.identity import Partition
 from tidelog_events.instants import Instant
 from tidelog_events.states import LIVE_STATES, STATE_ORDINALS, JobState
 from tidelog_events.workflow_record import JOIN_WIRE_NAME, MAX_WORKFLOW_JOBS, WorkflowJob, WorkflowRecord
+from tidelog_projections.postgres.lookups import rows_with
 from tidelog_projections.postgres.paging import DEFAULT_PAGE, check_limit, read_cursor, write_cursor
 from tidelog_projections.postgres.statements import Row, storable, unnest
 
@@ -73,7 +74,7 @@ ON CONFLICT (workflow_id, partition) DO UPDATE SET first_at = least(known.first_
 """Adds the rows of `WorkflowChanges`, in the schema of the search path."""
 DELETE_EMPTY: Final = (
     "DELETE FROM workflow_shares"
-    " WHERE workflow_id = ANY($1::text[]) AND live + succeeded + failed + cancelled = 0"
+    f" WHERE {rows_with('workflow_shares', 'workflow_id')} AND live + succeeded + failed + cancelled = 0"
 )
 
 

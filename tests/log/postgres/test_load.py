@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import asyncpg
 import pytest
 from tests.log.conformance.cluster import SECONDS, append, read_count, record, values
+from tests.projections.tables import Tables
 from tests.providers.postgres import in_database
 
 from tidelog.log.port import TopicPartition, TopicSpec
@@ -108,13 +109,6 @@ async def test_no_append_is_missed_while_one_process_notifies_for_all(
         await steady
 
 
-async def until_blocking(connection: asyncpg.Connection[asyncpg.Record]) -> None:
-    """Wait until a statement waits for a lock of this connection."""
-    waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
-    while not await connection.fetchval(waiting):
-        pass
-
-
 async def test_closing_the_log_waits_for_a_running_append(log: PostgresLog, postgres_dsn: str) -> None:
     await log.create_topics([TopicSpec(TP.topic, 1)])
     closed, other = await PostgresLog.open(postgres_dsn), await asyncpg.connect(postgres_dsn)
@@ -123,9 +117,9 @@ async def test_closing_the_log_waits_for_a_running_append(log: PostgresLog, post
         await other.execute("LOCK tidelog_log.records IN SHARE MODE")
         records = [record(TP.topic, "late")]
         appending = asyncio.create_task(producer.append(records, timeout=SECONDS, is_durable=False))
-        await until_blocking(other)
+        await Tables(other).until_blocking()
         closing = asyncio.create_task(closed.close())
-        await until_blocking(other)
+        await Tables(other).until_blocking()
     await asyncio.gather(appending, closing, other.close())
 
 
@@ -150,7 +144,7 @@ async def test_a_partition_that_is_paused_during_a_query_is_not_read_twice(
     async with other.transaction(), asyncio.timeout(SECONDS):
         await other.execute("LOCK tidelog_log.spans")
         reading = asyncio.create_task(reader.read(max_records=9, timeout=0))
-        await until_blocking(other)
+        await Tables(other).until_blocking()
         reader.pause(TP)
     await other.close()
     assert await reading == []
