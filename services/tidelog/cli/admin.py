@@ -245,7 +245,10 @@ async def doctor(
 
     settings = read_settings()
     checks = _parse_checks(only)
-    target = replace(Target.of(settings), requires_observers=require_observers, large_values=settings)
+    databases = sorted({settings.postgres, *settings.outboxes, *([] if settings.kafka else [settings.log])})
+    target = replace(
+        Target.of(settings), requires_observers=require_observers, large_values=settings, databases=databases
+    )
     report = DoctorView.of(await examine(target, checks))
     if as_json:
         print_json(report)

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Final, Self
 
-from tidelog.admin.doctor import engines, large_values, outbox, queues, readers, topics
+from tidelog.admin.doctor import engines, large_values, outbox, queues, readers, sessions, topics
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health, no_outboxes
 from tidelog.log.address import open_log
 from tidelog.log.kafka.options import KafkaReplication
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from tidelog.settings import Settings
 
 _LOG: Final = "log"
-_POSTGRES: Final = "postgres"
+_POSTGRES: Final = sessions.POSTGRES
 _WORKER: Final = "worker"
 _SILENT_SECONDS: Final = 60.0
 _CONNECT_SECONDS: Final = 3.0
@@ -112,6 +113,7 @@ class Target:
         check_seconds: timeout of each check.
         requires_observers: whether an observer, source or sink without a process is an error.
         large_values: as in `CheckContext`.
+        databases: the addresses of Postgres at which to look for locks and old snapshots.
     """
 
     open_log: Callable[[], AbstractAsyncContextManager[Log]]
@@ -125,6 +127,7 @@ class Target:
     check_seconds: float = 30.0
     requires_observers: bool = False
     large_values: Settings | None = None
+    databases: Collection[str] = ()
 
     @classmethod
     def of(cls, settings: Settings) -> Self:
@@ -147,6 +150,18 @@ async def _opened(settings: Settings) -> AsyncIterator[Log]:
 
 async def examine(target: Target, only: Collection[str]) -> list[Finding]:
     """Run the named checks. A service that they need and that does not answer is reported too."""
+    has_ended = asyncio.Event()
+
+    async def run_checks() -> list[Finding]:
+        findings = await _run_checks(target, only)
+        has_ended.set()
+        return findings
+
+    others = [sessions.check_sessions(each, has_ended) for each in target.databases if _POSTGRES in only]
+    return list(chain.from_iterable(await gather([run_checks(), *others])))
+
+
+async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
     needs_postgres = not _NEED_POSTGRES.isdisjoint(only)
     async with AsyncExitStack() as stack:
         (log, log_finding), (postgres, postgres_finding) = await asyncio.gather(
