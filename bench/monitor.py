@@ -31,7 +31,16 @@ from tidelog_events.identity import JobId, QueueName, ScheduleId, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.projection import Projection
-from tidelog_projections.read import audit, jobs, payloads, queries, queue_past, queues, upcoming
+from tidelog_projections.read import (
+    audit,
+    failing_steps,
+    jobs,
+    payloads,
+    queries,
+    queue_past,
+    queues,
+    upcoming,
+)
 from tidelog_projections.read.audit import AuditFilter
 from tidelog_projections.read.diagnostics import diagnose
 from tidelog_projections.read.jobs import JobFilter, JobTab
@@ -142,6 +151,7 @@ QUERIES: Final[dict[str, Query]] = _LISTS | {
         connection, FailureState.DEAD_LETTERED, by_count=True
     ),
     "failures: number retrying": lambda connection, _: failures.count_retrying(connection),
+    "failures: steps": lambda connection, _: failing_steps.retrying(connection, 5),
     "failures: last": lambda connection, _: failures.last(connection),
     "workflows": lambda connection, _: workflows.page(connection),
     "failures: reason": lambda connection, _: failures.reason(connection, "0123456789abcdef"),
@@ -192,6 +202,7 @@ _MOST_BUFFERS: Final = {
     "queues": 10_100,
     "queues: busiest": 10_100,
     "queues: demand": 10_400,
+    "failures: steps": 6_000,
     "schedules": 900,
     "audit": 60,
     "audit: actor": 60,

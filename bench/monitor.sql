@@ -78,3 +78,7 @@ SELECT
     partition, sequence, CASE WHEN sequence % 100 = 0 THEN 'ann' ELSE 'bot' END, 'requeue', job_id, at, 'Requeued',
     'bulk-' || sequence / 10000 || '-' || sequence
 FROM jobs WHERE sequence % 2 = 0;
+
+INSERT INTO step_notes (job_id, name, kind, attempt, error, failure_group, failed_at)
+SELECT job_id, 'step-' || step, 'step', 1, 'Boom', 'step-' || md5(wire_name), enqueued_at
+FROM (SELECT * FROM jobs WHERE state = 'Scheduled' LIMIT $number / 40) AS waiting, generate_series(1, 4) AS step;

@@ -5,25 +5,30 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_projections.read.jobs import MAX_COUNTED, JobCount
+from tidelog_projections.postgres.lookups import select
+from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.tables import failures
 from tidelog_projections.tables.failures import FailureGroup, FailureState, error_key
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
+# The subqueries fix the plan: it reads the newest notes, and only their jobs.
+_JOB: Final = select(
+    "wire_name, queue, failure_group, terminal_at", "tidelog.jobs", "job_id", "ARRAY[n.job_id]"
+)
 _GROUPS: Final = f"""
 WITH failing AS (
     SELECT n.*, j.wire_name, j.queue, j.failure_group IS NOT NULL AS retries_attempt
-    FROM tidelog.step_notes n JOIN tidelog.jobs j USING (job_id)
-    WHERE n.error <> '' AND j.terminal_at IS NULL ORDER BY n.failed_at DESC LIMIT {MAX_COUNTED}
+    FROM (SELECT * FROM tidelog.step_notes WHERE error <> '' ORDER BY failed_at DESC) n
+    JOIN LATERAL ({_JOB}) j ON j.terminal_at IS NULL ORDER BY n.failed_at DESC LIMIT $2
 )
 SELECT failure_group, min(wire_name) AS wire_name, least(min(began), min(failed_at)) AS first_at,
     max(failed_at) AS last_at, array_agg(DISTINCT queue) AS queues, count(DISTINCT job_id) AS retrying,
     (array_agg(ARRAY[job_id, name, error] ORDER BY failed_at DESC))[1:1] AS samples,
     (SELECT ARRAY[count(DISTINCT job_id) FILTER (WHERE NOT retries_attempt), count(*)] FROM failing) AS totals
 FROM failing GROUP BY failure_group ORDER BY retrying DESC, last_at DESC LIMIT $1
-"""  # noqa: S608  our own number
+"""  # noqa: S608  our own names
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +43,7 @@ class Retrying(NamedTuple):
 
     Attributes:
         groups: the largest groups first.
-        jobs: how many jobs there are in all groups. Only the newest `MAX_COUNTED` steps are counted.
+        jobs: how many jobs there are in all groups.
         has_steps: whether any of these jobs retries a step.
     """
 
@@ -47,14 +52,14 @@ class Retrying(NamedTuple):
     has_steps: bool
 
 
-async def retrying(connection: Connection, limit: int) -> Retrying:
-    """Read at most `limit` groups."""
+async def retrying(connection: Connection, limit: int, max_steps: int = 1_000) -> Retrying:
+    """Read at most `limit` groups. Only the newest `max_steps` failing steps are counted."""
     groups = await failures.groups(connection, FailureState.RETRYING, limit=limit, by_count=True)
     jobs = steps = 0
-    for row in map(dict, await connection.fetch(_GROUPS, limit)):
+    for row in map(dict, await connection.fetch(_GROUPS, limit, max_steps)):
         [(job_id, step, error)], (jobs, steps) = row.pop("samples"), row.pop("totals")
         row |= {"sample_job_id": job_id, "sample_error": error, "dead_lettered": 0, "quarantined": 0}
         groups.append(StepFailureGroup(**row, error=error_key(error), step=step))
     groups.sort(key=lambda group: group.retrying, reverse=True)
-    count = JobCount(jobs + await failures.count_retrying(connection), is_exact=steps < MAX_COUNTED)
+    count = JobCount(jobs + await failures.count_retrying(connection), is_exact=steps < max_steps)
     return Retrying(groups[:limit], count, steps > 0)

@@ -31,7 +31,7 @@ async def list_failures(page: Page) -> Variables:
         "ended": []
         if state is FailureState.RETRYING
         else projection.read(failures.groups, state, limit=_MAX_GROUPS, by_count=True),
-        "retrying": projection.read(failing_steps.retrying, _MAX_GROUPS),
+        "retrying": projection.read(failing_steps.retrying, _MAX_GROUPS, jobs.MAX_COUNTED),
         "max_groups": _MAX_GROUPS,
         "last": projection.read(failures.last),
     }
