@@ -15,7 +15,7 @@ from tidelog_events.schedule_record import ScheduleSkip, ScheduleView
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepRecord
 from tidelog_events.workflow_record import WorkflowJob, WorkflowRecord
-from tidelog_projections import apply
+from tidelog_projections import apply, housekeeping
 from tidelog_projections.postgres.connection import SCHEMA, STATEMENT_SECONDS, Postgres
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
 from tidelog_projections.postgres.migration import SCHEMA_VERSION, upgrade
@@ -27,7 +27,7 @@ from tidelog_projections.read.jobs import JobFilter, JobPage
 from tidelog_projections.read.payloads import PayloadTest
 from tidelog_projections.read.queries import ControlRequest, TransitionRow
 from tidelog_projections.read.queues import QueueLoad
-from tidelog_projections.tables import failures, idempotency, schedules, statistics, workers, workflows
+from tidelog_projections.tables import schedules, workers, workflows
 from tidelog_projections.tables.history import History
 from tidelog_projections.tables.job_rows import LiveJobs
 from tidelog_projections.tables.job_steps import job_steps
@@ -240,16 +240,7 @@ class Projection:
 
     async def delete_old(self, now: Instant) -> None:
         """Delete silent workers, empty groups of failures and old keys. Merge and delete old statistics."""
-
-        async def delete(connection: Connection) -> None:
-            async with connection.transaction():
-                await apply.begin(connection, SCHEMA)
-                await workers.delete_silent(connection, now)
-                await failures.delete_old(connection, now)
-                await idempotency.delete_old(connection, now)
-                await statistics.merge_old(connection, now)
-
-        await self._postgres.run(delete)
+        await housekeeping.delete_old(self._postgres, now)
 
     async def history(self, job_id: JobId) -> list[TransitionRow]:
         """The newest 64 transitions of a job, oldest first. Empty if the job does not exist."""

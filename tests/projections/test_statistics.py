@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime
 
 import pytest
 from tests.at_work import at_work
-from tests.projections.log import TOPICS, log_of, reach
-from tests.projections.story import DAY, HOUR, START, Story, batch_of
+from tests.projections.log import TOPICS, log_of, reach, until, write
+from tests.projections.story import DAY, HOUR, START, Story, at_start, batch_of
 from tests.projections.tables import Tables
 
 from tidelog.roles.projector import Projector
@@ -149,3 +150,33 @@ async def test_a_projector_deletes_workers_that_were_not_seen_for_a_week(project
         while len(found := await projection.workers()) > 1:
             pass
     assert [worker.worker_id for worker in found] == ["busy"]
+
+
+OLD_MINUTES = """
+INSERT INTO queue_activity
+SELECT timestamptz '2025-12-20 00:00Z' + m * interval '1 min', 60, 'default', 'type-' || t,
+    1, 0, 0, 0, 0, 0, 0, 0, array_fill(1::bigint, '{19}'), array_fill(1::bigint, '{19}')
+FROM generate_series(0, 119) m, generate_series(1, 21) t
+"""
+WINDOWS = "SELECT window_seconds, count(*), sum(enqueued), sum(run[1]) FROM queue_activity GROUP BY 1"
+
+
+async def test_two_projectors_merge_minutes_in_several_transactions_and_count_each_once(projection, tables):
+    await tables.rows(OLD_MINUTES)
+    await asyncio.gather(projection.delete_old(START), projection.delete_old(START))
+    assert await tables.tuples(WINDOWS) == [(3_600, 42, 2_520, 2_520)]
+    assert len(await tables.rows("SELECT DISTINCT xmin::text FROM queue_activity")) > 1
+
+
+async def test_housekeeping_that_fails_at_one_table_stops_nothing_else(projection, tables, caplog):
+    await tables.rows(OLD_MINUTES)
+    story = Story()
+    log = await log_of(story)
+    async with tables.connection.transaction():
+        await tables.rows("LOCK idempotency_keys")
+        async with at_work(Projector(log, TOPICS, projection, clock=at_start)):
+            await until(lambda: "could not delete old rows" in caplog.text)
+            assert await tables.tuples(WINDOWS) == [(3_600, 42, 2_520, 2_520)]
+            story.enqueue()
+            write(log, story)
+            await reach(projection, story)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidelog_events.causes import LEASE_EXPIRED, is_call_failure, is_lease_expiry, lease_expired
 from tidelog_events.identity import JobId, QueueName
-from tidelog_events.instants import SECOND, Instant
+from tidelog_events.instants import Instant
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_events.transitions import (
     Cancelled,
@@ -155,8 +155,6 @@ class FailureChanges:
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
-_DAYS_KEPT: Final = 14
-_DAY: Final = 24 * 3_600 * SECOND
 
 _COLUMNS: Final = (
     ("failure_group", "text"),
@@ -185,14 +183,6 @@ INSERT INTO failure_groups ({names(_COLUMNS)}) SELECT new.* FROM new
 WHERE new.error IS NOT NULL AND NOT EXISTS (SELECT FROM known g WHERE {_KEY})
 """
 """Adds the rows of `FailureChanges`, in the schema of the search path."""
-_DELETE_OLD: Final = (
-    "DELETE FROM failure_groups WHERE last_at < $1 AND retrying + dead_lettered + quarantined = 0"
-)
-
-
-async def delete_old(connection: Connection, now: Instant) -> None:
-    """Delete groups without jobs whose last failure was two weeks ago."""
-    await connection.execute(_DELETE_OLD, Instant(now - _DAYS_KEPT * _DAY))
 
 
 class FailureState(StrEnum):

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidelog_events.instants import SECOND, Instant
-
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
-_KEPT: Final = 24 * 3_600 * SECOND
 # The update changes nothing. It waits for a concurrent insert, and returns its row.
 _RESERVE: Final = """
 INSERT INTO tidelog.idempotency_keys AS known (key_digest, jobs_digest) VALUES ($1, $2)
@@ -34,8 +31,3 @@ async def reserve(connection: Connection, key_digest: str, jobs_digest: str) -> 
 async def release(connection: Connection, key_digest: str) -> None:
     """Make a key free again."""
     await connection.execute("DELETE FROM tidelog.idempotency_keys WHERE key_digest = $1", key_digest)
-
-
-async def delete_old(connection: Connection, now: Instant) -> None:
-    """Delete the keys that were first used a day ago."""
-    await connection.execute("DELETE FROM idempotency_keys WHERE used_at < $1", Instant(now - _KEPT))

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _MINUTE: Final = 60 * SECOND
 _HOUR: Final = 60 * _MINUTE
 _MINUTES_KEPT: Final = 48 * _HOUR
-_HOURS_KEPT: Final = 30 * 24 * _HOUR
+HOURS_KEPT: Final = 30 * 24 * _HOUR
 
 # The function `percentile` in the schema has the same limits.
 # fmt: off
@@ -91,21 +91,13 @@ INSERT INTO queue_activity AS known ({names(_COLUMNS)})
 SELECT {names(_COLUMNS[:-2])}, wait::bigint[], run::bigint[] FROM {unnest(_COLUMNS)} {_MERGE}
 """
 """Adds the rows of `ActivityChanges`, in the schema of the search path."""
-_MERGE_MINUTES: Final = f"""
-WITH minutes AS (DELETE FROM queue_activity WHERE window_seconds = 60 AND window_start < $1 RETURNING *)
+ADD_MINUTES_TO_HOURS: Final = f"""
 INSERT INTO queue_activity AS known ({names(_COLUMNS)})
 SELECT date_bin('1 hour', window_start, 'epoch'), 3600, queue, wire_name,
     {", ".join(f"sum({name})" for name in _COUNTS)}, sum_histograms(wait), sum_histograms(run)
 FROM minutes GROUP BY 1, queue, wire_name {_MERGE}
 """
-_DELETE_OLD: Final = "DELETE FROM queue_activity WHERE window_start < $1"
-
-
-async def merge_old(connection: Connection, now: Instant) -> None:
-    """Merge minutes older than two days into hours, and delete hours older than 30 days."""
-    await connection.execute(_DELETE_OLD, Instant(now - _HOURS_KEPT))
-    await connection.execute(_MERGE_MINUTES, _oldest_minute(now))
-
+"""Adds the rows of a query named `minutes` to their hours."""
 
 OTHER: Final = "_other"
 
@@ -251,7 +243,7 @@ class ActivityChanges:
     ) -> None:
         self._names = names
         self._due_or_leased_at = due_or_leased_at
-        self._minutes_from = 0 if now is None else _oldest_minute(now)
+        self._minutes_from = 0 if now is None else oldest_minute(now)
         self._windows: defaultdict[tuple[int, int, QueueName, str], _Window] = defaultdict(_Window)
         self._of_minute: dict[tuple[int, QueueName, str], _Window] = {}
 
@@ -300,7 +292,7 @@ def _array(histogram: list[int]) -> str:
     return f"{{{','.join(map(str, histogram))}}}"
 
 
-def _oldest_minute(now: Instant) -> Instant:
+def oldest_minute(now: Instant) -> Instant:
     """The start of the windows of a minute. Everything before is counted by the hour."""
     start = now - _MINUTES_KEPT
     return Instant(start - start % _HOUR)

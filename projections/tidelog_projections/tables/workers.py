@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, structs
 
 from tidelog_events.identity import Partition, WorkerId
-from tidelog_events.instants import SECOND, Instant
+from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import (
     DeadLettered,
@@ -92,11 +92,6 @@ class WorkerChanges:
             yield (*key, *structs.astuple(counts))
 
 
-SILENT_DAYS: Final = 7
-"""How long a worker that runs nothing is kept after it was last seen."""
-_DAY: Final = 24 * 3_600 * SECOND
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerRow:
     """A row of the view `workers` (docs/contract/postgres.md).
@@ -157,19 +152,10 @@ WHERE first_seen IS NOT NULL
 """
 """Adds the rows of `WorkerChanges` to `worker_shares` of the schema in the search path."""
 
-_DELETE_SILENT: Final = (
-    "DELETE FROM tidelog.worker_shares w WHERE w.worker_id IN (SELECT worker_id FROM tidelog.workers"
-    " WHERE last_seen < $1 AND leases = 0)"
-)
 _READ: Final = (
     "SELECT worker_id, first_seen, last_seen, leases, succeeded, failed, expired, lease_expiry"
     " FROM tidelog.workers"
 )
-
-
-async def delete_silent(connection: Connection, now: Instant) -> None:
-    """Delete workers that run nothing and have not been seen for `SILENT_DAYS`."""
-    await connection.execute(_DELETE_SILENT, Instant(now - SILENT_DAYS * _DAY))
 
 
 async def workers(connection: Connection) -> list[WorkerRow]:

@@ -20,13 +20,19 @@ from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
 from tidelog.log.topics import TopicWatch
 from tidelog.roles.projector.batching import READ_SECONDS, Batcher
 from tidelog.roles.projector.records import entry_of, store
-from tidelog.util.clock import Backoff, Clock, unless_stopped, wall_clock
+from tidelog.util.clock import Backoff, Clock, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import listed
 from tidelog_events.codec import UnknownVersion
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
 from tidelog_projections.apply import begin
-from tidelog_projections.errors import MISMATCH_ADVICE, BatchesLost, ProjectionUnavailable, SequenceGap
+from tidelog_projections.errors import (
+    MISMATCH_ADVICE,
+    BatchesLost,
+    ProjectionError,
+    ProjectionUnavailable,
+    SequenceGap,
+)
 from tidelog_projections.postgres.address import PostgresAddress
 from tidelog_projections.postgres.connection import SCHEMA
 from tidelog_projections.postgres.wakeups import Listener
@@ -51,6 +57,7 @@ A batch takes 3 ms of CPU time, however small it is.
 _PAUSE_SECONDS: Final = 0.25
 _FIND_SECONDS: Final = 20.0
 _DELETE_OLD_SECONDS: Final = 3_600.0
+_RETRY_DELETING_SECONDS: Final = 60.0
 _CHECK_SECONDS: Final = 2.0
 _FINISH_SECONDS: Final = 5.0
 
@@ -126,7 +133,6 @@ class Projector:
         self._positions: dict[Partition, ProjectionPosition] = {}
         self._watch = TopicWatch(log, {})
         self._backoff = Backoff()
-        self._deleted_old_at = -inf
         self._checked_at = -inf
         self.stopped: dict[Partition, TidelogError] = {}
         self.counters = ProjectorCounters()
@@ -156,6 +162,15 @@ class Projector:
             ProjectionRefused: Postgres rejects the writes.
             LogMoved: the log has moved to another address.
         """
+        has_ended = asyncio.Event()
+        housekeeping = asyncio.create_task(self._keep_house(has_ended), name="tidelog housekeeping")
+        try:
+            await self._take_part(stop)
+        finally:
+            has_ended.set()
+            await housekeeping
+
+    async def _take_part(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             try:
                 member = self._member = await self._log.join(
@@ -200,7 +215,6 @@ class Projector:
         try:
             while not stop.is_set() and member.assignment == assigned:
                 self._raise_if_all_stopped(assigned)
-                await self._delete_old()
                 await self._check_positions(assigned)
                 if reader is None:
                     await listener.release()
@@ -218,10 +232,8 @@ class Projector:
                         complete[partition] = self._positions[partition].last_event_at or now
                     if complete.keys() == assigned:
                         self.complete_until = min(complete.values())
-                pause = (
-                    min(time.monotonic() - began, _PAUSE_SECONDS) if 0 < len(records) < _SMALL_BATCH else 0
-                )
-                await member.changed(timeout=pause)
+                rest = min(time.monotonic() - began, _PAUSE_SECONDS) if 0 < len(records) < _SMALL_BATCH else 0
+                await member.changed(timeout=rest)
             if reader is not None and member.assignment == assigned:
                 await self._finish(reader, assigned)
         finally:
@@ -243,11 +255,16 @@ class Projector:
             if await self._write(reader, records, assigned) or time.monotonic() > deadline:
                 return
 
-    async def _delete_old(self) -> None:
-        """Once an hour, delete the rows that are too old to keep."""
-        if time.monotonic() - self._deleted_old_at >= _DELETE_OLD_SECONDS:
-            await self._projection.delete_old(self._clock())
-            self._deleted_old_at = time.monotonic()
+    async def _keep_house(self, stop: asyncio.Event) -> None:
+        """Once an hour, delete the rows that are too old to keep. No event waits for this."""
+        while not stop.is_set():
+            try:
+                await unless_stopped(stop, self._projection.delete_old(self._clock()))
+            except ProjectionError as error:
+                _logger.warning("The projector could not delete old rows; retrying in a minute: %s", error)
+                await pause(stop, _RETRY_DELETING_SECONDS)
+            else:
+                await pause(stop, _DELETE_OLD_SECONDS)
 
     def _raise_if_all_stopped(self, assigned: frozenset[Partition]) -> None:
         if assigned and self.stopped.keys() >= assigned:

@@ -17,7 +17,7 @@ from tidelog_events.identity import JobId, Partition, Sequence
 from tidelog_events.instants import to_seconds
 from tidelog_events.record import JobRecord
 from tidelog_events.transitions import Enqueued, Purged
-from tidelog_projections.errors import ProjectionRefused
+from tidelog_projections.errors import ProjectionError, ProjectionRefused
 from tidelog_projections.rebuild import Rebuild, RestoredJob
 from tidelog_projections.tables.fold import QueueRow
 from tidelog_projections.tables.position import LogEntry, LoggedEvent, ProjectionPosition
@@ -138,7 +138,8 @@ async def rebuild(
                     is_lost.setdefault(number, is_foreign)
         await catch_up()  # so that little is left while projectors wait
         written.lost = await new.finish(catch_up, is_lost)
-    await projection.delete_old(clock())  # the log may go back for years
+    with suppress(ProjectionError):  # the tables are in place, and projectors try again
+        await projection.delete_old(clock())  # the log may go back for years
     return written
 
 
