@@ -6,8 +6,9 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import timedelta
+from functools import wraps
 from pathlib import PurePath
-from typing import NoReturn
+from typing import Any, NoReturn, TypeVar, cast
 
 from tidelog.client.background import ClientThread
 from tidelog.client.building.enqueue_hooks import HookT
@@ -18,7 +19,6 @@ from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, shown
 from tidelog.client.sending.exchange import Exchange
 from tidelog.client.sync import SyncClient
-from tidelog.client.unopened import explains_misuse
 from tidelog.encryption import Encryption
 from tidelog.handler.definitions import JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
@@ -49,6 +49,13 @@ from tidelog_events.specs import DEFAULT_PRIORITY
 from tidelog_events.spellings import in_seconds
 from tidelog_events.states import CatchUp
 from tidelog_projections.projection import Projection
+
+OpenT = TypeVar("OpenT", bound=Callable[..., object])
+
+
+def _explains_misuse(open_client: OpenT) -> OpenT:
+    """Wrap the context manager that a function returns, so that a missing attribute names the remedy."""
+    return cast("OpenT", wraps(open_client)(lambda self: _UnopenedClient(open_client(self))))
 
 
 class App:
@@ -359,7 +366,7 @@ class App:
         self.schedules.add(schedule)
         return schedule
 
-    @explains_misuse
+    @_explains_misuse
     @asynccontextmanager
     async def client(self) -> AsyncIterator[Client]:
         """Open a client, and close it after the block.
@@ -442,6 +449,26 @@ class App:
             projection=lambda: Projection.connect(settings.postgres),
             encryption=self.encryption,
             key_store=MemoryDataKeys() if is_off_limits and not has_own_store else None,
+        )
+
+
+class _UnopenedClient:
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+
+    async def __aenter__(self) -> Any:
+        return await self._manager.__aenter__()
+
+    async def __aexit__(self, *raised: object) -> Any:
+        return await self._manager.__aexit__(*raised)
+
+    def __call__(self, function: object) -> Any:  # contextlib's context managers are decorators too
+        return self._manager(function)
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"app.client() has no attribute {name!r}, because the client is not open yet. Write "
+            "`async with app.client() as client`, or use app.sync_client() in code without an event loop."
         )
 
 

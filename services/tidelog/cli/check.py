@@ -15,7 +15,7 @@ from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.loading import load_app
 from tidelog.cli.options import AppArgument, JsonOption, duration_option
 from tidelog.runtime.connections import open_log, open_projection
-from tidelog.util.paths import expand_home
+from tidelog.util.shell import expand_home
 from tidelog_events.spellings import decode_text
 
 if TYPE_CHECKING:

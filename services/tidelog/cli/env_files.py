@@ -21,7 +21,7 @@ from dotenv.parser import parse_stream
 from dotenv.variables import Atom, Variable, parse_variables
 
 from tidelog.cli.console import print_message
-from tidelog.util.paths import expand_home
+from tidelog.util.shell import expand_home
 from tidelog_events.spellings import decode_text
 
 _ASSIGNED: Final = re.compile(

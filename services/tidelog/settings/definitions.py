@@ -69,7 +69,7 @@ from tidelog.settings.value_types import (
     read_value_limit,
     read_value_store,
 )
-from tidelog.util.paths import expand_home
+from tidelog.util.shell import expand_home
 from tidelog_events.instants import from_seconds
 from tidelog_projections.tables.history import History
 

@@ -17,7 +17,7 @@ from pydantic import AfterValidator, BeforeValidator, ByteSize, Field, TypeAdapt
 from pydantic_settings import NoDecode
 
 from tidelog.log.kafka.options import KAFKA_SCHEME
-from tidelog.util.paths import expand_home
+from tidelog.util.shell import expand_home
 from tidelog_events.instants import MAX_SECONDS
 from tidelog_events.spellings import in_seconds, parse_duration
 from tidelog_projections.errors import InvalidAddress
