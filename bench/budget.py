@@ -11,6 +11,7 @@ from operator import sub
 from pathlib import Path
 from typing import Any, Self
 
+import asyncpg
 import psutil
 
 from bench.requests import counted_requests
@@ -56,7 +57,7 @@ class Meter:
 
     async def read(self, files: Iterable[Path]) -> Usage:
         """`files` count as disk, beside the tables and indexes of the database."""
-        cpu = sum(_cpu_seconds(psutil.Process(pid)) for pid in self.roots)
+        cpu = sum(cpu_seconds(psutil.Process(pid)) for pid in self.roots)
         wal, disk, writes = map(int, await self.database.fetchrow(_SIZES))
         for file in files:
             with suppress(FileNotFoundError):  # it was compacted meanwhile
@@ -65,7 +66,7 @@ class Meter:
         return Usage(cpu, wal, disk, requests, commits or writes)
 
 
-def _cpu_seconds(root: psutil.Process) -> float:
+def cpu_seconds(root: psutil.Process) -> float:
     """Of a process and its descendants, also of those that have ended."""
     seconds = 0.0
     for process in (root, *root.children(recursive=True)):
@@ -75,3 +76,12 @@ def _cpu_seconds(root: psutil.Process) -> float:
             if _libc.clock_getcpuclockid(process.pid, ctypes.byref(clock)) == 0:
                 seconds += time.clock_gettime(clock.value) + times.children_user + times.children_system
     return seconds
+
+
+async def postmaster(dsn: str) -> psutil.Process:
+    """The first process of a Postgres on this machine."""
+    connection = await asyncpg.connect(dsn)
+    try:
+        return psutil.Process(connection.get_server_pid()).parent()
+    finally:
+        await connection.close()

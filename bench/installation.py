@@ -274,7 +274,7 @@ async def installed(address: str) -> AsyncIterator[Installation]:
 
 @asynccontextmanager
 async def running(
-    arguments: Sequence[str], address: str, topics: Topics, folder: str
+    arguments: Sequence[str], address: str, topics: Topics, folder: str, **variables: str
 ) -> AsyncIterator[RunningRole]:
     """Run a role. Raises `MeasureFailed` if it ends early, or does not stop gracefully."""
     environment = {
@@ -283,6 +283,7 @@ async def running(
         "TIDELOG_PREFIX": topics.prefix,
         "TIDELOG_STORE": f"{folder}/store",
         "TIDELOG_POSTGRES": f"embedded:{folder}",
+        **variables,
     }
     with TemporaryFile() as stderr:
         process = await RoleProcess.start(arguments, environment=environment, directory=_ROOT, stderr=stderr)

@@ -30,3 +30,14 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     assert "no-op drain" in result.stdout
     readings = json.loads(file.read_text())["readings"]
     assert {reading["measure"] for reading in readings} == {"core", "drain", "topics"}
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("own_postgres")
+def test_an_old_installation_beside_a_new_one() -> None:
+    command = [sys.executable, "-m", "bench.aging", "--jobs=100", "--rounds=1"]
+    result = subprocess.run(
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=110
+    )
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.count(" ms, ") == 6
