@@ -109,7 +109,7 @@ torture: $(READY) ## Kill and stop everything for ten minutes on Kafka, then aud
 outages: $(READY) ## Silence, kill and switch Kafka brokers and Postgres under load; ARGS="--log kafka --only silence"
 	@$(BIN)/python -m tests.torture.outages $(ARGS)
 
-soak: $(READY) ## Run for an hour at half of the capacity, with faults: nothing may grow; ARGS="--seconds S --rate N"
+soak: $(READY) ## Run for an hour at half of the capacity, with faults: nothing may grow; ARGS="--seconds S --rate N --log postgres"
 	@$(BIN)/python -m tests.torture.soak $(ARGS)
 
 takeover: $(READY) ## Let two engines on Kafka take over 300,000 retained jobs

@@ -42,6 +42,8 @@ jobs:
       - if: startsWith(matrix.target, 'test') || matrix.target == 'newest'
         run: make programs
       - run: make ${{ matrix.target }}
+        env:
+          TIDELOG_TEST_POSTGRES: ${{ matrix.target == 'test' && 'packaged' || '' }}
 
   weekly:
     name: make ${{ matrix.target }}

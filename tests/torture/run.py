@@ -155,7 +155,7 @@ Disturbance: TypeAlias = Callable[[Deployment], Coroutine[Any, Any, Mapping[str,
 async def run(
     options: Options,
     folder: Path,
-    postgres: Postgres,
+    postgres: Postgres | str,
     broker: Broker | None,
     *,
     say: Callable[[str], None] = print,
@@ -166,7 +166,7 @@ async def run(
     Args:
         options: what happens.
         folder: for journals and logs.
-        postgres: may be killed.
+        postgres: may be killed, unless it is only an address.
         broker: may be killed. Without one the log is in Postgres.
         say: shows the progress.
         monitor: runs during the load, and is then cancelled.
@@ -176,7 +176,7 @@ async def run(
     """
 
     async def inject_faults(deployment: Deployment) -> Mapping[str, int]:
-        targets: dict[str, list[Target]] = {"postgres": [postgres]}
+        targets: dict[str, list[Target]] = {} if isinstance(postgres, str) else {"postgres": [postgres]}
         for role in deployment.roles:
             targets.setdefault(role.name.partition("-")[0], []).append(role)
         if broker is not None:
@@ -188,9 +188,8 @@ async def run(
         return injected
 
     bootstrap = None if broker is None else broker.address
-    return await run_audited(
-        options, folder, postgres.dsn, bootstrap, inject_faults, say=say, monitor=monitor
-    )
+    server = postgres if isinstance(postgres, str) else postgres.dsn
+    return await run_audited(options, folder, server, bootstrap, inject_faults, say=say, monitor=monitor)
 
 
 async def run_audited(
@@ -416,7 +415,12 @@ def arguments(module: str, description: str | None, seconds: float) -> argparse.
 
 
 def execute(
-    title: str, options: Options, log: str, folder: Path, monitor: Monitor | None = None
+    title: str,
+    options: Options,
+    log: str,
+    folder: Path,
+    monitor: Monitor | None = None,
+    server=running_postgres,
 ) -> Outcome | None:
     """Run it, and print the outcome. None if the run did not settle."""
     console = Console(width=None if sys.stdout.isatty() else 120, markup=False, highlight=False)
@@ -428,7 +432,7 @@ def execute(
         if log == "kafka":
             (folder / "broker").mkdir()
             broker = stack.enter_context(running_own_kafka(folder / "broker"))
-        postgres = stack.enter_context(running_postgres())
+        postgres = stack.enter_context(server())
         try:
             outcome = asyncio.run(run(options, folder, postgres, broker, say=console.print, monitor=monitor))
         except* NotSettled as errors:

@@ -2,8 +2,9 @@
 
     python -m tests.torture.soak --seconds 3600
 
-It is a torture run with a steady load and short retentions. Exits with 0 if no rule was broken and no figure
-grows. The samples and the logs of all processes stay in the folder that it prints.
+It is a torture run with a steady load and short retentions, on a packaged Postgres with JIT and default
+settings. Exits with 0 if no rule was broken and no figure grows. The samples and the logs of all processes
+stay in the folder that it prints.
 """
 
 from __future__ import annotations
@@ -21,11 +22,14 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Final, NamedTuple
 
+from bench.budget import cpu_seconds, postmaster
 from rich.console import Console
 from rich.table import Table
+from tests.providers.postgres import packaged_postgres
 from tests.torture.load import Mix
 from tests.torture.run import ROLE_FAULTS, Deployment, Options, arguments, execute
 
+from tidelog.log.port import TopicPartition
 from tidelog.util.clock import wall_clock
 from tidelog_events.identity import Partition
 from tidelog_events.identity import Sequence as Number
@@ -37,7 +41,12 @@ _MIN_SAMPLES: Final = 3 * _PARTS
 _MIN_SECONDS: Final = 300.0
 _MIN_SHARE: Final = 0.02
 
-FIGURES: Final = {
+_WINDOW: Final = 12
+"""So many samples outlast a fault."""
+
+COSTS: Final = {"Postgres CPU, ms a job": 0.5, "read of the log, ms": 2.0, "pickup p50, s": 0.05}
+"""Costs and latencies. They must not even double for a while, as they do when a plan changes."""
+FIGURES: Final = COSTS | {
     "memory, MB": 1.0,
     "open files": 1.0,
     "threads": 1.0,
@@ -46,7 +55,6 @@ FIGURES: Final = {
     "projector lag, s": 0.5,
     "observer lag, events": 100.0,
     "observer lag, s": 0.5,
-    "pickup p50, s": 0.05,
     "pickup p95, s": 0.5,
 }
 """The figures that are sampled, and the smallest difference that counts as growth."""
@@ -91,10 +99,23 @@ async def take_samples(deployment: Deployment, interval: float, path: Path, samp
                     for figure in _process_figures(role.pid)
                 ]
                 taken += [Sample(seconds, "all", 0, *figure) for figure in _figures(deployment, projected)]
+                taken += [Sample(seconds, "all", 0, *figure) for figure in await _costs(deployment, interval)]
                 writer.writerows(taken)
                 file.flush()
                 samples += taken
-                await asyncio.sleep(interval)
+
+
+async def _costs(deployment: Deployment, seconds: float) -> list[tuple[str, float]]:
+    """Measure for so many seconds."""
+    server, counts = await postmaster(deployment.settings.postgres), deployment.audit.counts
+    cpu, jobs, reads = cpu_seconds(server), counts["jobs enqueued"], []
+    for _ in range(10):
+        await asyncio.sleep(seconds / 10)
+        began = time.monotonic()
+        await deployment.log.end_offset(TopicPartition(deployment.settings.topics.commands, 0))
+        reads.append(time.monotonic() - began)
+    cost = (cpu_seconds(server) - cpu) / max(1, counts["jobs enqueued"] - jobs)
+    return [("Postgres CPU, ms a job", 1_000 * cost), ("read of the log, ms", 1_000 * median(reads))]
 
 
 def _process_figures(pid: int) -> Iterator[tuple[str, float]]:
@@ -137,6 +158,7 @@ def trends(samples: Sequence[Sample], warm_up: float) -> list[Trend]:
         values = [sample.value for taken in by_process.values() for sample in taken]
         first = next((taken[0].value for taken in warm if taken), values[0])
         grows = any(_grows(taken, FIGURES[figure]) for taken in warm)
+        grows |= figure in COSTS and any(_doubles(taken, COSTS[figure]) for taken in warm)
         found.append(Trend(role, figure, first, values[-1], max(values), grows))
     return found
 
@@ -153,10 +175,18 @@ def _grows(samples: Sequence[Sample], step: float) -> bool:
     return all(b - a >= max(step, _MIN_SHARE * a) for a, b in pairwise(levels))
 
 
+def _doubles(samples: Sequence[Sample], step: float) -> bool:
+    """Whether a figure is ever twice as high as in the first window, for most of a window."""
+    values = [sample.value for sample in samples]
+    levels = [median(values[start : start + _WINDOW]) for start in range(len(values) - _WINDOW + 1)]
+    return any(level - levels[0] >= max(step, levels[0]) for level in levels)
+
+
 def main() -> int:
     """Run it from the command line."""
     parser = arguments("tests.torture.soak", __doc__, 3_600.0)
     parser.add_argument("--rate", type=float, help="jobs per second; default: half of the measured capacity")
+    parser.add_argument("--log", choices=["kafka", "postgres"], default="kafka")
     given = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="tidelog-soak-"))
     retention = min(60.0, max(10.0, given.seconds / 20))  # so short that memory soon reaches a plateau
@@ -177,9 +207,10 @@ def main() -> int:
     outcome = execute(
         "Soak",
         options,
-        "kafka",
+        given.log,
         folder,
         lambda deployment: take_samples(deployment, interval, folder / "samples.csv", samples),
+        packaged_postgres,
     )
     found = trends(samples, warm_up=3 * retention)
     table = Table("role", "figure", "after warm-up", "end", "highest", "", title="Figures by role")

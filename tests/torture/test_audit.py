@@ -29,7 +29,7 @@ from tests.torture.audit import Audit
 from tests.torture.jobs import OBSERVED_STATES, Kind
 from tests.torture.journal import Ending, Journal, Run
 from tests.torture.piping import differences
-from tests.torture.soak import Sample, trends
+from tests.torture.soak import COSTS, Sample, trends
 from tests.torture.tables import Tables, expected_row
 
 from tidelog_events.codec import decode_transition
@@ -310,6 +310,16 @@ def test_only_a_steady_rise_is_growth(levels: Sequence[float], grows: bool) -> N
         for n, level in enumerate(values)
     ]
     [trend] = trends(samples, warm_up=60)
+    assert trend.grows == grows
+
+
+@pytest.mark.parametrize("figure", COSTS)
+@pytest.mark.parametrize(("high", "grows"), [(2, False), (8, True)], ids=["fault", "bad plan"])
+def test_a_cost_that_rises_for_a_while_is_growth(figure, high, grows):
+    levels = [3] * 30 + [39] * high + [3] * 30
+    [trend] = trends(
+        [Sample(10.0 * n, "all", 0, figure, level) for n, level in enumerate(levels)], warm_up=60
+    )
     assert trend.grows == grows
 
 
