@@ -198,3 +198,23 @@ async def test_the_log_works_behind_a_pooler_and_says_once_that_it_is_slower(
         assert await member.committed(0) == 1
     warnings = [line for line in caplog.messages if "connection pooler" in line]
     assert len(warnings) == 1
+
+
+async def test_an_import_that_commits_in_parts_does_not_cost_others_more_and_more(log, postgres_dsn):
+    await log.create_topics([TopicSpec("tidelog.commands", 1)])
+    ids = (await log.find_topic("tidelog.commands")).partition_ids
+    enqueue, publish = "SELECT tidelog.enqueue('work')", "SELECT * FROM tidelog_log.publish($1, 9999)"
+    async with Tables.of(postgres_dsn) as importer, Tables.of(postgres_dsn) as other:
+
+        async def pages_of_a_read():
+            await other.rows(publish, ids)
+            [(plan,)] = await other.tuples(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {publish}", ids)
+            return json.loads(plan)[0]["Plan"]["Shared Hit Blocks"]
+
+        for _ in range(5):
+            async with importer.connection.transaction():
+                for _ in range(100):
+                    await importer.rows(enqueue)
+                    await other.rows(enqueue)
+                assert await pages_of_a_read() < 100 * 10  # only this part's jobs are searched for
+            assert await pages_of_a_read() < 20
