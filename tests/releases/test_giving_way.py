@@ -6,9 +6,11 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
+from tests.cli.running import Installation
 from tests.projections.log import BOUND, until
 from tests.projections.story import JOB, Story, batch_of
 from tests.projections.tables import Tables
+from tests.releases.stored import RELEASES
 
 from tidelog.log.postgres import session
 from tidelog.log.postgres.log import PostgresLog
@@ -102,3 +104,13 @@ async def test_the_log_waits_for_a_backup_only_if_a_table_changes(postgres_dsn, 
             assert await tables.rows("SELECT FROM tidelog_log.topics") == []
         await upgrading
         assert await tables.rows("SELECT added FROM tidelog_log.topics") == []
+
+
+@pytest.mark.long
+async def test_up_stops_at_the_first_signal_while_its_upgrade_waits(postgres_dsn, tmp_path):
+    await next(each for each in RELEASES if each.version == "0.5.0").restore(postgres_dsn, tmp_path)
+    site = Installation.at(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn, prefix="other")
+    async with backup(postgres_dsn) as name:
+        with site.start("up", "shop:app", "--no-monitor") as up:
+            up.expect(name)
+            up.stop()

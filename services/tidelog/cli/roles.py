@@ -389,7 +389,7 @@ async def _initialised(settings: Settings, lifeline: int | None) -> AsyncIterato
                 await stack.enter_async_context(open_log(settings, create=True))
             for attempt in count():
                 try:
-                    await initialise(settings)
+                    await unless_stopped(stop, initialise(settings))  # an upgrade may wait for a backup
                     break
                 except LogNotMoved as error:
                     if not attempt:
