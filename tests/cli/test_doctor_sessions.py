@@ -8,7 +8,9 @@ from contextlib import closing
 
 import psycopg
 import pytest
+from tests.cli.running import wait_until
 from tests.providers.postgres import packaged_postgres
+from tests.providers.postgres_pair import running_pair
 
 from tidelog.admin.doctor import sessions
 
@@ -89,3 +91,19 @@ def test_it_names_the_holder_at_the_end_of_a_chain_of_locks(doctor, server, monk
         assert "migration" not in warning
         follow(warning, admin)
         assert all(each.result(30) for each in waiting)
+
+
+@pytest.mark.long
+def test_it_does_not_advise_to_cut_off_a_running_standby(installation):
+    with running_pair() as pair:
+        site = installation.having(postgres=pair.primary.dsn)
+        assert site.run("init").exit_code == 0
+        pair.primary.sql("SELECT pg_create_physical_replication_slot('reports')")
+        for setting in ("primary_slot_name = reports", "hot_standby_feedback = on"):
+            pair.standby.sql(f"ALTER SYSTEM SET {setting}")
+        with connect(pair.standby.dsn) as report:
+            report.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_reload_conf()")
+            wait_until(lambda: pair.primary.sql("SELECT 1 FROM pg_replication_slots WHERE age(xmin) >= 0"))
+            pair.primary.sql(AGE)
+            output = site.run("doctor", "--only", "postgres").output
+    assert re.search("the replication slot reports holds an old snapshot.* -> It serves a standby", output)

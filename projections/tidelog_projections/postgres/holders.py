@@ -51,10 +51,12 @@ SELECT holder, remedy, age FROM (
     UNION ALL
     SELECT {_PREPARED}, age(transaction), 0, prepared FROM pg_prepared_xacts
     UNION ALL
-    SELECT {_SESSION}, {_END_SESSION}, age(backend_xmin), 1, xact_start FROM pg_stat_activity a
+    SELECT {_SESSION}, CASE WHEN datid IS NOT NULL THEN {_END_SESSION} END, age(backend_xmin), 1, xact_start
+    FROM pg_stat_activity a
     WHERE coalesce(datid = {_HERE}, true) AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
     UNION ALL
-    SELECT 'the replication slot ' || slot_name, format('SELECT pg_drop_replication_slot(%L)', slot_name),
+    SELECT 'the replication slot ' || slot_name,
+        CASE WHEN NOT active THEN format('SELECT pg_drop_replication_slot(%L)', slot_name) END,
         age(xmin), 1, NULL FROM pg_replication_slots
 ) AS found (holder, remedy, age, rank, began)
 WHERE age >= $2 OR age > 0 AND began < now() - make_interval(secs => $1) ORDER BY age DESC, rank LIMIT 1
@@ -73,7 +75,10 @@ async def blockers(connection: Connection, seconds: float) -> list[tuple[str, st
 
 async def oldest_snapshot(
     connection: Connection, seconds: float, transactions: int
-) -> tuple[str, str, int] | None:
-    """Who holds back vacuum beyond either limit: a description, the SQL that ends it, and its age."""
+) -> tuple[str, str | None, int] | None:
+    """Who holds back vacuum beyond either limit: a description, the SQL that ends it, and its age.
+
+    There is no such SQL for a running standby.
+    """
     row = await connection.fetchrow(_OLDEST_SNAPSHOT, seconds, transactions)
     return None if row is None else (row["holder"], row["remedy"], row["age"])

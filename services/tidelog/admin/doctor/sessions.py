@@ -35,12 +35,14 @@ async def check_sessions(address: str, others_ended: asyncio.Event) -> list[Find
                 problem = f"Tidelog has waited {seconds(waited)} for a lock of {holder}"
                 findings.append(_warning(f"{tables.address}: {problem}", remedy))
             if found := await tables.read(holders.oldest_snapshot, _SNAPSHOT_SECONDS, _SNAPSHOT_TRANSACTIONS):
-                holder, remedy, age = found
+                holder, statement, age = found
                 problem = f"{holder} holds an old snapshot, so vacuum is {age:,} transactions behind"
-                findings.append(_warning(f"{tables.address}: {problem}", remedy))
+                findings.append(_warning(f"{tables.address}: {problem}", statement))
     return findings
 
 
-def _warning(message: str, remedy: str) -> Finding:
+def _warning(message: str, remedy: str | None) -> Finding:
     advice = f"Let it finish. If nobody needs it, end it: `{remedy}`."
+    if remedy is None:
+        advice = "It serves a standby. Look for a long transaction there, or check whether it is behind."
     return Finding(POSTGRES, Health.WARNING, message, advice, runbook=_RUNBOOK)
