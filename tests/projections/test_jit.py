@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 from contextlib import AsyncExitStack, nullcontext
 from urllib.parse import urlsplit
 
@@ -99,3 +101,23 @@ async def test_a_job_can_be_read_through_a_pooler_that_allows_no_transactions(se
     with running_pgbouncer(server, "pool_mode = statement") as address:
         async with await Projection.connect(address) as projection:
             assert await projection.job(JOB) is not None
+
+
+async def test_a_pooled_query_can_be_cancelled_while_the_server_is_silent(server):
+    async def go_silent(connection):
+        backend = await connection.fetchval("SELECT pg_backend_pid()")
+        query = asyncio.create_task(connection.fetch("SELECT pg_sleep(60)"))
+        async with Tables.of(server) as other:
+            while not await other.rows("SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'"):
+                pass
+        os.kill(backend, signal.SIGSTOP)
+        try:
+            query.cancel()
+            await asyncio.wait([query])
+        finally:
+            os.kill(backend, signal.SIGCONT)
+
+    with running_pgbouncer(server, "default_pool_size = 1") as address:
+        async with asyncio.timeout(30), await Projection.connect(address) as projection:
+            await projection.read(go_silent)
+            assert await projection.read(lambda connection: connection.fetchval("SELECT 1")) == 1

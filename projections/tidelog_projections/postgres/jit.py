@@ -8,12 +8,14 @@ only for a transaction.
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import asyncpg
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     _Base = asyncpg.Connection[asyncpg.Record]
 else:
@@ -21,7 +23,24 @@ else:
 
 NO_JIT: Final = "SET LOCAL jit_above_cost = -1"
 """With `jit = off` instead, asyncpg would leave that setting in the session after it has looked up a type."""
+_ROLLBACK_SECONDS: Final = 2.0
 _ARRAYS: Final = "SELECT NULL::integer[], NULL::bigint[], NULL::boolean[], NULL::bytea[]"
+
+
+@asynccontextmanager
+async def without_jit(connection: _Base) -> AsyncIterator[None]:
+    """A transaction without JIT. Unlike asyncpg's, it does not keep a cancelled caller waiting for long."""
+    try:
+        await connection.execute(f"START TRANSACTION; {NO_JIT}")
+        yield
+        await connection.execute("COMMIT")
+    except BaseException:
+        with suppress(Exception), ExitStack() as unless_rolled_back:
+            unless_rolled_back.callback(connection.terminate)
+            async with asyncio.timeout(_ROLLBACK_SECONDS):
+                await connection.execute("ROLLBACK")
+            unless_rolled_back.pop_all()
+        raise
 
 
 async def look_up_types(connection: _Base) -> None:
@@ -30,9 +49,8 @@ async def look_up_types(connection: _Base) -> None:
     It turns JIT off before a lookup, and on again afterwards. Without a transaction, a pooler may send these
     three statements to three sessions.
     """
-    await connection.execute("BEGIN")
-    await connection.fetch(_ARRAYS)
-    await connection.execute("COMMIT")
+    async with without_jit(connection):
+        await connection.fetch(_ARRAYS)
 
 
 class PooledConnection(_Base):
@@ -45,19 +63,19 @@ class PooledConnection(_Base):
             query = f"{query}; {NO_JIT}"
         if not args:  # a script, which may control transactions itself
             return await super().execute(query, **options)
-        return await self._without_jit(super().execute, query, *args, **options)
+        return await self._query(super().execute, query, *args, **options)
 
     async def fetch(self, *args: Any, **options: Any) -> Any:
-        return await self._without_jit(super().fetch, *args, **options)
+        return await self._query(super().fetch, *args, **options)
 
     async def fetchrow(self, *args: Any, **options: Any) -> Any:
-        return await self._without_jit(super().fetchrow, *args, **options)
+        return await self._query(super().fetchrow, *args, **options)
 
     async def fetchval(self, *args: Any, **options: Any) -> Any:
-        return await self._without_jit(super().fetchval, *args, **options)
+        return await self._query(super().fetchval, *args, **options)
 
-    async def _without_jit(self, run: Callable[..., Awaitable[Any]], *args: Any, **options: Any) -> Any:
+    async def _query(self, run: Callable[..., Awaitable[Any]], *args: Any, **options: Any) -> Any:
         if not self.avoids_jit or self.is_in_transaction():
             return await run(*args, **options)
-        async with self.transaction():
+        async with without_jit(self):
             return await run(*args, **options)

@@ -26,7 +26,7 @@ from tidelog_projections.postgres.address import PostgresAddress
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
-from tidelog_projections.postgres.jit import NO_JIT
+from tidelog_projections.postgres.jit import without_jit
 from tidelog_projections.postgres.migration import Schema, upgrade
 
 if TYPE_CHECKING:
@@ -238,17 +238,11 @@ class Session:
         if self._connector.server is None or not self._connector.server.keeps_jit:
             return await self.fetch(sql, *arguments)
 
-        async def without_jit(connection: Connection) -> Rows:
-            await connection.execute(f"BEGIN; {NO_JIT}")
-            try:
-                rows = await connection.fetch(sql, *arguments)
-            except asyncpg.PostgresError:
-                connection.terminate()  # after any other error, `run` does that
-                raise
-            await connection.execute("COMMIT")
-            return rows
+        async def work(connection: Connection) -> Rows:
+            async with without_jit(connection):
+                return await connection.fetch(sql, *arguments)
 
-        return await self.run(without_jit, timeout=STATEMENT_SECONDS)
+        return await self.run(work, timeout=STATEMENT_SECONDS)
 
     async def run(
         self, work: Callable[[Connection], Awaitable[T]], *, timeout: float, is_short: bool = False
