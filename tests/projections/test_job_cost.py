@@ -13,12 +13,13 @@ from functools import cache
 import pytest
 from bench.monitor import explain, fill
 from tests.projections.log import BOUND
-from tests.projections.story import DAY, START, Story, batch_of
+from tests.projections.story import DAY, JOB, START, Story, batch_of
 from tests.projections.tables import Tables
 
 from tidelog.log.port import TopicSpec
 from tidelog.log.postgres.log import PostgresLog
 from tidelog_projections.projection import Projection
+from tidelog_projections.read.failing_steps import retrying
 from tidelog_projections.read.queries import ended_jobs
 
 BACKLOG, COUNTED = 600, 20
@@ -34,14 +35,28 @@ READ = """
 SELECT relname, pg_stat_get_blocks_fetched(oid), pg_stat_get_tuples_returned(oid) FROM pg_class
 WHERE relnamespace::regnamespace::text ~ '^tidelog'
 """
+MANY_JOBS = """
+INSERT INTO jobs (
+    job_id, queue, wire_name, state, state_ordinal, attempt, returned, enqueue_sequence, due_time, mode,
+    parents_remaining, cancel_requested, payload, retry, enqueued_at, updated_at, partition, sequence
+) SELECT 'many/' || i, 'many', 'work', 'Scheduled', 0, 0, 0, i, now(), 'OnSuccess', 0, false, '1', '{}',
+    now(), now(), 1, i FROM generate_series(1, 5000) i
+"""
+FAILING = """
+INSERT INTO step_notes (job_id, name, kind, attempt, error, failure_group, failed_at)
+SELECT job_id, 'one', 'step', 1, 'Boom', 'step-1', now() FROM jobs ON CONFLICT DO NOTHING
+"""
 # What vacuum leaves in the catalog: pages, and rows.
 STATISTICS = {
     "empty": (0, 0),
     "tiny": (1, 3),
     "bloated": (5_000, 1),
     "bloated and empty": (5_000, 0),
+    "uneven indexes": (5_000, 1),
     "large": (1, 1e6),
 }
+# The primary key keeps its dead entries, and so has more levels than this index.
+UNEVEN = "DELETE FROM jobs; COMMIT; REINDEX INDEX jobs_by_state"
 STATE = "UPDATE pg_class SET relpages = $2, reltuples = $3 WHERE oid = $1::text::regclass"
 
 # What processes ask of the log for one job, and what an application and a projector ask of the outbox.
@@ -153,6 +168,9 @@ async def test_a_job_reads_few_pages_and_rows(dsn, tables, state):
     async with await PostgresLog.open(dsn) as log:
         await log.create_topics([TopicSpec("events", 1), TopicSpec("tidelog.commands", 1)])
         [partition] = (await log.find_topic("events")).partition_ids
+    if state == "uneven indexes":
+        await tables.rows(MANY_JOBS)
+        await tables.connection.execute(UNEVEN)
     for (table,) in await tables.tuples(TABLES):
         await tables.rows(f"ALTER TABLE {table} SET (autovacuum_enabled = off)")
         await tables.connection.execute(STATE, table, *STATISTICS.get(state, STATISTICS["tiny"]))
@@ -199,3 +217,58 @@ async def test_no_event_is_lost_while_a_user_changes_the_same_rows(projection, t
     assert await tables.tuples("SELECT state, mine FROM jobs") == (
         [] if is_purged else [("Succeeded", "kept")]
     )
+
+
+async def test_a_purge_deletes_tags_that_a_user_changes_meanwhile(projection, tables):
+    story = Story()
+    story.enqueue(tags=["red"])
+    story.do("cancel", job_id=JOB)
+    await projection.apply(batch_of(story.events))
+    async with asyncio.timeout(BOUND), tables.connection.transaction():
+        await tables.rows("UPDATE job_tags SET value = 'mine'")
+        writing = asyncio.create_task(projection.apply(batch_of(story.pass_time(30 * DAY))))
+        await tables.until_blocking()
+    await writing
+    assert await tables.rows("TABLE job_tags") == []
+
+
+async def test_readers_keep_no_plan_from_a_quiet_time(dsn, tables):
+    costs = {}
+    async with await Projection.connect(dsn, max_connections=1) as projection:
+
+        async def read():
+            assert await projection.job(JOB)
+            assert await projection.history(JOB)
+            assert not await projection.read(ended_jobs, [JOB])
+            assert (await projection.read(retrying, 5, 10)).has_steps
+
+        await projection.apply(batch_of(Story().enqueue()))
+        await tables.connection.execute(f"{FAILING}; ANALYZE jobs, step_notes")
+        for _ in range(12):
+            await read()
+        await tables.connection.execute(f"{MANY_JOBS}; {FAILING}; SELECT pg_stat_force_next_flush()")
+        async with counting(projection.postgres.run, "reads", costs):
+            await read()
+    assert 0 < sum(rows for _, rows in costs["reads"].values()) * COUNTED < 100, costs
+
+
+async def test_row_security_and_a_trigger_of_the_user_keep_their_indexes(dsn, tables):
+    await tables.connection.execute(f"""{MANY_JOBS};
+        ALTER TABLE jobs ENABLE ROW LEVEL SECURITY; CREATE POLICY open ON jobs USING (queue <> 'secret');
+        GRANT USAGE ON SCHEMA tidelog TO pg_monitor;
+        CREATE TABLE orders (id serial PRIMARY KEY, job_id text COLLATE "C" UNIQUE);
+        GRANT ALL ON ALL TABLES IN SCHEMA tidelog TO pg_monitor;
+        INSERT INTO orders (job_id) SELECT job_id FROM jobs; ANALYZE jobs, orders;
+        CREATE FUNCTION mine() RETURNS trigger LANGUAGE plpgsql AS
+            'BEGIN PERFORM FROM orders WHERE job_id = NEW.job_id ORDER BY id DESC LIMIT 1; RETURN NULL; END';
+        CREATE TRIGGER mine AFTER UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION mine();
+        SELECT pg_stat_force_next_flush()
+    """)  # noqa: S608
+    story, costs = Story(), {}
+    async with await Projection.connect(dsn, max_connections=1) as projection:
+        await projection.read(lambda connection: connection.execute("SET ROLE pg_monitor"))
+        await projection.apply(batch_of(story.enqueue()))
+        async with counting(projection.postgres.run, "job", costs):
+            await projection.apply(batch_of(story.claim() + story.report()))
+            await projection.apply(batch_of(story.pass_time(30 * DAY)))
+    assert 0 < sum(rows for _, rows in costs["job"].values()) * COUNTED < 100, costs

@@ -75,8 +75,10 @@ class Postgres:
         async def set_up(connection: Connection) -> None:
             await _set_codecs(connection)
             # For asyncpg, every connection is an instance of every subclass.
-            if type(connection) is PooledConnection and connector.server is not None:
-                connection.avoids_jit = connector.server.keeps_jit
+            if type(connection) is PooledConnection:
+                connection.avoids_jit = connector.server is not None and connector.server.keeps_jit
+            else:  # a plan that was kept from a quiet time would scan the tables during a burst
+                await connection.execute("SET plan_cache_mode = force_custom_plan")
 
         pool = await asyncpg.create_pool(
             # The pool would try to keep a minimum while Postgres is down, and log a traceback each time.

@@ -16,15 +16,20 @@ from typing import Final
 SETTINGS: Final = {
     "plan_cache_mode": "force_generic_plan",  # planning takes longer than writing a few rows
     "enable_seqscan": "off",
-    "enable_sort": "off",
     "enable_hashjoin": "off",
     "enable_mergejoin": "off",
 }
 
 
 def select(columns: str, table: str, key: str, keys: str = "$1::text[]") -> str:
-    """A query for the rows with one of these keys. Only the primary key has them in its order."""
-    return f"SELECT {columns} FROM {table} WHERE {key} = ANY({keys}) ORDER BY {key}"
+    """A query for the rows with one of these keys. It needs no settings.
+
+    Only the primary key has them in this order, so every other plan must sort. The series has one row, but
+    the planner expects a thousand, which makes sorting too costly. `enable_sort = off` would do the same, but
+    it would also change the plans in the triggers of users.
+    """
+    series = "generate_series(1, (SELECT 1))"
+    return f"SELECT {columns} FROM {table}, {series} WHERE {key} = ANY({keys}) ORDER BY {key}"
 
 
 def joined(key: str, value: str) -> str:
@@ -41,6 +46,7 @@ def rows_with(table: str, key: str, keys: str = "$1::text[]") -> str:
 
 
 def row_of_new(table: str, key: str, condition: str) -> str:
-    """Like `rows_with`, but joins each row of `new` with the one row of its key, if a condition holds."""
+    """What follows `FROM new,` to change the row of each key, if a condition holds. See `rows_with`."""
+    found = select("ctid AS place", table, key, f"ARRAY[new.{key}]")
     # `IS TRUE` keeps the planner from using an index of the user for the condition.
-    return f"{table}.ctid = ({select('ctid', table, key, f'ARRAY[new.{key}]')}) AND ({condition}) IS TRUE"
+    return f"LATERAL ({found} LIMIT 1) AS found WHERE {table}.ctid = found.place AND ({condition}) IS TRUE"

@@ -70,13 +70,13 @@ def keep_newer(table: str, key: str, columns: Columns) -> str:
     return f"({key}) DO UPDATE SET {assignments} WHERE {table}.sequence < excluded.sequence"
 
 
-async def execute_rows(connection: Connection, statement: str, rows: Iterable[Row]) -> None:
-    """Execute a statement for all rows at once, if there are any."""
-    await execute_columns(connection, statement, [list(column) for column in zip(*rows, strict=True)])
+async def execute_rows(connection: Connection, statement: str, rows: Iterable[Row]) -> int:
+    """Execute a statement for all rows at once, if there are any. Returns its `row_count`."""
+    return await execute_columns(connection, statement, [list(column) for column in zip(*rows, strict=True)])
 
 
 async def execute_columns(connection: Connection, statement: str, columns: list[list[object]]) -> int:
-    """Execute a statement with one array for each column, if there are rows. Returns how many it has written.
+    """Execute a statement with one array for each column, if there are rows. Returns its `row_count`.
 
     Most columns are null in most batches. They are sent as empty arrays, which `unnest` fills up with null.
     """

@@ -13,15 +13,14 @@ from tidelog_projections.tables.failures import FailureGroup, FailureState, erro
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
-# The subqueries fix the plan: it reads the newest notes, and only their jobs.
 _JOB: Final = select(
     "wire_name, queue, failure_group, terminal_at", "tidelog.jobs", "job_id", "ARRAY[n.job_id]"
 )
 _GROUPS: Final = f"""
 WITH failing AS (
     SELECT n.*, j.wire_name, j.queue, j.failure_group IS NOT NULL AS retries_attempt
-    FROM (SELECT * FROM tidelog.step_notes WHERE error <> '' ORDER BY failed_at DESC) n
-    JOIN LATERAL ({_JOB}) j ON j.terminal_at IS NULL ORDER BY n.failed_at DESC LIMIT $2
+    FROM tidelog.step_notes n, LATERAL ({_JOB}) j
+    WHERE n.error <> '' AND j.terminal_at IS NULL ORDER BY n.failed_at DESC LIMIT $2
 )
 SELECT failure_group, min(wire_name) AS wire_name, least(min(began), min(failed_at)) AS first_at,
     max(failed_at) AS last_at, array_agg(DISTINCT queue) AS queues, count(DISTINCT job_id) AS retrying,

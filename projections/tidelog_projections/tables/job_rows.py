@@ -134,20 +134,29 @@ async def read_jobs(
 
 DELETIONS: Final = (("job_id", "text"), ("sequence", "bigint"), ("purged_at", "timestamptz"))
 """The columns of `Deletion`."""
-_GONE: Final = "ARRAY(TABLE gone)"
 # Tags, parents and recorded steps have no sequence. They are deleted with the row of their job, or if
 # the job has no row.
-_DELETE: Final = f"""
+_WITH_GONE: Final = f"""
 WITH gone AS (
     SELECT job_id FROM {unnest(DELETIONS)}
     WHERE (({select("sequence", "jobs", "job_id", "ARRAY[new.job_id]")}) >= new.sequence) IS NOT TRUE
-),
+)"""
+_GONE: Final = "ARRAY(TABLE gone)"
+# Locking tags and parents would need the right to update them. So this returns a row if it has missed one
+# that a user was changing. `_DELETE_MISSED` misses none, but its plan depends on the statistics.
+_DELETE: Final = f"""{_WITH_GONE},
 history AS (DELETE FROM {{history}} WHERE job_id = ANY($1)),
-tags AS (DELETE FROM job_tags WHERE {rows_with("job_tags", "job_id", _GONE)}),
+tag_rows AS ({select("ctid", "job_tags", "job_id", _GONE)}),
+tags AS (DELETE FROM job_tags WHERE ctid = ANY(ARRAY(TABLE tag_rows)) RETURNING ctid),
 recorded AS (DELETE FROM job_steps WHERE job_id = ANY({_GONE})),
 notes AS (DELETE FROM step_notes WHERE job_id = ANY({_GONE})),
-parents AS (DELETE FROM job_dependencies WHERE {rows_with("job_dependencies", "job_id", _GONE)})
-DELETE FROM jobs WHERE {rows_with("jobs", "job_id", _GONE)}
+parent_rows AS ({select("ctid", "job_dependencies", "job_id", _GONE)}),
+parents AS (DELETE FROM job_dependencies WHERE ctid = ANY(ARRAY(TABLE parent_rows)) RETURNING ctid),
+purged AS (DELETE FROM jobs WHERE {rows_with("jobs", "job_id", _GONE)})
+(TABLE tag_rows EXCEPT TABLE tags) UNION ALL (TABLE parent_rows EXCEPT TABLE parents)
+"""
+_DELETE_MISSED: Final = f"""{_WITH_GONE}, tags AS (DELETE FROM job_tags WHERE job_id = ANY({_GONE}))
+DELETE FROM job_dependencies WHERE job_id = ANY({_GONE})
 """
 
 _FIELDS: Final = tuple(column for column in JOB_COLUMNS if column.name != "output")
@@ -170,8 +179,8 @@ _REPLACED: Final = (*((column.name, column.type) for column in CHANGING_COLUMNS)
 _UPDATE: Final = f"""
 UPDATE jobs SET {", ".join(f"{name} = new.{name}" for name, _ in _REPLACED if name != "job_id")},
     {", ".join(f"{name} = coalesce(new.{name}, jobs.{name})" for name, _ in _KEPT_IF_NULL)}
-FROM {unnest((*_REPLACED, *_KEPT_IF_NULL))}
-WHERE {row_of_new("jobs", "job_id", "jobs.sequence <= new.sequence")}
+FROM {unnest((*_REPLACED, *_KEPT_IF_NULL))},
+{row_of_new("jobs", "job_id", "jobs.sequence <= new.sequence")}
 """
 _INSERT_TAGS: Final = insert(
     "job_tags",
@@ -189,7 +198,8 @@ _TRIM_STEPS: Final = (
 
 async def write_jobs(connection: Connection, changes: Changes) -> bool:
     """Write the changes of jobs, in the caller's transaction. Returns whether each update found its row."""
-    await execute_rows(connection, _DELETE.format(history=changes.history_table), changes.deletions)
+    if await execute_rows(connection, _DELETE.format(history=changes.history_table), changes.deletions):
+        await execute_rows(connection, _DELETE_MISSED, changes.deletions)
     written = [change for change in changes.jobs.values() if change.record is not None]
     if new := [change for change in written if change.is_new]:
         await copy_columns(connection, "jobs", _INSERTED, _arrays(new, _FIELDS))

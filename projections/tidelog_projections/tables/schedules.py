@@ -174,13 +174,13 @@ skips AS (
     DELETE FROM schedule_skips s USING new
     WHERE {joined("s.schedule_id", "new.schedule_id")} AND s.sequence < new.sequence
 )
-DELETE FROM schedules USING new WHERE {_OLDER_ROW}
+DELETE FROM schedules USING new, {_OLDER_ROW}
 """
 _PUT: Final = insert("schedules", _COLUMNS, keep_newer("schedules", "schedule_id", _COLUMNS))
 _UPDATE: Final = (
     "UPDATE schedules SET "
     + ", ".join(f"{name} = new.{name}" for name, _ in _CHANGING_COLUMNS[1:])
-    + f" FROM {unnest(_CHANGING_COLUMNS)} WHERE {_OLDER_ROW}"
+    + f" FROM {unnest(_CHANGING_COLUMNS)}, {_OLDER_ROW}"
 )
 _INSERT_SKIPS: Final = insert("schedule_skips", _SKIP_COLUMNS, "DO NOTHING")
 _TRIM_SKIPS: Final = f"""
