@@ -8,7 +8,7 @@ from tidelog import DefinitionError
 from tidelog.testing import SyncHarness
 
 HEAD = """
-import functools, multiprocessing
+import functools, multiprocessing, typing
 from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated
 from tidelog import App, Sink, StrictContext, StrictContext as Context, ObserverContext as Seen
@@ -67,6 +67,7 @@ async def work(ctx: StrictContext):
         *((f"Context[{hint}]", "StrictContext") for hint in UNREADABLE),
         ("'StrictContext[Bank]'", "StrictContext"),
         ("tidelog.StrictContext", "StrictContext"),
+        ("typing.Union[Context]", "StrictContext"),
         ("JobContext", "JobContext"),
         ("JobContext[Bank]", "JobContext"),
     ],
@@ -122,6 +123,22 @@ async def work(ctx: StrictContext):
 """)
     assert (job.state, job.attempt, seen) == ("DeadLettered", 1, [])
     assert "Import the type" in job.terminal_cause
+
+
+def test_annotations_that_are_no_types_are_ignored_with_no_type_check(run):
+    source = """
+@app.observer("audit", types=["succeeded"])
+@typing.no_type_check
+async def audit(event: "any event"):
+    seen.append(event.job_id)
+
+@app.job("work")
+@typing.no_type_check
+def work(sender: "from"):
+    return sender
+"""
+    job, seen = run(source, sender="Ann")
+    assert (job.output_value, seen) == ("Ann", [job.job_id])
 
 
 if sys.version_info >= (3, 12):

@@ -47,16 +47,15 @@ def handler_hints(handler: Callable[..., object], names: Iterable[str]) -> dict[
 
 def hinted_class(function: Callable[..., object], parameter: inspect.Parameter, *known: type) -> type | None:
     """The known class that a parameter's hint names. Neither it nor its type argument need be imported."""
-    hint = _annotations_of(function).get(parameter.name, parameter.annotation)
+    hint = parameter.annotation
+    with suppress(Exception):  # the hint may be missing, or be any expression
+        hint = handler_hints(function, [parameter.name])[parameter.name]
     text = getattr(hint, "__forward_arg__", hint)
     if isinstance(text, str) and (written := _CLASS.fullmatch(text)):
         try:
             hint = eval(written[1], _globals_of(function))  # noqa: S307  a dotted name in the function's source
-        except HINT_ERRORS:
+        except (SyntaxError, *HINT_ERRORS):
             return next((each for each in known if each.__name__ == written[2]), None)
-    if isinstance(hint, str) or (get_origin(hint) or hint) is Annotated:  # an alias may be a string
-        with suppress(KeyError, *HINT_ERRORS):
-            hint = hints_of(function, [parameter.name])[parameter.name]
     if get_origin(hint) is Annotated:
         hint = get_args(hint)[0]
     return next((each for each in known if each is (get_origin(hint) or hint)), None)
