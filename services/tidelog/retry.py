@@ -68,7 +68,7 @@ class Retry:
     delays: Sequence[float | timedelta] | None = None
     max_expiries: int | None = None
     jitter: float = 0.0
-    give_up_on: type[BaseException] | Collection[type[BaseException]] = ()
+    give_up_on: tuple[type[Exception], ...] = ()
     retry_on: type[BaseException] | Collection[type[BaseException]] | None = None
 
     def __post_init__(self) -> None:
@@ -86,7 +86,7 @@ class Retry:
                 f"{self!r} needs numbers: Retry(max_attempts=3, delays=[1, 10], jitter=0.5)"
             ) from None
         try:
-            gives_up(Exception(), self)  # what `issubclass` takes stays as it is, such as nested tuples
+            issubclass(Exception, self.give_up_on)  # what this takes stays as it is, such as nested tuples
         except TypeError:
             object.__setattr__(self, "give_up_on", _exception_classes("give_up_on", self.give_up_on or ()))
         if self.retry_on is not None:
@@ -107,7 +107,7 @@ class Retry:
 
     def due_after(self, error: BaseException, grant: Grant, now: Instant) -> NextDue:
         """When a job is retried after an exception of its handler. The engine does not apply this."""
-        if gives_up(error, self):
+        if issubclass(type(error), self.give_up_on):
             return None
         if not self.jitter or grant.retry.is_exhausted(grant.charged):
             return BY_POLICY
@@ -122,11 +122,6 @@ def _exception_classes(name: str, given: object) -> tuple[type[BaseException], .
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
         raise TypeError(f"{name} is {given!r}; pass exception classes: {name}=(ConnectionError, …)")
     return classes
-
-
-def gives_up(error: BaseException, rules: Retry | None) -> bool:
-    """Whether `give_up_on` names the class of this exception."""
-    return rules is not None and issubclass(type(error), cast("tuple[type, ...]", rules.give_up_on))
 
 
 def is_retried(error: BaseException, rules: Retry | None) -> bool:

@@ -11,7 +11,7 @@ PROGRAM = """
 from collections.abc import Awaitable
 from typing import Any, assert_type
 
-from tidelog import App, Client, JobContext, JobRequest, Step, StrictContext
+from tidelog import App, Client, JobContext, JobRequest, Retry, Step, StrictContext
 from tidelog.testing import Harness
 
 app = App()
@@ -54,6 +54,9 @@ async def results(client: Client, harness: Harness) -> None:
     assert_type(await harness.call(greet.job()), str)
     assert_type(app.sync_client().call(greet.job(), key="a"), str)
     assert_type(app.sync_client().result("q/a", count), int)
+
+def stricter(base: Retry) -> Retry:
+    return Retry(give_up_on=(*base.give_up_on, OSError))
 
 @app.job("strict", version=2)
 async def strict(ctx: StrictContext[bytes], order: int) -> None:

@@ -17,7 +17,7 @@ from operator import attrgetter
 from types import FrameType, TracebackType
 from typing import Final, NamedTuple
 
-from tidelog.retry import BY_POLICY, NextDue, Retry, gives_up, is_retried
+from tidelog.retry import BY_POLICY, NextDue, Retry, is_retried
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact, RedactionFailed, apply, apply_to_message
 from tidelog_events.bounds import MAX_TEXT_BYTES, cut_text
 from tidelog_events.instants import (
@@ -139,7 +139,7 @@ def verdict_on(error: BaseException, grant: Grant, now: Instant, rules: Retry | 
     """
     verdicts, seen, errors = list[Verdict](), set[int](), [(error, False)]
     for each, is_in_retried_group in errors:
-        due = next_due(each, now, rules)
+        due = next_due(each, now, () if rules is None else rules.give_up_on)
         may_be_wait = each is not error and not issubclass(type(each), Exception)
         may_retry = is_in_retried_group or is_retried(each, rules)
         is_ordinary = due is BY_POLICY and not issubclass(type(each), BaseExceptionGroup)
@@ -156,14 +156,14 @@ def verdict_on(error: BaseException, grant: Grant, now: Instant, rules: Retry | 
     return max(asking, key=attrgetter("due"))
 
 
-def next_due(error: BaseException, now: Instant, rules: Retry | None = None) -> NextDue:
+def next_due(error: BaseException, now: Instant, give_up_on: tuple[type[Exception], ...] = ()) -> NextDue:
     """When a job runs again after this exception, by its own class. Never raises."""
     if issubclass(type(error), GiveUp):
         return None
     if issubclass(type(error), TryAgain):
         with suppress(BaseException):  # every attribute may be the handler's code
             return TryAgain.due(error, now)  # type: ignore[arg-type]  # the exception may lie about its class
-    return None if gives_up(error, rules) else BY_POLICY
+    return None if issubclass(type(error), give_up_on) else BY_POLICY
 
 
 MAX_ERROR_BYTES: Final = 1_024
