@@ -22,6 +22,7 @@ import httpx
 
 from tidelog.observer.context import ObserverContext
 from tidelog.observer.errors import BadObserver, DeliveryRefused
+from tidelog.util.shell import expand_home
 from tidelog.values.rows import unguarded
 from tidelog_events.errors import TidelogError
 from tidelog_events.spellings import in_seconds
@@ -252,7 +253,9 @@ def _body(ctx: ObserverContext, job: dict[str, object] | None) -> bytes:
     return body
 
 
-def _check_address(url: str, *, allow_http_localhost: bool) -> None:
+def _check_address(url: object, *, allow_http_localhost: bool) -> None:
+    if not isinstance(url, str):
+        raise BadObserver(f"The webhook's address must be one string, not {type(url).__name__}.")
     # Parsers of URLs treat blanks and control characters differently.
     if _BLANK_OR_CONTROL.search(url):
         raise BadObserver("The webhook's address has blanks or control characters; percent-encode them.")
@@ -292,7 +295,7 @@ def _checked_headers(headers: Mapping[str, object]) -> dict[str, str]:
 
 def _tls_context(ca_file: str) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=ca_file)
+        return ssl.create_default_context(cafile=ca_file and expand_home(ca_file))
     except OSError as error:
         raise BadObserver(f"The webhook's ca_file {ca_file} cannot be read: {error}.") from None
 

@@ -141,6 +141,14 @@ async def test_a_value_that_cannot_be_decrypted_is_posted_as_its_envelope() -> N
     assert sent["transition"]["payload"] == sent["job"]["payload"] == envelope
 
 
+async def test_ca_file_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    certificate = make_certificate(tmp_path)
+    monkeypatch.setenv("HOME", str(certificate.file.parent))
+    async with receiving(OK, certificate=certificate) as receiver:
+        await receiver.handler(ca_file=f"~/{certificate.file.name}")(delivery())
+    assert len(receiver.requests) == 1
+
+
 async def test_the_certificate_is_checked(tmp_path: Path) -> None:
     certificate = make_certificate(tmp_path)
     async with receiving(OK, certificate=certificate) as receiver:
@@ -238,6 +246,7 @@ def test_the_signature_is_the_one_that_receivers_in_other_languages_compute() ->
         ("https://ann:hush@example.com/", {}, "has a user or password"),
         ("https://example.com:no/", {}, "is invalid"),
         ("https://exa\nmple.com/", {}, "blanks or control characters"),
+        (["https://example.com/"], {}, "must be one string"),
         ("https://xn--a.example/", {}, "is invalid"),
         ("https://example.com/\ud800", {}, "is invalid"),
         ("http://localhost/", {"allow_http_localhost": False}, "allow_http_localhost"),

@@ -86,8 +86,10 @@ class WorkerSettings:
             raise BadWorkerSettings(f'weights is {self.weights!r}; write a mapping such as {{"mail": 3}}.')
         if self.queues and self.weights is not None:
             raise BadWorkerSettings("Give a worker either queues or weights, not both.")
-        if not 1 <= self.concurrency <= MAX_CONCURRENCY:
-            raise BadWorkerSettings(f"concurrency is {self.concurrency}; it must be 1 to {MAX_CONCURRENCY}.")
+        if isinstance(cast("object", self.concurrency), str) or not 1 <= self.concurrency <= MAX_CONCURRENCY:
+            raise BadWorkerSettings(
+                f"concurrency is {self.concurrency!r}; it must be 1 to {MAX_CONCURRENCY}."
+            )
         if type(self.prefetch) is not int or not 0 <= self.prefetch <= MAX_CLAIMED_JOBS:
             raise BadWorkerSettings(
                 f"prefetch is {self.prefetch!r}; it must be 0 to {MAX_CLAIMED_JOBS} jobs."

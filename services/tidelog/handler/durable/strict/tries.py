@@ -71,6 +71,8 @@ class Step:
     own_cursor: bool = False
 
     def __post_init__(self) -> None:
+        if callable(self.name):
+            raise TypeError('Step takes a name, not the function. Write ctx.step(Step("name"), function)')
         if self.retry is not None and check_retry(self.retry).max_expiries is not None:
             raise ValueError("max_expiries belongs in the retry policy of the job, not in that of a step")
         if self.timeout is not None and not 0 < in_seconds(self.timeout) <= MAX_SECONDS:
