@@ -108,6 +108,7 @@ def follow_page(project, *, install=None, settings=""):
                 if install is not None:
                     project.run(f"{program} {verb} {shlex.quote(install)}")
             else:
+                assert (block.language, block.source[:2]) == ("console", "$ "), f"nothing checks {block}"
                 for command in f"\n{block.source}".split("\n$ ")[1:]:
                     line, _, shown = command.partition("\n")
                     _type(project, line, shown, running)
