@@ -111,3 +111,14 @@ def test_a_test_runs_again_unless_the_same_code_has_passed(tmp_path, old, new, r
 def test_a_missing_commit_is_explained(tmp_path):
     with pytest.raises(SystemExit, match="git fetch --unshallow"):
         extract("0" * 40, tmp_path / "source")
+
+
+def test_a_helper_is_followed_through_its_package(tmp_path):
+    def fingerprint(release, limit):
+        (package := tmp_path / release / "tests/bank").mkdir(parents=True)
+        (package / "__init__.py").write_text("from tests.bank.limits import LIMIT")
+        (package / "limits.py").write_text(f"LIMIT = {limit}")
+        (package.parent / "test_pay.py").write_text("from tests.bank import LIMIT\ndef test_pay(): LIMIT")
+        return fingerprints(tmp_path / release, ["tests/test_pay.py"])
+
+    assert fingerprint("first", 1) == fingerprint("same", 1) != fingerprint("changed", 2)

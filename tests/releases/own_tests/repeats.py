@@ -35,7 +35,10 @@ def _imported(folder: Path, node: ast.Import | ast.ImportFrom, alias: ast.alias)
     """The module of a helper is not part of the text, so that the helper may move."""
     path = [*(getattr(node, "module", None) or "").split("."), *alias.name.split(".")]
     bound = alias.asname or alias.name
-    for module, name in ((path, _EVERYTHING), (path[:-1], alias.name)):
+    candidates = [(path, _EVERYTHING), (path[:-1], alias.name)]
+    if not folder.joinpath(*path).is_dir():  # a whole package would bring its modules along
+        candidates.append(([*path[:-1], "__init__"], alias.name))
+    for module, name in candidates:
         if (file := Path(f"{folder.joinpath(*module)}.py")).exists():
             return _Statement(f"{alias.name} as {bound}", imported=((file, name), (file, _ON_IMPORT)))
     is_unresolved = bool(getattr(node, "level", 0)) or (folder / (path[0] or path[1])).exists()
