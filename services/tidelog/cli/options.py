@@ -243,7 +243,7 @@ def given_filters(
         problem = f"--{name} is empty, perhaps because a shell variable is not set."
         if changes_jobs:
             raise UsageError(f"{problem} Nothing was done. Give the filter a value, or leave it out.")
-        print_message(f"tidelog: {problem} It matches {'no' if name == 'tag' else 'every'} job.")
+        print_message(f"tidelog: {problem} It {'matches no job' if name == 'tag' else 'is ignored'}.")
     given: JobFilters = {
         "states": [_parse_state(state) for state in states or ()],
         "queue": None if queue is None else parse_queue(queue),
