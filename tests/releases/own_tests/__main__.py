@@ -24,6 +24,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 from threading import Lock
 from zlib import crc32
 
+from tests.providers.programs import BIN
 from tests.releases.checkout import ROOT, extract
 from tests.releases.own_tests.imports import PACKAGES, follow_moves
 from tests.releases.own_tests.repeats import PassedTests, fingerprints
@@ -75,7 +76,8 @@ def _run(folder: Path, options: list[str], files: list[str], spared: dict[str, s
     command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--exchange={exchange}"]
     command += ["--continue-on-collection-errors", "--tb=short", "-W", "ignore::DeprecationWarning"]
     command += ["-p", "no:schemathesis", "-p", "no:cacheprovider"]
-    environment = os.environ | {"PYTHONPATH": str(HERE / "plugin")}
+    path = os.pathsep.join([*os.get_exec_path(), str(BIN)])  # a release would look in its own checkout
+    environment = os.environ | {"PYTHONPATH": str(HERE / "plugin"), "PATH": path}
     done = subprocess.run([*command, *options], cwd=folder, env=environment, capture_output=True, text=True)
     if done.returncode not in (0, 1, 5) or not outcomes.exists():  # 5: the options select no test
         return {"pytest": f"failed\n{done.stdout}{done.stderr}"}
