@@ -1,0 +1,2 @@
+-- No table changes. This version rises with that of the log, so that `tidelog doctor` asks for the upgrade. It also keeps
+-- an older projector from starting, which would refuse the upgraded outbox and so leave its jobs waiting.
