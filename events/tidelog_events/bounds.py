@@ -48,6 +48,8 @@ MAX_JOB_TAGS = 128
 MAX_TAG_CHARS = 200
 MAX_CLAIMED_JOBS = 500
 """A larger `max_jobs` counts as this."""
+SUSPECT_SECONDS = 1_800
+"""A job that has run for this long is no longer suspected of its earlier lost leases."""
 MAX_JSON_DEPTH = 512
 """Levels of nesting in one field."""
 MAX_REPLY_BYTES = 512 * 1024

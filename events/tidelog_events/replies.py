@@ -164,6 +164,8 @@ class Grant(JobHeader, JobSpec):
     `first_version` is the `handler_version` with which the job first recorded a step or waited, or 0 for
     none. `open_waits` has the same for each sleep and timeout whose end is stored and has not come.
     `earlier_returns` is the number of returns without a wait before the job's last step or wait.
+
+    `lost_leases` is the number of the job's leases that have expired in a row, if that is more than one.
     """
 
     attempt: int
@@ -189,6 +191,7 @@ class Grant(JobHeader, JobSpec):
     first_version: int | UnsetType = UNSET
     open_waits: dict[str, int] | UnsetType = UNSET
     earlier_returns: int | UnsetType = UNSET
+    lost_leases: int | UnsetType = UNSET
 
     @property
     def charged(self) -> int:

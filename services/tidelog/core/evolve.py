@@ -40,6 +40,7 @@ from tidelog_events.transitions import (
     KeyLimitSet,
     KeyRateLimitSet,
     Leased,
+    LeaseExpired,
     LeaseRenewed,
     MemberEnded,
     ParentResolved,
@@ -199,7 +200,7 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
         if before.is_terminal:
             job.last_end = version
         queue = state.queue(job.queue)
-        _unindex_job(state, queue, job, before, owner)
+        _unindex_job(state, queue, job, event, before, owner)
         if job.schedule_id is not None:
             state.schedule_index.job_changed(
                 job.schedule_id, was_ended=before.is_terminal, is_ended=job.state.is_terminal
@@ -270,7 +271,12 @@ def _take_tokens(state: PartitionState, job: Job, event: Leased) -> None:
 
 
 def _unindex_job(
-    state: PartitionState, queue: Queue, job: Job, before: JobState, owner: WorkerId | None
+    state: PartitionState,
+    queue: Queue,
+    job: Job,
+    event: JobTransition,
+    before: JobState,
+    owner: WorkerId | None,
 ) -> None:
     """Remove a job from the indexes that its previous state needed."""
     if before is SCHEDULED:
@@ -279,6 +285,8 @@ def _unindex_job(
     elif before is LEASED:
         queue.remove_lease(job, owner)
         state.lease_timers.set(job.timer_key, None)
+        if job.lost_leases or type(event) is LeaseExpired:
+            job.count_lost_leases(event)
         job.lease = None
         job.leased_at = None
         job.lease_command_id = None

@@ -108,7 +108,7 @@ async def watch_worker(app: App, lease_seconds: float, worker: RoleProcess) -> b
                 for reply in await inbox.read(timeout=_REPORT_SECONDS):
                     if isinstance(reply, ClaimReply):
                         for job in reply.jobs:
-                            rows.setdefault((job.job_id, job.lease), returned(job, due=job.due_time))
+                            rows.setdefault((job.job_id, job.lease), returned(job))
                         unanswered -= set() if reply.more else {reply.command_id}
     reports = [(queue_of(row.job_id), Report(worker_id=worker_id, outcomes=[row])) for row in rows.values()]
     await send_reports(

@@ -28,6 +28,7 @@ from tidelog.util.redaction import Redact, redacted
 from tidelog_events.causes import attempt_timed_out
 from tidelog_events.commands import Failure, Outcome, ReturnedOutcome
 from tidelog_events.identity import queue_of
+from tidelog_events.instants import Instant
 
 logger = logging.getLogger("tidelog.worker")
 
@@ -63,7 +64,7 @@ async def kill_if_stuck(
     for each in (entry for entry in entries if isinstance(entry, AttemptEntry)):
         row: dict[str, Any] = {"job_id": each.key.job_id, "attempt": each.attempt}
         if each not in stuck and not each.has_failed:
-            outcomes.append(ReturnedOutcome(**row, lease=each.key.lease))
+            outcomes.append(ReturnedOutcome(**row, lease=each.key.lease, next_due=Instant(each.due_time)))
             continue
         own = "".join(
             stacks.get(t.ident, "") for t in entries if isinstance(t, ThreadEntry) and t.key == each.key

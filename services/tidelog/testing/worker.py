@@ -72,7 +72,13 @@ class VirtualWorker:
             max_hanging=sys.maxsize,  # no supervisor would restart the harness
         )
         self._driver = Driver(
-            WORKER_ID, WORKER_ID, settings, policy, engine.partitions, retries=registry.retries
+            WORKER_ID,
+            WORKER_ID,
+            settings,
+            policy,
+            engine.partitions,
+            retries=registry.retries,
+            may_crash=False,
         )
         self._runner = Runner(
             registry,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.roles.worker.simulation import Simulation, granting, id_of, key_of
 
-from tidelog.roles.worker.driver_port import Drain, Retire, SendFailed, Stored
+from tidelog.roles.worker.driver_port import Drain, Retire, SendFailed, StopUnstarted, Stored
 from tidelog.roles.worker.outcomes import returned
 from tidelog.roles.worker.settings import WorkerRetired
 
@@ -50,7 +50,7 @@ def test_a_handler_that_has_not_started_never_starts() -> None:
     job = sim.job("a")
     sim.step(granting(sim.claim(), job))
     sim.step(Drain(30))
-    assert sim.stopped == [(key_of(job), "SHUT_DOWN")]
+    assert sim.actions == [StopUnstarted()]
     sim.end(job, outcome=returned(job))
     assert sim.reported == [("q/a", "Returned")]
 

@@ -7,7 +7,7 @@ import logging
 import pytest
 from tests.roles.worker.simulation import Simulation, granting, key_of
 
-from tidelog.roles.worker.driver_port import Began, Drain
+from tidelog.roles.worker.driver_port import Began, Drain, StopUnstarted
 from tidelog_events.commands import Failure
 from tidelog_events.replies import Grant
 
@@ -98,7 +98,7 @@ def test_a_hanging_handler_that_blocks_the_event_loop_ends_the_worker() -> None:
         assert sim.driver.failure is None
     sim.advance(20)
     assert "blocks the event loop" in str(sim.driver.failure)
-    assert sim.stopped == [(key_of(waits), "SHUT_DOWN")]
+    assert StopUnstarted() in sim.actions
 
 
 def test_a_handler_that_hangs_during_a_stop_is_no_failure() -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final, Protocol
 
-from tidelog.util.clock import wall_clock
+from tidelog.util.clock import Clock, wall_clock
 from tidelog_events.identity import random_key
 from tidelog_events.instants import Instant
 
@@ -31,11 +32,13 @@ class _SystemSource:
 
 
 _sources: list[IdSource] = [_SystemSource()]
+handler_clock: Final[ContextVar[Clock | None]] = ContextVar("tidelog_handler_clock", default=None)
 
 
 def now() -> Instant:
-    """The current time."""
-    return _sources[-1].now()
+    """The current time. Within a handler, it is that of the job's engine."""
+    clock = handler_clock.get()
+    return _sources[-1].now() if clock is None else clock()
 
 
 def new_id() -> str:

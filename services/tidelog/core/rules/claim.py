@@ -200,6 +200,8 @@ def _grant_of(job: Job) -> Grant:
         member_of=job.member_of,
     )
     copy_job_spec(job, grant)
+    if job.lost_leases > 1:
+        grant.lost_leases = job.lost_leases
     if job.caller is not None:
         grant.caller = job.caller
     if (journal := job.journal) is not None:

@@ -15,11 +15,12 @@ import msgspec
 from tidelog.core.messages import LinkParent
 from tidelog.core.state.journal import OWN_KINDS, Journal
 from tidelog.core.state.limits import TokenBucket
+from tidelog_events.bounds import SUSPECT_SECONDS
 from tidelog_events.calls import Caller, Child
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
 from tidelog_events.identity import NO_SEQUENCE, ClientId, CommandId, JobId, QueueName, Sequence
-from tidelog_events.instants import Instant, later
+from tidelog_events.instants import SECOND, Instant, later
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.transitions import (
@@ -29,6 +30,8 @@ from tidelog_events.transitions import (
     JobEvent,
     JobTransition,
     Leased,
+    LeaseExpired,
+    Returned,
     StepRecorded,
 )
 from tidelog_events.wire import Message
@@ -91,6 +94,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         is_abandoned: whether its caller has asked for its cancellation.
         replaces_half_done: whether it also replaces the half-done jobs with its unique key.
         journal: its steps, cursor and waits; None if it has never had any.
+        lost_leases: how many of its leases have expired in a row.
     """
 
     # Its name in the entry is "changed", because "version" is the tag there.
@@ -114,6 +118,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     leased_at: Instant | None = None
     is_abandoned: bool = False
     replaces_half_done: bool = False
+    lost_leases: int = 0
 
     @classmethod
     def enqueued(cls, event: Enqueued) -> Job:
@@ -176,6 +181,15 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         self.leased_at = event.at
         self.lease_command_id = event.cause_command_id
         self.lease_reply_to = event.reply_to
+
+    def count_lost_leases(self, event: JobTransition) -> None:
+        """Count the end of a lease, after `apply`. A quick return proves nothing, so the row goes on."""
+        is_quick = event.at - (self.leased_at or event.at) < SUSPECT_SECONDS * SECOND
+        row = self.lost_leases if is_quick else 0
+        if type(event) is LeaseExpired and not self.state.is_terminal:
+            self.lost_leases = row + 1
+        else:
+            self.lost_leases = row if type(event) is Returned and event.wait is None else 0
 
     def update_journal(self, event: JobEvent) -> None:
         """Apply an event to the journal, after `apply`. The first step, cursor or wait creates it."""

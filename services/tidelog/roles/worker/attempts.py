@@ -17,7 +17,16 @@ from tidelog.handler.durable.step_records import FEWER_STEPS
 from tidelog.handler.failure import FailureText
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.roles.worker import outcomes
-from tidelog.roles.worker.driver_port import Action, Extend, LeaseKey, Outgoing, Start, Stop, StopReason
+from tidelog.roles.worker.driver_port import (
+    Action,
+    Extend,
+    LeaseKey,
+    Outgoing,
+    Start,
+    Stop,
+    StopReason,
+    StopUnstarted,
+)
 from tidelog.roles.worker.leases import Heartbeats, HeldLease, Phase
 from tidelog.roles.worker.outcomes import job_fields, log_failure, log_lost_lease, logger
 from tidelog.roles.worker.reports import ReportedRow, Reports
@@ -90,6 +99,10 @@ class Attempts:
         """The jobs whose handlers still run."""
         return [lease.grant.job_id for lease in self._held.values() if not lease.has_ended]
 
+    def phase(self, key: LeaseKey) -> Phase:
+        """How far an attempt is."""
+        return self._held[key].phase if key in self._held else Phase.CLOSED
+
     def take_actions(self) -> list[Action]:
         """The actions since the last call."""
         actions, self._actions = self._actions, []
@@ -107,8 +120,8 @@ class Attempts:
 
     # Grants and handlers
 
-    def add(self, grant: Grant, requested_at: float, now: float, *, may_start: bool) -> None:
-        """Start a job that was granted. If it may not start, return it to its queue.
+    def add(self, grant: Grant, requested_at: float, now: float, *, instead: Outcome | None) -> None:
+        """Start a job that was granted, or report the outcome `instead`.
 
         `requested_at` is when its claim was sent.
         """
@@ -143,9 +156,9 @@ class Attempts:
         self._schedule_check(lease)
         if grant.cancel_requested:
             self._report(lease, outcomes.cancelled(grant))
-        elif not may_start or self.running >= self._concurrency:
+        elif instead is not None or self.running >= self._concurrency:
             # If an abandoned claim is granted after all, there are more jobs than slots.
-            self._report(lease, outcomes.returned(grant))
+            self._report(lease, instead or outcomes.returned(grant))
         else:
             lease.occupies_slot = True
             self.running += 1
@@ -156,7 +169,6 @@ class Attempts:
         """A handler started."""
         lease = self._held.get(key)
         if lease is not None:
-            lease.has_begun = True
             lease.began_at = now
             lease.log = log
             lease.timeout = inf if timeout is None else timeout
@@ -343,17 +355,17 @@ class Attempts:
                 restart = self._mark_hanging(lease, now) or restart
         return restart
 
-    def stop_waiting(self, now: float) -> None:
+    def stop_unstarted(self) -> None:
         """The worker stops: return the jobs whose handlers have not started."""
-        for lease in self._held.values():
-            if lease.phase is Phase.RUNNING and not lease.has_begun:
-                self._stop_for_shutdown(lease, now)
+        self._actions.append(StopUnstarted())
 
     def stop_all(self, now: float) -> None:
         """The grace time is over: ask all handlers to stop."""
         for lease in self._held.values():
             if lease.phase is Phase.RUNNING:
-                self._stop_for_shutdown(lease, now)
+                self._stop(lease, StopReason.SHUT_DOWN)
+                lease.abandon_at = min(lease.abandon_at, now + SHUTDOWN_CANCEL_SECONDS)
+                self._schedule_check(lease)
 
     def describe_hanging(self, now: float) -> str:
         """Which handlers hang, and how long they have been running."""
@@ -391,7 +403,7 @@ class Attempts:
             lease.timeout_at = inf
             self._stop(lease, StopReason.TIMED_OUT)
             lease.abandon_at = min(lease.abandon_at, now + CANCEL_SECONDS)
-        elif not lease.has_begun and now >= lease.received_at + _BLOCKED_SECONDS and self._hanging:
+        elif lease.began_at == inf and now >= lease.received_at + _BLOCKED_SECONDS and self._hanging:
             return "A handler that does not stop blocks the event loop, so no async handler starts"
         return None
 
@@ -467,11 +479,6 @@ class Attempts:
         if lease.stop is None or lease.stop < reason:
             lease.stop = reason
             self._actions.append(Stop(lease.key, reason))
-
-    def _stop_for_shutdown(self, lease: HeldLease, now: float) -> None:
-        self._stop(lease, StopReason.SHUT_DOWN)
-        lease.abandon_at = min(lease.abandon_at, now + SHUTDOWN_CANCEL_SECONDS)
-        self._schedule_check(lease)
 
     def _lose(self, lease: HeldLease, why: str) -> None:
         log_lost_lease(lease.grant, why)

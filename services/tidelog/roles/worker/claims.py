@@ -115,6 +115,8 @@ class Claims:
         self._open: dict[CommandId, _OpenClaim] = {}
         self._reserved = 0
         self._is_closed = False
+        self.may_park = True
+        """Whether new claims may wait at the engine."""
 
     @property
     def reserved(self) -> int:
@@ -142,7 +144,7 @@ class Claims:
         if free > 0:
             return list(self._claim_backlog(min(free, limit), now) if backlog else self._poll(free, now))
         if backlog and not any(queue.open_claims for queue in backlog):
-            return self._end_polls(now)
+            return self.end_polls(now)
         return []
 
     def complete(self, reply: ClaimReply, now: float) -> tuple[float, int] | None:
@@ -166,7 +168,8 @@ class Claims:
         elif not claim.is_abandoned:
             queue = claim.queue
             queue.has_backlog = reply.more_due is True
-            came_at_once = not self._wait_seconds or now < claim.sent_at + claim.wait_seconds / 2
+            parks = self._wait_seconds and self.may_park
+            came_at_once = not parks or now < claim.sent_at + claim.wait_seconds / 2
             if not reply.jobs and came_at_once:
                 queue.retry_at = now + _EMPTY_BACKOFF_SECONDS
         return claim.sent_at, prefetched
@@ -213,7 +216,7 @@ class Claims:
         if self._is_closed:
             return []
         self._is_closed = True
-        return self._end_polls(now)
+        return self.end_polls(now)
 
     def next_wake(self, now: float) -> float:
         """When `expire` or `take` should be called even if nothing happens; `inf` for never."""
@@ -221,7 +224,7 @@ class Claims:
         retry = min((queue.retry_at for queue in self._queues.values() if queue.retry_at > now), default=inf)
         return min(overdue, retry)
 
-    def _end_polls(self, now: float) -> list[Outgoing]:
+    def end_polls(self, now: float) -> list[Outgoing]:
         """Make the engines reply to waiting claims at once, which frees their slots.
 
         The commands are claims too: the engine drops a waiting claim when the same worker claims from that
@@ -270,7 +273,7 @@ class Claims:
     def _poll(self, free: int, now: float) -> Iterator[Outgoing]:
         idle = [queue for queue in self._queues.values() if not queue.open_claims and now >= queue.retry_at]
         idle.sort(key=lambda queue: queue.claimed_at)  # stable: the more urgent queue first
-        wait = self._wait_seconds
+        wait = self._wait_seconds if self.may_park else 0.0
         if len(idle) > free:
             wait = min(wait, _SHORT_POLL_SECONDS)
         slots = min(free, MAX_CLAIMED_JOBS) if len(self._queues) == 1 else 1

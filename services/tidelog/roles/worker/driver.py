@@ -34,15 +34,18 @@ from tidelog.roles.worker.driver_port import (
     SendFailed,
     Stored,
 )
+from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.leases import Heartbeats
-from tidelog.roles.worker.outcomes import job_fields, logger
+from tidelog.roles.worker.outcomes import job_fields, logger, returned
 from tidelog.roles.worker.prefetch import Prefetched
 from tidelog.roles.worker.reports import Reports
 from tidelog.roles.worker.settings import WorkerRetired, WorkerSettings
+from tidelog.roles.worker.suspects import Suspects
 from tidelog.util.formatting import plural
 from tidelog_events.commands import Outcome
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import CommandId, JobId, WorkerId
+from tidelog_events.instants import from_seconds
 from tidelog_events.replies import (
     AnyReply,
     CancelRequestedPush,
@@ -90,6 +93,8 @@ class Driver:
         max_jobs: the worker retires after it has started this many attempts.
         retries: the retry policies of the handlers, by wire name.
         hard_timeout: see `WorkerLimits`.
+        engines: is told of grants and takeovers.
+        may_crash: whether a job can kill this worker, so that suspects must be kept apart.
 
     Attributes:
         failure: why the worker has to be restarted; None if it does not.
@@ -106,6 +111,8 @@ class Driver:
         retries: dict[str, RetryPolicy] | None = None,
         *,
         hard_timeout: bool = False,
+        engines: Engines | None = None,
+        may_crash: bool = True,
     ) -> None:
         self._worker_id = worker_id
         self._session = session
@@ -120,6 +127,10 @@ class Driver:
         )
         heartbeats = Heartbeats(worker_id, settings, self._next_id)
         self._attempts = Attempts(self._reports, heartbeats, settings, partitions, hard_timeout=hard_timeout)
+        self._suspects = Suspects(self._attempts, settings.lease_seconds)
+        self._may_crash = may_crash
+        self._engines = engines
+        self._lease = from_seconds(settings.lease_seconds)
         self._hard_timeout = hard_timeout
         self._utilization = _Utilization(settings.concurrency)
         self._drain_from = inf
@@ -172,6 +183,8 @@ class Driver:
         reason = self._attempts.check(now)
         if reason is not None and (self._hard_timeout or not self.is_draining):
             self._drain_for_restart(reason, now)
+        if self._suspects.chosen is not None:
+            self._start_suspect(now)
         if self._settings.prefetch:
             self._start_prefetched(now)
         if self._retirement is not None and not (self.is_draining or self.running) and self._reports.is_empty:
@@ -191,6 +204,8 @@ class Driver:
         now = self._now
         if not self._takes_jobs:
             claims = self._claims.withdraw(now)
+        elif self._suspects.chosen is not None and self._suspects.stops_claims(now):
+            claims = self._claims.end_polls(now)
         else:
             free = self._settings.concurrency - self._attempts.running
             if self._max_jobs is not None:
@@ -208,6 +223,8 @@ class Driver:
         if self.is_draining:
             deadlines = (self._drain_from + WITHDRAW_SECONDS, self._grace_ends, self._closes_at)
             wake = min([wake, *(deadline for deadline in deadlines if deadline > now)])
+        if self._suspects.chosen is not None:
+            wake = min(wake, self._suspects.next_wake(now))
         return min(wake, self._prefetched.return_at)
 
     @property
@@ -258,10 +275,13 @@ class Driver:
         match answer:
             case Hello():
                 self._claims.taken_over(answer.partition, now)
+                if self._engines is not None:
+                    self._engines.note_takeover()
             case CancelRequestedPush():
                 if answer.worker_id == self._worker_id:
                     self._attempts.cancel(key := LeaseKey(answer.job_id, answer.lease))
                     self._prefetched.cancel(key, now)
+                    self._suspects.cancel(key)
             case InvalidReply():
                 self._take_rejection(answer, now)
             case ClaimReply():
@@ -275,12 +295,18 @@ class Driver:
                 logger.warning("Ignored a reply of type %r: workers send no such command.", answer.type)
 
     def _start(self, grant: Grant, sent_at: float, now: float) -> None:
-        self._attempts.add(grant, sent_at, now, may_start=self._takes_jobs)
+        self._attempts.add(grant, sent_at, now, instead=None if self._takes_jobs else returned(grant))
         if self._attempts.started == self._max_jobs:
             self._retire(f"it has started {plural(self._attempts.started, 'job')}, which is its limit")
 
+    def _start_suspect(self, now: float) -> None:
+        suspects, claims = self._suspects, self._claims
+        if ready := suspects.advance(now, has_claims=claims.are_open, is_stopping=not self._takes_jobs):
+            self._start(*ready, now)
+        claims.may_park = suspects.chosen is None
+
     def _start_prefetched(self, now: float) -> None:
-        slots = self._settings.concurrency - self._claims.reserved
+        slots = self._settings.concurrency - self._claims.reserved - (self._suspects.waiting is not None)
         while self._takes_jobs and now < self._prefetched.return_at:
             if self.running >= slots or (held := self._prefetched.take()) is None:
                 return
@@ -291,8 +317,14 @@ class Driver:
         if (claim := self._claims.complete(reply, now)) is not None:
             sent_at, prefetched = claim
             with_slot = len(reply.jobs) - prefetched
+            if reply.jobs and self._engines is not None:
+                first = reply.jobs[0]
+                self._engines.note_grant(first.queue, first.lease_expiry - self._lease, sent_at, now)
             for grant in reply.jobs[:with_slot]:
-                self._start(grant, sent_at, now)
+                if grant.lost_leases and self._may_crash and self._takes_jobs:
+                    self._suspects.add(grant, sent_at, now)
+                else:
+                    self._start(grant, sent_at, now)
             if prefetched:
                 self._prefetched.add(reply.jobs, with_slot, sent_at, now)
             return
@@ -350,7 +382,7 @@ class Driver:
                 plural(self._attempts.running, "running job"),
             )
         self._grace_ends = min(self._grace_ends, now + grace_seconds)
-        self._attempts.stop_waiting(now)
+        self._attempts.stop_unstarted()
 
 
 class _Utilization:

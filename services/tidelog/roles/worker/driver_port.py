@@ -120,6 +120,10 @@ class Stop(Struct, frozen=True):
     reason: StopReason
 
 
+class StopUnstarted(Struct, frozen=True):
+    """The worker stops: return the jobs whose handlers have not begun. Only the runner knows which."""
+
+
 class Extend(Struct, frozen=True):
     """A lease was renewed, at least until `lease_expiry` on the engine's clock."""
 
@@ -127,7 +131,7 @@ class Extend(Struct, frozen=True):
     lease_expiry: Instant
 
 
-Action: TypeAlias = Start | Stop | Extend
+Action: TypeAlias = Start | Stop | StopUnstarted | Extend
 
 
 class Outgoing(Struct, frozen=True):

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import asyncio
-import random
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Any
@@ -28,16 +28,15 @@ from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
 from tidelog.roles.worker.group_stop import is_group_stop
 from tidelog.roles.worker.outcomes import job_fields, log_failure, logger
 from tidelog.roles.worker.registry import UnroutableJob
+from tidelog.util.clock import Clock
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, redacted
 from tidelog.util.shell import suggest
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog_events.commands import Failure, Outcome
+from tidelog_events.identity import QueueName
 from tidelog_events.instants import from_seconds, later
 from tidelog_events.replies import Grant
-
-_MAX_RETURN_DELAY = 60
-"""The delay of a job that the worker cannot run doubles from one second up to this many."""
 
 
 class Endings:
@@ -45,26 +44,34 @@ class Endings:
 
     Args:
         redact: the application's function that removes secrets.
-        executor: tells the time, and is told of each exception that fails an attempt.
+        executor: is told of each exception that fails an attempt.
+        clock_of: returns the clock of a queue.
         quarantine_after: for how many seconds a job that no handler accepts is returned.
         max_output: the most bytes of an output.
     """
 
     def __init__(
-        self, redact: Redact, executor: HandlerExecutor, quarantine_after: float, max_output: int
+        self,
+        redact: Redact,
+        executor: HandlerExecutor,
+        clock_of: Callable[[QueueName], Clock],
+        quarantine_after: float,
+        max_output: int,
     ) -> None:
         self._max_output = max_output
         self._redact = redact
         self._executor = executor
+        self._clock_of = clock_of
         self._quarantine_after = quarantine_after
 
     def unroutable(self, grant: Grant, error: UnroutableJob | StepChanged) -> Outcome:
         """Return a job that no handler accepts, since a newer release may run it. Later, quarantine it."""
         reason = redacted(self._redact, str(error), "UnroutableJob")
         is_final = isinstance(error, UnroutableJob) and error.is_final
-        if is_final or sum(map(_return_delay, range(_returns(grant)))) >= self._quarantine_after:
+        waited = sum(map(outcomes.average_delay, range(outcomes.returns_of(grant))))
+        if is_final or waited >= self._quarantine_after:
             return _quarantined(grant, reason)
-        return self._return(grant, reason, "If no other worker can run it, it will be quarantined.")
+        return self.postponed(grant, reason, "If no other worker can run it, it will be quarantined.")
 
     def without_key(self, grant: Grant, error: ValueUnreadable | StoreUnavailable) -> Outcome:
         """Return a job whose key or large value is not available. A fault of a store never quarantines it."""
@@ -73,14 +80,14 @@ class Endings:
             logger.warning(message, grant.job_id, grant.wire_name, error, extra=job_fields(grant))
             return outcomes.unroutable(grant, str(error))
         if isinstance(error, KeyStoreUnavailable):
-            return self._return(grant, "it waits for the store of the data keys", str(error))
+            return self.postponed(grant, "it waits for the store of the data keys", str(error))
         if isinstance(error, StoreUnavailable):
-            return self._return(grant, "it waits for the store of large values", str(error))
+            return self.postponed(grant, "it waits for the store of large values", str(error))
         if isinstance(error, DataKeyMissing):
             outlook = (
                 "Restore the key from a backup, or erase it with `tidelog erase` if it is gone permanently."
             )
-            return self._return(grant, str(error), outlook)
+            return self.postponed(grant, str(error), outlook)
         return self.unroutable(grant, UnroutableJob(str(error)))
 
     def returned(self, run: HandlerRun, value: object) -> Outcome:
@@ -115,7 +122,7 @@ class Endings:
         # Not `isinstance`: it reads `__class__`, which may be the handler's code and raise.
         if issubclass(type(error), asyncio.CancelledError) and run.stop is not None:
             return stopped_outcome(run, error)
-        now = self._executor.now()
+        now = self._clock_of(run.grant.queue)()
         if (wait := wait_in(error)) is not None:
             if run.stop is StopReason.TIMED_OUT:
                 return stopped_outcome(run)
@@ -162,11 +169,9 @@ class Endings:
         self._executor.raised(run.grant, error)
         return outcomes.failed(run.grant, failure_text(error, run.redact))
 
-    def _return(self, grant: Grant, reason: str, outlook: str) -> Outcome:
+    def postponed(self, grant: Grant, reason: str, outlook: str) -> Outcome:
         """Return a job that cannot start now, with exponential backoff."""
-        # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
-        # go to the same wrong worker every time.
-        delay = _return_delay(_returns(grant)) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
+        delay = outcomes.return_delay(grant)
         logger.warning(
             "Job %s (%s) is returned for %.0f s: %s. %s",
             grant.job_id,
@@ -176,18 +181,8 @@ class Endings:
             outlook,
             extra=job_fields(grant),
         )
-        due = later(self._executor.now(), from_seconds(delay))
+        due = later(self._clock_of(grant.queue)(), from_seconds(delay))
         return outcomes.returned(grant, due=due, reason=reason)
-
-
-def _returns(grant: Grant) -> int:
-    """How often workers could not run the job, since it last recorded a step or waited."""
-    return (grant.returned or 0) - (grant.waits or 0) - (grant.earlier_returns or 0)
-
-
-def _return_delay(returns: int) -> int:
-    """The average delay in seconds, for a job with this number of earlier returns."""
-    return int(min(2 ** min(returns, 6), _MAX_RETURN_DELAY))
 
 
 def _quarantined(grant: Grant, reason: str) -> Outcome:

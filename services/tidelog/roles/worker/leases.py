@@ -78,7 +78,6 @@ class HeldLease:
     valid_until: float
     phase: Phase = Phase.RUNNING
     occupies_slot: bool = False
-    has_begun: bool = False
     began_at: float = inf
     is_hanging: bool = False
     awaits_reply: bool = False

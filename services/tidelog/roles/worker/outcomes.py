@@ -6,6 +6,7 @@ Rows are not validated: outputs are encoded JSON, and strings are already saniti
 from __future__ import annotations
 
 import logging
+import random
 from contextlib import suppress
 from typing import Final, assert_never
 
@@ -36,6 +37,9 @@ from tidelog_events.replies import Grant
 from tidelog_events.wire import NO_TAGS, Tag, Tags, encode
 
 logger: Final = logging.getLogger("tidelog.worker")
+
+_MAX_RETURN_DELAY: Final = 60
+"""The delay of a job that the worker cannot run doubles from one second up to this many."""
 
 
 def job_fields(job: Grant | Outcome) -> dict[str, object]:
@@ -178,14 +182,31 @@ def unroutable(grant: Grant, reason: str) -> Unroutable:
 
 
 def returned(grant: Grant, *, due: Instant | None = None, reason: str | None = None) -> ReturnedOutcome:
-    """The worker returns the job to its queue, due at `due` or at once. The attempt does not count."""
+    """The worker returns the job to its queue, uncharged. Without `due`, the job keeps its place."""
     return ReturnedOutcome(
         job_id=grant.job_id,
         attempt=grant.attempt,
         lease=grant.lease,
-        next_due=due,
+        next_due=grant.due_time if due is None else due,
         reason=None if reason is None else cut_text(reason),
     )
+
+
+def returns_of(grant: Grant) -> int:
+    """How often workers could not run the job, since it last recorded a step or waited."""
+    return (grant.returned or 0) - (grant.waits or 0) - (grant.earlier_returns or 0)
+
+
+def average_delay(returns: int) -> int:
+    """The average of `return_delay`, for a job with this number of earlier returns."""
+    return int(min(2 ** min(returns, 6), _MAX_RETURN_DELAY))
+
+
+def return_delay(grant: Grant) -> float:
+    """For how many seconds to return a job that cannot start now."""
+    # Idle workers get jobs in turn. Without jitter, returned jobs would keep their order, and each would
+    # go to the same wrong worker every time.
+    return average_delay(returns_of(grant)) * random.uniform(0.5, 1.5)  # noqa: S311  not a secret
 
 
 def waiting(grant: Grant, wait: Waiting, now: Instant, version: int | None = None) -> ReturnedOutcome:

@@ -86,8 +86,8 @@ class Prefetched:
             self._reports.add(cancelled(held[0]), give_up_at=now + self._lease_seconds)
 
     def return_all(self, now: float) -> None:
-        """Return the waiting jobs uncharged. They keep their due times, and so their places."""
+        """Return the waiting jobs uncharged."""
         for grant, _ in self._waiting.values():
-            self._reports.add(returned(grant, due=grant.due_time), give_up_at=now + self._lease_seconds)
+            self._reports.add(returned(grant), give_up_at=now + self._lease_seconds)
             self._recent[grant.queue].clear()
         self._waiting.clear()

@@ -138,6 +138,7 @@ class Pump:
                 self._limits.jobs,
                 self._retries,
                 hard_timeout=self._limits.hard_timeout,
+                engines=runner.engines,
             )
             self._calls = CallQueue(asyncio.get_running_loop())
             reading = asyncio.create_task(self._read(inbox), name="tidelog worker inbox")

@@ -17,9 +17,10 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, assert_never, cast
 
+from tidelog.client.building.ids import handler_clock
 from tidelog.client.building.newjob import new_follow_up
 from tidelog.client.client import Client
-from tidelog.client.errors import ClientClosed
+from tidelog.client.errors import ClientClosed, ReplyTimeout
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import JobContext, NewFollowUp, running_job
 from tidelog.handler.django_connections import around_async_handler, uses_django
@@ -32,6 +33,7 @@ from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.signature import PayloadUndecodable
 from tidelog.handler.strict_context import StrictContext
 from tidelog.handler.topics import RecordNotStored, RecordUndecodable, arguments_of
+from tidelog.log.port import LogUnavailable
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.attempt_codec import AttemptCodec, StoreWaits, has_references, refuse_envelopes
 from tidelog.roles.worker.driver_port import (
@@ -47,8 +49,10 @@ from tidelog.roles.worker.driver_port import (
     Start,
     Stop,
     StopReason,
+    StopUnstarted,
 )
 from tidelog.roles.worker.endings import Endings, stopped_outcome
+from tidelog.roles.worker.engines import STRICT_STEPS, UPGRADE_ENGINES, Engines
 from tidelog.roles.worker.execution import EncryptedAttemptLog, HandlerExecutor, HandlerRun
 from tidelog.roles.worker.outcomes import job_fields, logger
 from tidelog.roles.worker.registry import CallNext, JobRegistry, Middleware, UnroutableJob
@@ -88,6 +92,7 @@ class Runner:
         quarantine_after: for how many seconds a job that no handler accepts is returned. Then it is
             quarantined.
         metrics: counts attempts. None without `--metrics`.
+        engines: None if the engine is in this process, and so has its time and release.
         may_linger: see `StepHost`.
         slots: how many handlers may run at once.
     """
@@ -105,6 +110,7 @@ class Runner:
         executor: HandlerExecutor | None = None,
         quarantine_after: float = 0.0,
         metrics: WorkerMetrics | None = None,
+        engines: Engines | None = None,
         may_linger: bool = False,
         slots: int = 1,
     ) -> None:
@@ -122,8 +128,14 @@ class Runner:
         self._state = state
         self._executor = executor or HandlerExecutor()
         self.scoreboard = executor if isinstance(executor, Scoreboard) else None
+        self.engines = engines
+        self._clock_of = (lambda _: self._executor.now) if engines is None else engines.clock
         self._endings = Endings(
-            registry.redact, self._executor, quarantine_after, client.codec.bound(MAX_OUTPUT_BYTES)
+            registry.redact,
+            self._executor,
+            self._clock_of,
+            quarantine_after,
+            client.codec.bound(MAX_OUTPUT_BYTES),
         )
         self._metrics = metrics
         self._may_linger = may_linger
@@ -137,6 +149,9 @@ class Runner:
                 self.start(grant)
             case Stop(key, reason):
                 self.stop(key, reason)
+            case StopUnstarted():
+                for key in list(self._runs):
+                    self.stop(key, StopReason.SHUT_DOWN, unless_begun=True)
             case Extend(key, lease_expiry):
                 self.extend(key, lease_expiry)
             case _:
@@ -155,7 +170,8 @@ class Runner:
             self._on_event(Ended(key, self._endings.unroutable(grant, error)))
             return
         cancelled, is_encrypted = self._executor.cancel_signal(grant), self._is_encrypted
-        codec = self._new_codec(grant, cancelled.is_set) if is_large or is_encrypted else None
+        must_ask = definition.version and self.engines and not self.engines.has_offered(STRICT_STEPS, grant)
+        codec = self._new_codec(grant, cancelled.is_set) if is_large or is_encrypted or must_ask else None
         context = (JobContext if definition.version is None else StrictContext)(
             grant,
             client=self._client,
@@ -166,7 +182,7 @@ class Runner:
             state=self._state,
             enqueue_hooks=self._registry.enqueue_hooks,
             redact=self._registry.redact,
-            now=self._executor.now,
+            now=self._clock_of(grant.queue),
         )
         redact, now = self._registry.redact, self._executor.now
         log = EncryptedAttemptLog(redact, now, codec) if codec and is_encrypted else AttemptLog(redact, now)
@@ -185,12 +201,14 @@ class Runner:
         """Call back on the application's event loop, once the handlers started so far have had a turn."""
         self._calls.call_soon(lambda: self._loop.call_soon(callback))
 
-    def stop(self, key: LeaseKey, reason: StopReason) -> None:
+    def stop(self, key: LeaseKey, reason: StopReason, *, unless_begun: bool = False) -> None:
         """Ask a handler to stop. If it has not started, it never starts."""
         run = self._runs.get(key)
         if run is None:
             return
         with run.lock:
+            if unless_begun and run.has_begun:
+                return
             run.stop = run.context._stop_reason = reason  # noqa: SLF001
             has_begun = run.has_begun
         run.context.cancelled.set()
@@ -238,7 +256,7 @@ class Runner:
         key = LeaseKey(grant.job_id, grant.lease)
         run = self._runs.get(key)  # None for a task that has outlived its handler
         definition = self._registry.find(grant.wire_name)
-        version = definition.version
+        version, now = definition.version, self._clock_of(grant.queue)
         host = WorkerStepHost(
             grant=grant,
             worker_id=self._worker_id,
@@ -252,10 +270,11 @@ class Runner:
             send_notes=lambda read: self._on_event(HasNotes(key, read)),
             metrics=self._metrics,
             task=None if run is None else run.task,
-            now=self._executor.now,
+            now=now,
+            engines=self.engines,
             redact=self._registry.redact,
             warned=self._warned,
-            began=self._executor.now() if run is None or run.began is None else run.began,
+            began=now() if run is None or run.began is None else run.began,
             timeout=None if run is None else run.definition.timeout,
             records_failures=run is None or run.definition.record_failures,
             rules=definition.rules,
@@ -274,7 +293,7 @@ class Runner:
             if run.stop is not None:
                 return False
             run.has_begun = True
-        run.began = self._executor.now()
+        run.began = run.context._now()  # noqa: SLF001
         _debug(run.grant, "started")
         if self._metrics is not None:
             self._metrics.begin(run.grant)
@@ -325,6 +344,9 @@ class Runner:
 
     async def _load_and_run(self, run: HandlerRun, codec: AttemptCodec) -> None:
         """The attempt begins once it has its values and keys, so a slow store cannot make it time out."""
+        if run.definition.version and (returned := await self._return_for_old_engine(run.grant)):
+            self._end(run, returned)
+            return
         try:
             await codec.decode_grant()
         except (ValueUnreadable, StoreUnavailable) as error:
@@ -332,6 +354,17 @@ class Runner:
         else:
             if self._begin(run):
                 await self._run_as_task(run)
+
+    async def _return_for_old_engine(self, grant: Grant) -> Outcome | None:
+        """An old engine would refuse the record of a step only after the step has had its effect."""
+        if self.engines is None or self.engines.has_offered(STRICT_STEPS, grant):
+            return None
+        try:
+            if await self.engines.offers(STRICT_STEPS, grant):
+                return None
+        except (LogUnavailable, ReplyTimeout):
+            return self._endings.postponed(grant, "its engine does not reply", "See `tidelog doctor`.")
+        return self._endings.postponed(grant, STRICT_STEPS.lack, UPGRADE_ENGINES)
 
     async def _run_as_task(self, run: HandlerRun) -> None:
         run.task = asyncio.current_task()  # an eager task runs before `create_task` returns
@@ -461,6 +494,7 @@ def _enter(run: HandlerRun) -> None:
     """Set the context variables of an attempt."""
     run.log.capture()
     running_job.set(run.context)
+    handler_clock.set(run.context._now)  # noqa: SLF001
     attempt_refusal.set(run.context._refuse_value)  # noqa: SLF001
 
 

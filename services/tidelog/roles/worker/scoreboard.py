@@ -46,6 +46,7 @@ class AttemptEntry(Struct, tag=True):
     key: LeaseKey
     attempt: int
     wire_name: str
+    due_time: int
     began_at: float | None
     timeout: float | None
     is_encrypted: bool
@@ -109,7 +110,9 @@ class Scoreboard(HandlerExecutor):
     def add(self, run: HandlerRun, began_at: float | None = None) -> AttemptEntry:
         """Record an attempt."""
         grant, timeout = run.grant, run.definition.timeout
-        entry = AttemptEntry(run.key, grant.attempt, grant.wire_name, began_at, timeout, run.is_encrypted)
+        entry = AttemptEntry(
+            run.key, grant.attempt, grant.wire_name, int(grant.due_time), began_at, timeout, run.is_encrypted
+        )
         self.put(run.key, entry)
         return entry
 

@@ -22,6 +22,7 @@ from tidelog.log.port import LogUnavailable
 from tidelog.retry import BY_POLICY, Retry
 from tidelog.roles.worker.attempt_codec import AttemptCodec
 from tidelog.roles.worker.driver_port import StopReason
+from tidelog.roles.worker.engines import STRICT_STEPS, UPGRADE_ENGINES, Engines
 from tidelog.roles.worker.group_stop import is_group_stop
 from tidelog.roles.worker.outcomes import job_fields, log_lost_lease, logger
 from tidelog.roles.worker.tracing import trace_failed_try
@@ -33,7 +34,7 @@ from tidelog_events.commands import PollSteps, RecordStep, StepCommand
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import loads
-from tidelog_events.replies import Grant, Reply, Result, StepReply
+from tidelog_events.replies import Grant, InvalidReply, Reply, Result, StepReply
 
 if TYPE_CHECKING:  # it needs the extra `metrics`
     from tidelog.roles.worker.metrics import WorkerMetrics
@@ -71,6 +72,7 @@ class WorkerStepHost:
     metrics: WorkerMetrics | None
     task: asyncio.Task[Any] | None
     now: Callable[[], Instant]
+    engines: Engines | None
     redact: Redact
     warned: dict[Hashable, None]
     began: Instant
@@ -199,10 +201,18 @@ class WorkerStepHost:
                     replies = [await self.client.execute(commands[0], timeout=_REPLY_SECONDS)]
                 else:
                     replies = await self.client.execute_in_order(commands, _REPLY_SECONDS)
-                return [self._checked(reply, what) for reply in replies]
+                if InvalidReply not in map(type, replies) or not await self._has_old_engine():
+                    return [self._checked(reply, what) for reply in replies]
             if self.stop_reason() not in (None, StopReason.CANCELLED):
                 raise self._cancellation()
             await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _has_old_engine(self) -> bool:
+        """Whether an engine that has refused a record is too old. It may have taken over during the step."""
+        if self.engines is None or await self.engines.offers(STRICT_STEPS, self.grant):
+            return False
+        self.warn_of_job("engine", f"{STRICT_STEPS.lack}, and waits. {UPGRADE_ENGINES.rstrip('.')}")
+        return True
 
     def _checked(self, reply: Reply, what: str) -> StepReply:
         if not isinstance(reply, StepReply):

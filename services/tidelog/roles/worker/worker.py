@@ -16,6 +16,7 @@ from tidelog.log.topics import Topics
 from tidelog.roles.worker.attempts import SHUTDOWN_CANCEL_SECONDS
 from tidelog.roles.worker.driver import CLOSE_SECONDS, WorkerHangs
 from tidelog.roles.worker.driver_port import Drain
+from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.pump import LogFactory, Pump
 from tidelog.roles.worker.registry import JobRegistry
 from tidelog.roles.worker.runner import Runner
@@ -132,6 +133,7 @@ class Worker:
             quarantine_after=self._settings.quarantine_after,
             metrics=self._metrics,
             executor=scoreboard,
+            engines=Engines(self._client, self._worker_id),
             may_linger=True,
             slots=self._settings.concurrency,
         )

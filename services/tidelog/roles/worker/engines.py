@@ -1,0 +1,104 @@
+"""What a worker knows about the engines of its queues: their time, and whether they are new enough."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from math import inf
+from typing import Final, NamedTuple
+
+from tidelog.client.client import Client
+from tidelog.roles.worker.outcomes import logger
+from tidelog.util.clock import Clock, wall_clock
+from tidelog_events.commands import PollSteps, StepCommand
+from tidelog_events.identity import QueueName, WorkerId
+from tidelog_events.instants import SECOND, Instant
+from tidelog_events.replies import Grant, InvalidReply
+
+_REPLY_SECONDS: Final = 10.0
+_NOTABLE_SKEW: Final = 5 * SECOND
+
+
+class EngineFeature(NamedTuple):
+    """Something that handlers need, and that engines before `release` reject.
+
+    `probe` builds a command that uses the feature. It gets a fence that never holds, so it has no effect.
+    """
+
+    release: str
+    probe: Callable[..., StepCommand]
+
+    @property
+    def lack(self) -> str:
+        """Why a job has to wait."""
+        return f"it needs an engine of release {self.release} or later"
+
+
+STRICT_STEPS: Final = EngineFeature("0.6.0", PollSteps)
+UPGRADE_ENGINES: Final = "Upgrade the engines, as docs/runbooks/upgrading.md describes."
+
+
+class _QueueClock:
+    """The time of a queue's partition, with which the engine compares each due time.
+
+    A job is granted between the sending of a claim and the arrival of its reply, which bounds the offset of
+    that time from the monotonic clock. The host's clock is used while it is within the bounds. Otherwise the
+    lower bound is, which is off by the journey of the quickest reply.
+    """
+
+    def __init__(self) -> None:
+        self._bounds = -inf, inf
+
+    def narrow(self, lowest: float, highest: float) -> None:
+        both = max(lowest, self._bounds[0]), min(highest, self._bounds[1])
+        self._bounds = both if both[0] <= both[1] else (lowest, highest)  # a clock has drifted or jumped
+
+    def now(self) -> Instant:
+        host, steady, (lowest, highest) = wall_clock(), time.monotonic() * SECOND, self._bounds
+        return host if lowest <= host - steady <= highest else Instant(round(steady + lowest))
+
+
+class Engines:
+    """The engines as one worker sees them. The pump's thread reports, and the handlers' threads ask."""
+
+    def __init__(self, client: Client, worker_id: WorkerId) -> None:
+        self._client = client
+        self._worker_id = worker_id
+        self._clocks: dict[QueueName, _QueueClock] = defaultdict(_QueueClock)
+        self._has_warned = False
+        self._offered: set[tuple[QueueName, EngineFeature]] = set()
+
+    def clock(self, queue: QueueName) -> Clock:
+        """Tells the time of a queue's partition."""
+        return self._clocks[queue].now
+
+    def note_grant(self, queue: QueueName, at: int, sent_at: float, received_at: float) -> None:
+        """The partition's time was `at` between these two readings of the monotonic clock."""
+        (clock := self._clocks[queue]).narrow(at - received_at * SECOND, at - sent_at * SECOND)
+        if not self._has_warned and abs(skew := wall_clock() - clock.now()) > _NOTABLE_SKEW:
+            self._has_warned = True
+            logger.warning(
+                "This host's clock is %.0f s %s the engine of the queue %s. Handlers count their durations "
+                "from the engine's time. Synchronize the clocks, for example with NTP.",
+                abs(skew) / SECOND,
+                "ahead of" if skew > 0 else "behind",
+                queue,
+            )
+
+    def note_takeover(self) -> None:
+        """A partition has another engine, which may be older."""
+        self._offered = set()
+
+    def has_offered(self, feature: EngineFeature, grant: Grant) -> bool:
+        """Whether the engine of a job is known to have a feature."""
+        return (grant.queue, feature) in self._offered
+
+    async def offers(self, feature: EngineFeature, grant: Grant) -> bool:
+        """Ask the engine of a job. Raises `LogUnavailable` and `ReplyTimeout`."""
+        offered = self._offered  # a takeover discards the answer with this set
+        probe = feature.probe(job_id=grant.job_id, worker_id=self._worker_id, attempt=0)
+        if isinstance(await self._client.execute(probe, timeout=_REPLY_SECONDS), InvalidReply):
+            return False
+        offered.add((grant.queue, feature))
+        return True
