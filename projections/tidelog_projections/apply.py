@@ -167,7 +167,7 @@ async def apply(
                     history,
                     await read_schedules(connection, schedule_ids),
                     due_or_leased_at,
-                    now,
+                    now and min(now, written_at),  # the server's clock must agree that an event is old
                     names,
                     history_table,
                 )

@@ -45,7 +45,11 @@ _MERGE_MINUTES: Final = (
 
 
 async def delete_old(postgres: Postgres, now: Instant) -> None:
-    """Work through all tables, unless another process does. An error of one table is raised at the end."""
+    """Work through all tables, unless another process does. An error of one table is raised at the end.
+
+    A row is old only if both `now` and the server's clock say so.
+    """
+    now = min(now, await postgres.run(lambda connection: connection.fetchval("SELECT now()")))
     limits = {statement: Instant(now - kept) for statement, kept in _KEPT.items()}
     errors = []
     for statement, limit in (limits | {_MERGE_MINUTES: statistics.oldest_minute(now)}).items():

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import re
 import shutil
+import time
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -102,6 +103,13 @@ async def test_an_unused_value_is_deleted_only_after_the_grace_time(site, monkey
     await site.age_marks(GRACE * 0.25)
     assert await site.sweep() == {young}
     assert [row["id"] for row in await site.sql("SELECT id FROM tidelog.unused_values")] == [young]
+
+
+async def test_the_grace_time_does_not_end_by_the_clock_of_postgres_alone(site, monkeypatch):
+    await site.make_overdue()
+    real = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real() - GRACE * 10**9)
+    assert len(await site.sweep()) == 1
 
 
 async def test_a_sweep_keeps_the_payload_of_a_signal_to_a_queue(site):

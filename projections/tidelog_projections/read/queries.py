@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -194,19 +195,21 @@ async def ended_jobs(connection: Connection, job_ids: Collection[JobId]) -> dict
 
 # `used_links` has the ids of used links and of ended sessions. A session is valid for at most seven days.
 _USE_UP: Final = """
-WITH old AS (DELETE FROM tidelog.used_links WHERE used_at < now() - interval '8 days')
+WITH old AS (
+    DELETE FROM tidelog.used_links WHERE used_at < least(now(), to_timestamp($2)) - interval '8 days'
+)
 INSERT INTO tidelog.used_links (link_id) SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING true
 """
 
 
 async def use_link(connection: Connection, link_id: str) -> bool:
     """Use up a sign-in link of the monitor. False if it was used before, at whichever monitor."""
-    return await connection.fetchval(_USE_UP, [link_id]) is not None
+    return await connection.fetchval(_USE_UP, [link_id], time.time()) is not None
 
 
 async def end_sessions(connection: Connection, session_ids: Collection[str]) -> None:
     """Tell all monitors that these sessions have ended."""
-    await connection.execute(_USE_UP, list(session_ids))
+    await connection.execute(_USE_UP, list(session_ids), time.time())
 
 
 async def has_session_ended(connection: Connection, session_id: str) -> bool:

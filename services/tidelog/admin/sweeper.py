@@ -24,7 +24,7 @@ from tidelog.log.postgres.outbox import Outbox
 from tidelog.log.tail import newest_records
 from tidelog.observer.dead_letters import MAX_LETTERS, open_letters
 from tidelog.topics.groups import SINK, SOURCE, followed_topics
-from tidelog.util.clock import Backoff, pause, unless_stopped
+from tidelog.util.clock import Backoff, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import plural
 from tidelog.values.large import LargeValues
 from tidelog.values.stores import FileValues
@@ -72,7 +72,7 @@ class Sweeper:
     async def _sweep(self) -> None:
         read, store = self._projection.read, self._values.store
         await self._refuse_shared_folder()
-        began = await read(table.now)
+        began = min(await read(table.now), wall_clock())  # either clock may be ahead
         async with self._values.asking(_LIST_SECONDS):
             stored = set(await store.ids())
         if not stored:

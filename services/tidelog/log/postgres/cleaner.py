@@ -2,6 +2,8 @@
 
 Compaction works as in Kafka. A pass collects the keys of the records that are new since the last one, and
 then rewrites the blocks that have older records of these keys.
+
+The server's clock dates the records. A record is old only if both that clock and this host's say so.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ ON CONFLICT (partition_id) DO UPDATE
 SET (cleaned_to, cleaned_at, resume_at, live_records, horizon, horizon_at) = ($3, $4, $5, $6, $7, $8)
 RETURNING true
 """
+_IS_CLEANER: Final = "SELECT tidelog_log.has_cleaner($1), tidelog_log.now_ms()"
 _DELETE: Final = "SELECT tidelog_log.clean($1, $2) OR tidelog_log.merge_spans()"
 
 
@@ -95,7 +98,7 @@ class Cleaner:
 
     Args:
         session: the connections.
-        clock: what retention goes by, in seconds since 1970.
+        clock: the clock of this host, in seconds since 1970.
     """
 
     def __init__(self, session: Session, clock: Callable[[], float]) -> None:
@@ -106,7 +109,8 @@ class Cleaner:
     async def clean(self, ahead: float) -> int:
         """As `PostgresLog.clean`."""
         before = self._replaced
-        while await self._round(round((self._clock() + ahead) * 1_000), is_forced=True):
+        now = round((self._clock() + ahead) * 1_000)
+        while await self._round(now, now, is_forced=True):
             pass
         return self._replaced - before
 
@@ -117,14 +121,18 @@ class Cleaner:
             await asyncio.sleep(pause)
             began, pause = time.monotonic(), _ROUND_SECONDS
             try:
-                ((is_cleaner,),) = await self._session.fetch("SELECT tidelog_log.has_cleaner($1)", members())
-                if is_cleaner and await self._round(round(self._clock() * 1_000), is_forced=False):
+                ((is_cleaner, server),) = await self._session.fetch(_IS_CLEANER, members())
+                host = round(self._clock() * 1_000)
+                if is_cleaner and await self._round(min(host, server), max(host, server), is_forced=False):
                     pause = min(pause, time.monotonic() - began)  # a backlog gets about half of the time
             except LogError as error:
                 logger.log(reminder.log_level, "The log was not cleaned; trying again: %s", error)
 
-    async def _round(self, now: int, *, is_forced: bool) -> bool:
-        """Give each partition that is due one turn. Returns whether work is left."""
+    async def _round(self, now: int, latest: int, *, is_forced: bool) -> bool:
+        """Give each partition that is due one turn. Returns whether work is left.
+
+        `now` is the reading of the earlier clock, and `latest` that of the later one.
+        """
         # The epoch comes first: whatever is read afterwards is valid while the epoch lasts.
         ((epoch, ids),) = await self._session.fetch(
             "SELECT tidelog_log.cleaner_epoch(), ARRAY(SELECT id FROM tidelog_log.partitions)"
@@ -143,7 +151,7 @@ class Cleaner:
             if start < end and (is_forced or partition.is_due(now)):
                 repacker = Repacker(self._session, epoch, id_, is_compacted=is_compacted)
                 try:
-                    has_more |= await self._take_turn(partition, repacker, epoch, now)
+                    has_more |= await self._take_turn(partition, repacker, epoch, now, latest)
                 except RecordsChanged:
                     has_more = True
                 except DamagedBlock as error:
@@ -163,11 +171,13 @@ class Cleaner:
             steps += 1
         return steps > 0
 
-    async def _take_turn(self, partition: _Partition, repacker: Repacker, epoch: int, now: int) -> bool:
+    async def _take_turn(
+        self, partition: _Partition, repacker: Repacker, epoch: int, now: int, latest: int
+    ) -> bool:
         """Clean a partition, or a part of it. Returns whether work is left."""
         progress = partition.progress
         if partition.is_compacted:
-            await _compact(partition, repacker, now)
+            await _compact(partition, repacker, now, latest)
         else:
             await _repack(partition, repacker, now)
         has_more = progress.cleaned_to < partition.end
@@ -190,7 +200,7 @@ async def _repack(partition: _Partition, repacker: Repacker, now: int) -> None:
         await repacker.split_expired(partition.start, now - retention)
 
 
-async def _compact(partition: _Partition, repacker: Repacker, now: int) -> None:
+async def _compact(partition: _Partition, repacker: Repacker, now: int, latest: int) -> None:
     progress = partition.progress
     newest: dict[bytes | None, int] = {}
     end = partition.end
@@ -208,5 +218,5 @@ async def _compact(partition: _Partition, repacker: Repacker, now: int) -> None:
 
     await repacker.repack(partition.start, end, keep)
     progress.cleaned_to, progress.live_records = end, repacker.kept
-    if is_horizon_old:
-        progress.horizon, progress.horizon_at = end, now
+    if is_horizon_old or progress.horizon_at > latest:  # or a clock that was ahead would keep the tombstones
+        progress.horizon, progress.horizon_at = end, latest

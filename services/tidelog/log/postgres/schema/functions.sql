@@ -496,13 +496,15 @@ END $$;
 
 -- ======== 3. Consumer groups ========================================================================================
 
--- The members whose last heartbeat has not expired.
+-- The members whose last heartbeat has not expired. Heartbeats last for seconds, so one that ends much later was written
+-- before the server's clock was set back. It would let a dead member keep its partitions.
 CREATE OR REPLACE FUNCTION living_members(group_id integer) RETURNS TABLE (member text, partitions integer[])
 LANGUAGE sql STABLE SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off AS $$
     SELECT m.member, m.partitions FROM members m
     WHERE m.group_id = living_members.group_id AND m.member IN (
         SELECT h.member FROM heartbeats h
         WHERE h.group_id = living_members.group_id AND h.expires_at > statement_timestamp()
+            AND h.expires_at < statement_timestamp() + interval '1 minute'
     ) ORDER BY m.member
 $$;
 
