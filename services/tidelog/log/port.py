@@ -28,6 +28,7 @@ from typing import Final, NamedTuple, Self, TypeAlias
 
 from tidelog_events.codec import arrays_of
 from tidelog_events.errors import TidelogError
+from tidelog_events.instants import Instant
 
 MAX_RECORD_BYTES = 1_000_000
 """The largest record: key, value and headers together. Kafka's brokers accept it by default."""
@@ -82,6 +83,10 @@ class Fenced(LogError):
 
 class OutcomeUnknown(LogError):
     """An append was not confirmed. The records may be in the log or not. Close this writer."""
+
+
+class TimestampRefused(OutcomeUnknown):
+    """A record's time is too far from the server's clock. The log may have other records of the append."""
 
 
 class RecordTooLarge(LogError):
@@ -496,6 +501,10 @@ class Log(ABC):
     @abstractmethod
     async def partitions(self, topic: str) -> int:
         """The partition count of a topic. Raises `UnknownTopic`, and must not create it."""
+
+    async def server_time(self) -> Instant | None:
+        """A reading of the server's clock during this call. None if the log does not tell."""
+        return None
 
     async def topic_ids(self, names: Sequence[str]) -> dict[str, str]:  # noqa: ARG002
         """The id of each topic that exists. One that is created again, or copied, has another id.

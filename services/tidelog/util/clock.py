@@ -16,6 +16,8 @@ from tidelog_events.instants import SECOND, Instant, Micros
 
 Clock = Callable[[], Instant]
 
+MAX_CLOCK_DIFFERENCE = 5 * SECOND
+"""Two clocks disagree if they differ by more."""
 _REMINDER_SECONDS = 60.0
 
 T = TypeVar("T")

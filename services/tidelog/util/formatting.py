@@ -55,6 +55,11 @@ def span(earlier: Instant, later: Instant) -> str:
     return seconds(max(0.0, (later - earlier) / SECOND))
 
 
+def ahead_or_behind(own: Instant, other: Instant) -> str:
+    """Compare the readings of two clocks: `5 min ahead of`, `2 h behind`."""
+    return f"{span(other, own)} ahead of" if own > other else f"{span(own, other)} behind"
+
+
 def seconds(number: float) -> str:
     """A duration, as `span` writes it."""
     if round(number, 1) < _UNITS[-1][1]:

@@ -19,10 +19,12 @@ from tidelog.client.sending.sender import APPEND_TIMEOUT, MAX_APPEND_BYTES, Send
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogError, LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.log.topics import Topics
-from tidelog.util.clock import Backoff
+from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Backoff, wall_clock
+from tidelog.util.formatting import ahead_or_behind
 from tidelog_events.commands import WatchJob
 from tidelog_events.identity import ClientId, CommandId, Partition, Sequence
-from tidelog_events.replies import Reply
+from tidelog_events.instants import LAST_INSTANT, Instant
+from tidelog_events.replies import AnyReply, Reply
 
 _logger = logging.getLogger("tidelog.client.exchange")
 
@@ -126,6 +128,7 @@ class _Call:
     ) -> None:
         self._in_order = in_order
         self.what = what
+        self.began_at = wall_clock()
         self.missing = dict.fromkeys(command_ids)
         self.replies: dict[CommandId, Reply] = {}
         self._is_sent = False  # whether the log may have some of the commands
@@ -239,6 +242,8 @@ class Exchange:
         self._is_wanted = asyncio.Event()
         self._is_reading = asyncio.Event()
         self._closed: str | None = None
+        self._unanswered_since = LAST_INSTANT
+        self._has_warned_of_clock = False
 
     @property
     def pending(self) -> int:
@@ -301,6 +306,7 @@ class Exchange:
         finally:
             for command_id in call.missing:
                 self._calls.pop(command_id, None)
+                self._unanswered_since = min(self._unanswered_since, call.began_at)
 
     async def send(self, request: Request) -> None:
         """Return once the log has the commands. A retry may write them twice.
@@ -383,12 +389,30 @@ class Exchange:
             while self._calls or self._watches or idle_reads < _IDLE_READS:
                 replies = await inbox.read(timeout=_READ_TIMEOUT)
                 idle_reads = 0 if replies else idle_reads + 1
+                if replies and inbox.decided_at is not None and not self._has_warned_of_clock:
+                    self._check_clock(replies[-1], inbox.decided_at)
                 for reply in replies:
                     if isinstance(reply, Reply):
                         self._take(reply)
             self._is_wanted.clear()
             self._is_reading.clear()
             inbox.pause()
+
+    def _check_clock(self, reply: AnyReply, decided_at: Instant) -> None:
+        """However long a command waits in the log, it is decided between its call and its reply."""
+        if not isinstance(reply, Reply) or reply.command_id is None or reply.command_id not in self._calls:
+            return
+        # The reply may be to an earlier call with the same id, which has timed out.
+        earliest = min(self._calls[reply.command_id].began_at, self._unanswered_since)
+        closest = min(max(decided_at, earliest), wall_clock())
+        if abs(closest - decided_at) > MAX_CLOCK_DIFFERENCE:
+            self._has_warned_of_clock = True
+            _logger.warning(
+                "This host's clock is %s the time of partition %d. Outside of handlers, `delay` and"
+                " `expires_in` are wrong by that much. Check NTP here and on the engines' hosts.",
+                ahead_or_behind(closest, decided_at),
+                reply.partition,
+            )
 
     def _take(self, reply: Reply) -> None:
         if (watch := self._watches.pop(reply.command_id, None)) is not None:

@@ -8,11 +8,13 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from tidelog.log.clock_headers import decided_at
 from tidelog.log.port import Log, LogError, LogUnavailable, OffsetOutOfRange, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
 from tidelog.util.clock import Backoff
 from tidelog_events.codec import Undecodable, decode_enqueue_replies, decode_reply, values_in
 from tidelog_events.identity import ClientId, partition_of
+from tidelog_events.instants import Instant
 from tidelog_events.replies import AnyReply
 
 _logger = logging.getLogger("tidelog.client.inbox")
@@ -47,9 +49,13 @@ class Inbox:
         log: an open log. The caller closes it.
         topics: the topic names of the installation.
         client_id: the `reply_to` of the commands.
+
+    Attributes:
+        decided_at: when the last reply that `read` has returned was decided, if its engine says so.
     """
 
     def __init__(self, log: Log, topics: Topics, client_id: ClientId) -> None:
+        self.decided_at: Instant | None = None
         self._log = log
         self._topic = topics.replies
         self._client_id = client_id
@@ -143,6 +149,7 @@ class Inbox:
             # Many clients share a partition. Records without a key (`hello`) are for all of them.
             if record.key is not None and record.key != self._key:
                 continue
+            self.decided_at = decided_at(record) if record.headers else None
             if replies := decode_enqueue_replies(record.value):
                 answers += replies
                 continue

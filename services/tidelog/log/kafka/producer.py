@@ -11,6 +11,7 @@ from typing import TypeAlias
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import (
     InvalidProducerEpoch,
+    InvalidTimestampError,
     KafkaError,
     MessageSizeTooLargeError,
     ProducerFenced,
@@ -33,6 +34,7 @@ from tidelog.log.port import (
     OutcomeUnknown,
     Producer,
     RecordTooLarge,
+    TimestampRefused,
     record_size,
 )
 
@@ -225,6 +227,8 @@ def append_error(address: str, client: str, error: KafkaError, records: Sequence
                 f"{address} rejected records from {client} as too large. Set max.message.bytes of the"
                 f" topics to {needed} or more."
             )
+        case InvalidTimestampError():
+            return TimestampRefused(f"{address} refused records from {client}. {known_answer(error)}")
         case _ if isinstance(error, ACCESS_DENIED):
             denied = OutcomeUnknown(f"{address} denied access to {client}: {error}. {GRANT_ACCESS}")
             denied.is_denied = True

@@ -25,6 +25,11 @@ _ADVICE: Final[dict[type[BaseException], str]] = {
         "Set TIDELOG_KAFKA_SESSION_TIMEOUT to a value between the brokers' group.min.session.timeout.ms and"
         " group.max.session.timeout.ms."
     ),
+    errors.InvalidTimestampError: (
+        "The time of a record is further from the broker's clock than the topic's"
+        " message.timestamp.after.max.ms or message.timestamp.before.max.ms allows. Check NTP on this host"
+        " and on the brokers."
+    ),
     errors.InvalidTransactionTimeout: "Raise the brokers' transaction.max.timeout.ms to 60000 or more.",
 }
 _NO_COORDINATOR: Final = {

@@ -35,6 +35,7 @@ from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE, PostgresReader, publi
 from tidelog.log.postgres.session import AS_LOG, Purpose, Session
 from tidelog.log.postgres.topics import Topic, TopicCatalog
 from tidelog.log.postgres.upgrade import finalize, upgrade_status
+from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.errors import EmbeddedPostgresError
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder
 
@@ -96,7 +97,7 @@ class PostgresLog(Log):
         Args:
             address: `postgresql://…`, or `embedded:FOLDER` to run a server in that folder.
             create: whether to create or upgrade the schema.
-            clock: what retention goes by, in seconds since 1970.
+            clock: the clock of this host, in seconds since 1970.
             purpose: whether messages call it a log or an outbox.
 
         Raises:
@@ -136,6 +137,10 @@ class PostgresLog(Log):
 
     async def partitions(self, topic: str) -> int:
         return len((await self._topics.find(topic)).partition_ids)
+
+    async def server_time(self) -> Instant:
+        ((seconds,),) = await self._session.fetch("SELECT extract(epoch FROM clock_timestamp())::float8")
+        return Instant(round(seconds * SECOND))
 
     async def describe(self) -> LogDescription:
         ((version,),) = await self._session.fetch("SHOW server_version")
@@ -264,7 +269,8 @@ class PostgresLog(Log):
         """Apply retention, compaction and repacking now. Returns how many rows and blocks were rewritten.
 
         With `ahead`, it does what would be due so many seconds later. Tombstones are marked at most once an
-        hour and go an hour later, so it takes two such calls to delete the newest ones.
+        hour and go an hour later, so it takes two such calls to delete the newest ones. This method is for
+        tests and benchmarks: unlike the roles, it does not ask the server for its time.
         """
         return await self._cleaner.clean(ahead)
 

@@ -10,6 +10,7 @@ from tidelog.core.changelog import Change, InputPositions, position_change, take
 from tidelog.core.decision import Decision, OutgoingReply
 from tidelog.core.messages import encode_message, target_of
 from tidelog.core.state.partition import PartitionState
+from tidelog.log.clock_headers import decided_at_header
 from tidelog.log.port import NewRecord, Record, truncate
 from tidelog.log.topics import Topics
 from tidelog_events.bounds import cut_text
@@ -164,9 +165,11 @@ class CommitBatch:
                     self._arrays.setdefault(to, []).append(reply)
                     self.size += len(reply)
                 else:
-                    self._append(
-                        self._replies_topic, partition_of(to, self._reply_partitions), to.encode(), reply
+                    partition = partition_of(to, self._reply_partitions)
+                    headers = (
+                        (decided_at_header(decision.now),) if type(output.answer) is EnqueueReply else ()
                     )
+                    self._append(self._replies_topic, partition, to.encode(), reply, headers)
             elif isinstance(output.answer, Reply) and _is_refusal(
                 decision.state, output.answer, output.command
             ):
@@ -259,7 +262,9 @@ class CommitBatch:
         for to, replies in self._arrays.items():
             partition = partition_of(to, self._reply_partitions)
             for array in arrays_of(replies):
-                self._append(self._replies_topic, partition, to.encode(), array)
+                self._append(
+                    self._replies_topic, partition, to.encode(), array, (decided_at_header(state.now),)
+                )
         self.changes = (*take_changes(state), position_change(state, positions))
         topic, partition = self._topics.state, self._partition
         self._records += [

@@ -21,6 +21,7 @@ from tidelog.log.port import (
     LogUnavailable,
     Member,
     OutcomeUnknown,
+    TimestampRefused,
     TopicPartition,
 )
 from tidelog.log.topics import PARTITIONS_ADVICE, Topics
@@ -337,4 +338,6 @@ class Engine:
 
 def _is_outage(error: Exception) -> bool:
     """Whether the log is unavailable. Other engines would fare no better, so the partition stays."""
+    if isinstance(error, TimestampRefused):
+        return False
     return isinstance(error, LogUnavailable | OutcomeUnknown) and not error.is_denied

@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from tidelog.core.changelog import InputPositions
 from tidelog.core.state.partition import PartitionState
+from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.commit_batch import CommitBatch
 from tidelog.roles.engine.takeover import Term
 
@@ -31,10 +32,13 @@ class Pipeline:
         commit_began: the monotonic time at which the transaction in flight began; None if there is none.
     """
 
-    def __init__(self, term: Term, new_batch: Callable[[], CommitBatch], commit_seconds: float) -> None:
+    def __init__(
+        self, term: Term, clock: CheckedClock, new_batch: Callable[[], CommitBatch], commit_seconds: float
+    ) -> None:
         self.batch = new_batch()
         self.commit_began: float | None = None
         self._term = term
+        self._clock = clock
         self._new_batch = new_batch
         self._commit_seconds = commit_seconds
         self._commit: asyncio.Task[None] | None = None
@@ -58,6 +62,7 @@ class Pipeline:
         if self.batch:
             batch, self.batch = self.batch, self._new_batch()
             records = batch.records(self._term.state, self._term.positions, self._term.notes.headers())
+            records[-1] = self._clock.stamp(records[-1])
             self._term.store.begin(batch.changes)
             self.commit_began = time.monotonic()
             append = self._term.writer.append(records, timeout=self._commit_seconds)

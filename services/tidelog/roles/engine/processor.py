@@ -16,6 +16,7 @@ from tidelog.core.state.retention import Retention
 from tidelog.log.epochs import EpochLog
 from tidelog.log.port import Isolation, Log, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.commit_batch import CommitBatch
 from tidelog.roles.engine.intake import Intake, is_message
 from tidelog.roles.engine.pipeline import Pipeline
@@ -103,7 +104,7 @@ class Processor:
         self._retention = retention
         self._store = store
         self._save: asyncio.Task[None] | None = None
-        self._clock = PartitionClock(clock)
+        self._host_clock = clock
         self._warned_of_clock = False
         self._settings = settings or ProcessorSettings()
         self._metrics = metrics
@@ -169,7 +170,12 @@ class Processor:
             await term.close()
 
     async def _serve(self, term: Term) -> None:
-        self._pipeline = pipeline = Pipeline(term, self._new_batch, self._settings.commit_seconds)
+        self._checked_clock = CheckedClock(self._host_clock, self._log, self._partition, term.state.now)
+        await self._checked_clock.check()
+        self._clock = PartitionClock(self._checked_clock)
+        self._pipeline = pipeline = Pipeline(
+            term, self._checked_clock, self._new_batch, self._settings.commit_seconds
+        )
         try:
             self._backlog_end = await self._log.end_offset(self._commands, Isolation.UNCOMMITTED)
             pipeline.batch.announce_takeover(self._backlog_end)
@@ -223,6 +229,8 @@ class Processor:
             records = await pipeline.wait_while_committing(self._read(state, room, reader))
         due = state.next_timer()
         await term.watch.check(is_idle=not records and (due is None or self._clock.seconds_until(due) > 0))
+        if await self._checked_clock.check():
+            pipeline.batch.has_changes = True  # so that the position tells `tidelog doctor`
         now = self._clock()
         self._check_clock(now)
         self._fire_timers(state, pipeline.batch, now)
@@ -351,8 +359,8 @@ class Processor:
             host = Instant(now - ahead)
             logger.warning(
                 "Partition %d is %s ahead of this host's clock: that clock was set back, or an earlier"
-                " engine's was ahead. The partition's timers run at half speed until the clocks agree, in %s."
-                " Check NTP on all engine hosts.",
+                " engine's was ahead. Until the clocks agree, in %s, its timers run at half speed, and due"
+                " times and deadlines come early. See docs/runbooks/engine-is-down.md#the-clocks-differ.",
                 self._partition,
                 span(host, now),
                 span(host, Instant(now + ahead)),

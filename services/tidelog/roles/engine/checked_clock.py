@@ -1,0 +1,105 @@
+"""The clock that an engine believes (docs/contract/jobs.md#time).
+
+A partition's time never goes back, so a single reading that is a year ahead would do harm for years. So the
+log's server must confirm the host's clock, at a takeover and after each jump. The monotonic clock alone could
+not do that, because it stands still while a laptop sleeps.
+
+Postgres tells its time. Kafka does not, but it refuses a transaction with a timestamp that is too far ahead.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from math import inf
+
+from tidelog.log.clock_headers import WrongClock
+from tidelog.log.port import Log, NewRecord
+from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock
+from tidelog.util.formatting import ahead_or_behind
+from tidelog_events.instants import SECOND, Instant
+
+logger = logging.getLogger("tidelog.engine")
+
+_MIN_JUMP = SECOND
+_RECHECK_INTERVAL = 5 * SECOND
+"""While the clocks disagree. The engine would not notice otherwise that the server's clock was corrected."""
+
+
+def _monotonic() -> int:
+    return round(time.monotonic() * SECOND)
+
+
+class CheckedClock:
+    """The host's clock, or the server's if they disagree and the server's is closer to the time so far.
+
+    After a jump of the host's clock, it stands still until the next `check`.
+    """
+
+    def __init__(self, host: Clock, log: Log, partition: int, last_decision: Instant) -> None:
+        self._host, self._log, self._partition = host, log, partition
+        self._now, self._read_at = last_decision, _monotonic()
+        self._highest = 0
+        self._check_at = -inf
+        # The differences from the monotonic clock at the last check. The server's is set if it is believed.
+        self._host_offset = inf
+        self._server_offset: int | None = None
+        self._disagreement: WrongClock | None = None
+        self._has_server_time = True
+
+    def __call__(self) -> Instant:
+        """The time."""
+        host, monotonic = self._host(), _monotonic()
+        if self._has_server_time and abs(host - monotonic - self._host_offset) > _MIN_JUMP:
+            self._check_at = -inf
+        else:
+            self._advance(host, monotonic)
+        return self._now
+
+    def _advance(self, host: Instant, monotonic: int) -> None:
+        self._now = host if self._server_offset is None else Instant(monotonic + self._server_offset)
+        self._read_at, self._highest = monotonic, max(self._highest, self._now)
+
+    async def check(self) -> bool:
+        """Ask the server if necessary. Returns whether a disagreement began or ended. Raises `LogError`."""
+        self()
+        if self._read_at < self._check_at:
+            return False
+        asked_at = _monotonic()
+        earliest = await self._log.server_time()
+        host, monotonic = self._host(), _monotonic()
+        had_agreed, self._has_server_time = self._disagreement is None, earliest is not None
+        self._host_offset, self._check_at = host - monotonic, inf
+        if earliest is not None:
+            self._compare(host, monotonic, earliest, latest=earliest + monotonic - asked_at)
+        self._advance(host, monotonic)
+        if had_agreed and self._disagreement is not None:
+            logger.warning(
+                "This host's clock is %s that of %s. Partition %d goes by the %s clock. Check NTP on both.",
+                ahead_or_behind(*self._disagreement),
+                self._log.address,
+                self._partition,
+                "host's" if self._server_offset is None else "server's",
+            )
+        return had_agreed != (self._disagreement is None)
+
+    def _compare(self, host: Instant, monotonic: int, earliest: int, latest: int) -> None:
+        """The server's clock is now between `earliest` and `latest`, since its answer took time."""
+        self._server_offset = self._disagreement = None
+        if earliest - MAX_CLOCK_DIFFERENCE <= host <= latest + MAX_CLOCK_DIFFERENCE:
+            return
+        expected = self._now + monotonic - self._read_at
+        server = Instant(min(max(expected, earliest), latest))
+        self._disagreement, self._check_at = WrongClock(host, server), monotonic + _RECHECK_INTERVAL
+        if abs(server - expected) < abs(host - expected):
+            self._server_offset = server - monotonic
+
+    def stamp(self, position: NewRecord) -> NewRecord:
+        """Prepare the record of the partition's position, which each transaction has.
+
+        Its timestamp is the highest reading so far. So Kafka also refuses the transaction if the host's clock
+        was corrected before the commit.
+        """
+        self()
+        note = () if self._disagreement is None else (self._disagreement.header(),)
+        return NewRecord(*position[:4], position.headers + note, self._highest // 1_000)

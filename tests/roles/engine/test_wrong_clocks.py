@@ -1,0 +1,142 @@
+"""The clock of an engine's host disagrees with that of the log's server."""
+
+from __future__ import annotations
+
+import pytest
+from aiokafka.admin import AIOKafkaAdminClient
+from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
+from tests.at_work import at_work
+from tests.core.playing import claim, enqueue
+from tests.log.conformance.cluster import WallClock
+from tests.roles.engine.house import eventually
+
+from tidelog.log.port import NewRecord, OutcomeUnknown
+from tidelog.roles.engine import checked_clock
+from tidelog.util.clock import wall_clock
+from tidelog_events.instants import SECOND, from_seconds, parse_instant
+
+HOUR = 3_600
+YEAR = 365 * 24 * HOUR
+on_postgres = pytest.mark.parametrize("cluster", ["postgres"], indirect=True)
+on_kafka = pytest.mark.parametrize("cluster", ["kafka"], indirect=True)
+
+
+@pytest.fixture
+def host(house):
+    clock = WallClock()
+    house.clock = lambda: from_seconds(clock())
+    return clock
+
+
+@pytest.fixture
+def server(house):
+    """The clock of the server, for an engine on `house.log`."""
+
+    async def server_time():
+        return from_seconds(clock())
+
+    clock, house.log.server_time = WallClock(), server_time
+    return clock
+
+
+async def hours_ahead(house, key):
+    """Enqueue a job, and return the error of the partition's time."""
+    await house.ask(enqueue(f"q/{key}", command_id=key))
+    await house.until_step(f"enqueued q/{key}")
+    return round((parse_instant((await house.transitions())[-1]["at"]) - wall_clock()) / SECOND / HOUR)
+
+
+@on_postgres
+@pytest.mark.parametrize("jump", [YEAR, -YEAR])
+async def test_a_jump_is_not_believed_even_after_a_restart(house, host, caplog, jump):
+    async with house.running():
+        assert await hours_ahead(house, "a") == 0
+        await house.ask(claim("q", "w", lease_seconds=HOUR, command_id="claim"))
+        assert "clock" not in caplog.text
+        host.advance(jump)
+        assert await hours_ahead(house, "b") == 0
+        assert caplog.text.count("goes by the server's clock") == 1
+    async with house.running():
+        assert await hours_ahead(house, "c") == 0
+        host.advance(-jump)
+        assert await hours_ahead(house, "d") == 0
+    assert "lease_expired q/a" not in await house.steps()
+    assert "half speed" not in caplog.text
+
+
+@on_postgres
+async def test_a_new_partition_does_not_begin_in_the_future(house, host):
+    host.advance(YEAR)
+    async with house.running():
+        assert await hours_ahead(house, "a") == 0
+
+
+async def test_a_laptop_wakes(house, host, server, caplog):
+    async with house.running(house.log):
+        assert await hours_ahead(house, "a") == 0
+        host.advance(14 * HOUR)
+        server.advance(14 * HOUR)
+        assert await hours_ahead(house, "b") == 14
+    assert "clock" not in caplog.text
+
+
+async def test_a_laptop_wakes_before_the_clock_of_its_virtual_machine(house, host, server, monkeypatch):
+    monkeypatch.setattr(checked_clock, "_RECHECK_INTERVAL", 0)
+    async with house.running(house.log):
+        host.advance(14 * HOUR)
+        assert await hours_ahead(house, "a") == 0
+        await house.ask(claim("q", "w", lease_seconds=0.01, command_id="claim"))
+        await house.until_step("lease_expired q/a")
+        server.advance(14 * HOUR)
+        assert await hours_ahead(house, "b") == 14
+
+
+@pytest.mark.usefixtures("host")
+@pytest.mark.parametrize("jump", [YEAR, -YEAR])
+async def test_a_jump_of_the_servers_clock_changes_nothing(house, server, caplog, jump):
+    async with house.running(house.log):
+        assert await hours_ahead(house, "a") == 0
+    server.advance(jump)
+    async with house.running(house.log):
+        assert await hours_ahead(house, "b") == 0
+    assert "goes by the host's clock" in caplog.text
+    assert "half speed" not in caplog.text
+
+
+@on_kafka
+async def test_kafka_refuses_a_jump_that_was_corrected_before_the_next_commit(house, caplog):
+    errors = []
+    house.clock = lambda: wall_clock() + (errors.pop() if errors else 0)
+    async with house.running():
+        errors += [YEAR * SECOND] * 20
+        await eventually(lambda: not errors)
+        assert await hours_ahead(house, "a") == 0
+    assert "Check NTP on this host and on the brokers" in caplog.text
+
+
+@on_kafka
+@pytest.mark.long
+async def test_a_healthy_engine_takes_over_from_one_whose_times_kafka_refuses(house, host, kafka, caplog):
+    """The topics have the settings that docs/production.md recommends."""
+    limits = {
+        house.topics.state: {"cleanup.policy": "compact", "message.timestamp.after.max.ms": "60000"},
+        house.topics.commands: {"message.timestamp.before.max.ms": "86400000"},
+    }
+    admin = AIOKafkaAdminClient(bootstrap_servers=kafka.address)
+    await admin.start()
+    try:
+        await admin.alter_configs(
+            [ConfigResource(ConfigResourceType.TOPIC, *each) for each in limits.items()]
+        )
+    finally:
+        await admin.close()
+    healthy = await house.engine()
+    healthy.clock = wall_clock
+    async with house.running(), at_work(healthy):
+        await eventually(lambda: healthy.is_ready)
+        host.advance(0.75 * HOUR)
+        assert await hours_ahead(house, "a") == 0
+        assert healthy.serving == {0}
+    assert "leaves it to any other engine" in caplog.text
+    with pytest.raises(OutcomeUnknown, match="Check NTP"):
+        await house.append(NewRecord(house.topics.commands, 0, b"q", b"{}", written_at=1))
