@@ -49,6 +49,15 @@ def test_a_store_of_release_0_5_0_needs_no_init(tmp_path, folder):
     assert len(list((tmp_path / "tidelog/large-values").iterdir())) == 1
 
 
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+def test_a_failed_write_leaves_no_file(tmp_path, code):
+    assert enqueue(tmp_path) == 1
+    before = set(tmp_path.rglob("*"))
+    with patch("os.fsync", side_effect=OSError(code, "The disk failed")), pytest.raises(StoreUnavailable):
+        enqueue(tmp_path)
+    assert set(tmp_path.rglob("*")) == before
+
+
 def test_a_writer_needs_no_right_to_list(tmp_path):
     (tmp_path / "tidelog").mkdir()
     with patch.object(LocalFileSystem, "ls", side_effect=PermissionError("Access Denied")):

@@ -105,7 +105,13 @@ class FileValues:
                 if self._has_written or is_unmounted:
                     raise FileNotFoundError(NO_FOLDER)
                 _logger.warning("%s This process creates it, and stores its values there.", NO_FOLDER)
-            _write(files, f"{root}/large-values", value_id, text)
+            try:
+                _write(files, f"{root}/large-values", value_id, text)
+            except OSError:
+                if not files.async_impl:  # a partial file would keep a full disk full; objects are atomic
+                    with suppress(OSError):
+                        files.rm_file(f"{root}/large-values/{value_id}")
+                raise
             self._has_written = True
 
         await self._run(write)
