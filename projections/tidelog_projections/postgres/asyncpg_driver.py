@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 import ssl
+from asyncio import Transport
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
@@ -85,7 +86,12 @@ def lose(connection: Connection) -> None:
 
     `terminate` would also take away what asyncpg needs for the next step of that task's statement.
     """
-    connection._transport.abort()  # type: ignore[attr-defined]  # noqa: SLF001
+    transport_of(connection).abort()
+
+
+def transport_of(connection: Connection) -> Transport:
+    """The transport of a connection, for which asyncpg has no public name."""
+    return connection._transport  # type: ignore[attr-defined, no-any-return]  # noqa: SLF001
 
 
 def _driver_options(address: PostgresAddress) -> dict[str, str]:
@@ -159,7 +165,7 @@ def _explained(error: Exception, address: PostgresAddress) -> Exception | None:
 
 def _set_keepalives(connection: Connection, options: Mapping[str, str]) -> None:
     """Set TCP keepalives. As in libpq, options that the operating system lacks are ignored."""
-    endpoint = connection._transport.get_extra_info("socket")  # type: ignore[attr-defined]  # noqa: SLF001
+    endpoint = transport_of(connection).get_extra_info("socket")
     is_tcp = endpoint is not None and endpoint.family in {socket.AF_INET, socket.AF_INET6}
     if not is_tcp or options.get("keepalives") == "0":
         return

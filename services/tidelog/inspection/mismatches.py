@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
@@ -80,7 +79,7 @@ async def find_mismatches(
     if sought:
         reader = await log.reader({tp: mark.offset for tp, mark in sought.items()})
         try:
-            records = await _first_records(reader, sought, timeout)
+            records = await _first_records(reader, sought, log.traffic.countdown(timeout))
         finally:
             await reader.close()
         for tp, mark in sought.items():
@@ -93,14 +92,13 @@ async def find_mismatches(
 
 
 async def _first_records(
-    reader: Reader, marks: Mapping[TopicPartition, Mark], timeout: float
+    reader: Reader, marks: Mapping[TopicPartition, Mark], seconds_left: Callable[[], float]
 ) -> dict[TopicPartition, Record]:
     """The first record of each partition, read up to the marked offset."""
-    deadline = time.monotonic() + timeout
     found: dict[TopicPartition, Record] = {}
     left = dict(marks)
     while left:
-        seconds = deadline - time.monotonic()
+        seconds = seconds_left()
         if seconds <= 0:
             raise LogUnavailable(f"The log did not return records of {len(left)} partitions in time.")
         for record in await reader.read(max_records=len(left), timeout=min(seconds, _READ_TIMEOUT)):

@@ -50,6 +50,11 @@ def check_sizes(records: Sequence[NewRecord], limit: int | None = None) -> None:
             )
 
 
+def value_bytes(records: Sequence[NewRecord | Record]) -> int:
+    """The size of the values of records."""
+    return sum([len(record.value or b"") for record in records])
+
+
 def check_specs(topics: Sequence[TopicSpec]) -> None:
     """Raise `LogError` for a topic without partitions."""
     for topic in topics:

@@ -10,7 +10,7 @@ To write an adapter:
 These rules hold for every method:
 
 - Every wait is bounded: by a `timeout` argument in seconds, or by the adapter, which raises `LogUnavailable`
-  after 10 to 20 seconds.
+  after 10 to 20 seconds. The time for a transfer may start again while data still flows (`traffic.py`).
 - `LogUnavailable` means that a retry may help.
 - An object belongs to the event loop that created it. Methods never block that loop.
 - After `close`, methods raise `LogUnavailable`. `close` may be called twice, and does not raise if the log
@@ -19,6 +19,7 @@ These rules hold for every method:
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -26,6 +27,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import Final, NamedTuple, Self, TypeAlias
 
+from tidelog.log.traffic import Traffic
 from tidelog_events.codec import arrays_of
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
@@ -479,9 +481,11 @@ class Log(ABC):
 
     Attributes:
         is_shared: whether programs other than Tidelog read it.
+        traffic: how fast its network is. By default there is no network, and so no limit.
     """
 
     is_shared = False
+    traffic = Traffic(sys.maxsize)
 
     @property
     @abstractmethod

@@ -6,8 +6,7 @@ before the end offset may not exist, and the search goes back in ever larger ste
 
 from __future__ import annotations
 
-import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from tidelog.log.port import Log, LogUnavailable, Reader, Record, TopicPartition
@@ -40,7 +39,7 @@ async def newest_records(
         LogUnavailable: the log does not respond in time.
         UnknownTopic: a partition does not exist.
     """
-    deadline = time.monotonic() + timeout
+    seconds_left = log.traffic.countdown(timeout)
     found: dict[TopicPartition, Record] = {}
     window = _FIRST_WINDOW
     bounds = {
@@ -54,7 +53,7 @@ async def newest_records(
             return found
         reader = await log.reader({tp: begin for tp, (begin, _) in spans.items()})
         try:
-            for record in await _read_to(reader, {tp: end for tp, (_, end) in spans.items()}, deadline):
+            for record in await _read_to(reader, {tp: end for tp, (_, end) in spans.items()}, seconds_left):
                 if key is None or record.key == key:
                     found[TopicPartition(record.topic, record.partition)] = record
         finally:
@@ -64,11 +63,13 @@ async def newest_records(
         window *= _WINDOW_GROWTH
 
 
-async def _read_to(reader: Reader, ends: dict[TopicPartition, int], deadline: float) -> Sequence[Record]:
+async def _read_to(
+    reader: Reader, ends: dict[TopicPartition, int], seconds_left: Callable[[], float]
+) -> Sequence[Record]:
     """All records before the ends, in order within each partition."""
     records: list[Record] = []
     while any(reader.position(tp) < end for tp, end in ends.items()):
-        left = deadline - time.monotonic()
+        left = seconds_left()
         if left <= 0:
             raise LogUnavailable(f"Reading the newest records of {len(ends)} partitions took too long.")
         records += await reader.read(max_records=_READ_RECORDS, timeout=min(left, _READ_SECONDS))

@@ -15,7 +15,7 @@ from tidelog.client.building.checking import deadline_after
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import ClientClosed
 from tidelog.client.sending.inbox import Inbox, reply_id
-from tidelog.client.sending.sender import APPEND_TIMEOUT, MAX_APPEND_BYTES, Sender, TransactionalAppender
+from tidelog.client.sending.sender import APPEND_TIMEOUT, Sender, TransactionalAppender
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogError, LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.log.topics import Topics
@@ -30,6 +30,8 @@ _logger = logging.getLogger("tidelog.client.exchange")
 
 _CHUNK_RECORDS: Final = 500
 """Small enough that engines start on a large batch early, and that encoding does not block the event loop."""
+_CHUNK_BYTES: Final = 1024 * 1024
+"""A chunk has to cross a slow network, and to get its first reply, well within the timeout of its call."""
 _READ_TIMEOUT: Final = 5.0
 _IDLE_READS: Final = 3
 """A client that expects no reply pauses its inbox after this many empty reads. Each of them has timed out or
@@ -50,7 +52,7 @@ def in_chunks(records: Iterable[tuple[T, NewRecord]]) -> Iterator[dict[T, NewRec
     size = 0
     for key, record in records:
         size += len(record.value or b"")
-        if len(chunk) == _CHUNK_RECORDS or (chunk and size > MAX_APPEND_BYTES):
+        if len(chunk) == _CHUNK_RECORDS or (chunk and size > _CHUNK_BYTES):
             yield chunk
             chunk, size = {}, len(record.value or b"")
         chunk[key] = record

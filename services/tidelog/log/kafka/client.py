@@ -61,6 +61,7 @@ from tidelog.log.kafka.refusals import BrokerAnswer, error_code
 from tidelog.log.kafka.requests import OffsetForLeaderEpochRequest
 from tidelog.log.kafka.tokens import NoToken
 from tidelog.log.port import TopicPartition
+from tidelog.log.traffic import SilenceTimeout, Traffic
 
 _UNREACHABLE_SECONDS: Final = 0.2
 _MARKER_SECONDS: Final = 0.001
@@ -75,6 +76,8 @@ _WATCH_SECONDS: Final = 1.0
 """How often to look for silent brokers. It is longer than a short fetch waits for records."""
 _LONG_FETCH_MS: Final = 4_500
 """The wait of an idle fetch. A silent broker is noticed within 6 s; Kafka needs 7 s to replace a leader."""
+_LONGEST_REQUEST_MS: Final = 3_600_000
+"""For aiokafka's own timeout of a request, which ignores progress."""
 _BATCH_START: Final = struct.Struct(">8xii")
 """A batch of records begins with its offset, the length of all after these 12 bytes, and its epoch."""
 
@@ -95,6 +98,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
       transaction with CONCURRENT_TRANSACTIONS. aiokafka retries after 20 ms, which it has no option for.
     - After a failed connection attempt it waits. aiokafka has one retry interval for busy and for unreachable
       brokers, and a writer needs a short one.
+    - A request does not time out while a slow network still transfers data.
     - It leaves no connection open if it is cancelled or closed while connecting.
 
     Attributes:
@@ -112,6 +116,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
     def add_own_state(self) -> None:
         """Add the attributes that aiokafka's client lacks."""
         self.is_closed = False
+        self.traffic = Traffic()
         self.has_unanswered_commit = False
         self.mends_headers = False
         self.epochs: dict[str, int] | None = None
@@ -271,7 +276,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             raise NodeNotReadyError(f"there is no connection to broker {node_id}")
         connection = self._conns[key]
         try:
-            response = await connection.send(request)
+            async with self._timeout(connection.transport):
+                response = await connection.send(request)
         except BaseException as error:
             self.has_unanswered_commit |= isinstance(request, EndTxnRequest)
             if isinstance(error, TimeoutError):
@@ -283,6 +289,9 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         elif self._refusals:
             self._refusals.pop(type(request), None)
         return response
+
+    def _timeout(self, transport: asyncio.BaseTransport | None = None) -> SilenceTimeout:
+        return SilenceTimeout(self.traffic, self._request_timeout_ms / 1_000, transport)
 
     async def _get_conn(self, node_id: int, *, group: int) -> AIOKafkaConnection | None:
         """The connection to a broker, or None. aiokafka has one lock for connecting to all brokers."""
@@ -314,7 +323,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             port,
             on_close=on_close,
             client_id=self._client_id,
-            request_timeout_ms=self._request_timeout_ms,
+            request_timeout_ms=_LONGEST_REQUEST_MS,
             max_idle_ms=self._connections_max_idle_ms,
             security_protocol=self._security_protocol,
             ssl_context=self._ssl_context,
@@ -324,7 +333,9 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             sasl_oauth_token_provider=self._sasl_oauth_token_provider,
         )
         try:
-            await connection.connect()
+            async with self._timeout():
+                _, writer = await connection.connect()
+            connection.transport = writer.transport
         except (OSError, KafkaError) as error:
             self.on_sign_in(f"{host}:{port}", error)
             raise
@@ -336,7 +347,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             try:
                 connection = await self._open(host, port)
                 try:
-                    return await connection.send(request)
+                    async with self._timeout():
+                        return await connection.send(request)
                 finally:
                     connection.close(CloseReason.SHUTDOWN)
             except (OSError, KafkaError) as error:
@@ -384,7 +396,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             if self._slow_brokers:
                 self.force_metadata_update()
             for (key, _), count in rounds.items():
-                is_overdue = (count - 1) * _WATCH_SECONDS * 1_000 > self._request_timeout_ms
+                silent = min((count - 1) * _WATCH_SECONDS, self.traffic.silent_seconds())
+                is_overdue = silent * 1_000 > self._request_timeout_ms
                 if is_overdue or (count > 1 and self.cluster.broker_metadata(key[0]) is None):
                     _logger.warning("Broker %d does not respond. Closing the connection to it.", key[0])
                     if key in self._connecting:
@@ -395,6 +408,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
 
 class _CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka ships no types
     """A connection that notices a rejected token. aiokafka takes the broker's error for a success."""
+
+    transport: asyncio.BaseTransport
 
     def close(self, reason: CloseReason | None = None, exc: Exception | None = None) -> asyncio.Future[None]:
         """Close without waiting for the broker to take unsent bytes, or to end TLS."""

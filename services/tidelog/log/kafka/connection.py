@@ -34,13 +34,14 @@ from tidelog.log.kafka.sign_ins import SignIns
 from tidelog.log.kafka.tls import reloading_context
 from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
+from tidelog.log.traffic import Traffic
 
 REQUEST_SECONDS = 10.0
 """The longest wait for a client to connect, and for a response about topics and groups."""
 CLOSE_SECONDS = 4.0
 """The longest wait for a client to deliver what was sent and to leave its group."""
 _REQUEST_TIMEOUT_MS = 15_000
-"""aiokafka replaces a connection that has not responded for this long."""
+"""A connection is replaced if it has been silent for this long."""
 
 ACCESS_DENIED = (
     ClusterAuthorizationFailedError,
@@ -75,6 +76,7 @@ class Connection:
     security: KafkaSecurity
     compression: Compression = "none"
     session_seconds: float = SESSION_SECONDS
+    traffic: Traffic = field(default_factory=Traffic, init=False, repr=False)
     sign_ins: SignIns = field(init=False, repr=False)
     _ssl_context: ssl.SSLContext | None = field(init=False, repr=False)
     _tokens: Tokens | None = field(init=False, repr=False)
@@ -172,6 +174,7 @@ class Connection:
         """
         use_broker_client(client)
         broker_client(client).on_sign_in = self.sign_ins.record
+        broker_client(client).traffic = self.traffic
         try:
             async with self.request(action, client=client):
                 await (client.bootstrap() if isinstance(client, BrokerClient) else client.start())

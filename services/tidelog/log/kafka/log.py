@@ -41,6 +41,7 @@ class KafkaLog(Log, EpochLog):
 
     def __init__(self, connection: Connection, client: BrokerClient, replication: KafkaReplication) -> None:
         self._connection = connection
+        self.traffic = connection.traffic
         self._client = client
         self._admin = KafkaAdmin(connection, client, replication)
         self._offsets = KafkaOffsets(connection)

@@ -37,6 +37,7 @@ from tidelog.log.port import (
     TimestampRefused,
     record_size,
 )
+from tidelog.log.traffic import SilenceTimeout
 
 MAX_BATCH_BYTES = 1_000_000
 """A batch of this size takes no more records. A single record may be larger."""
@@ -91,7 +92,7 @@ class KafkaProducer(Producer):
         check_sizes(records)
         client: AIOKafkaProducer | None = None
         try:
-            async with asyncio.timeout(timeout):
+            async with SilenceTimeout(self._connection.traffic, timeout):
                 await self._admin.check_records(records)
                 async with self._turn:
                     self._check_open()

@@ -325,7 +325,7 @@ class KafkaReader(Reader):
         if has_advanced or last_fetch != self._last_fetch or len(self._paused) == len(self._partitions):
             self._last_fetch = last_fetch
             self._responded_at = now
-        elif now - self._responded_at > _SILENT_SECONDS:
+        elif self._connection.traffic.silent_seconds(self._responded_at) > _SILENT_SECONDS:
             raise self._connection.unavailable("reading records")
 
     async def _out_of_range(self, error: OffsetOutOfRangeError) -> LogError:

@@ -11,7 +11,7 @@ import aiokafka
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import InvalidProducerEpoch, KafkaError, ProducerFenced
 
-from tidelog.log.adapter import check_sizes
+from tidelog.log.adapter import check_sizes, value_bytes
 from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.client import last_refusal, retrieve_errors
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, logger, stop
@@ -25,6 +25,7 @@ from tidelog.log.port import (
     OutcomeUnknown,
     Writer,
 )
+from tidelog.util.formatting import byte_size
 
 _MAX_FOREIGN_BYTES = 100_000_000
 """The limit for the application's topics. By default, a broker hangs up on a request of over 100 MiB."""
@@ -96,6 +97,7 @@ class KafkaWriter(Writer):
             return
         check_sizes(records, _MAX_FOREIGN_BYTES if group else MAX_RECORD_BYTES)
         self._state = _State.APPENDING
+        traffic = self._connection.traffic
         deadline = asyncio.get_running_loop().time() + timeout
         try:
             with self._connection.explain_errors(f"{self._name} was appending"):
@@ -106,9 +108,12 @@ class KafkaWriter(Writer):
             raise
         try:
             async with asyncio.timeout_at(deadline):
-                await self._run_transaction(records, group, offsets)
+                transaction = self._run_transaction(records, group, offsets)
+                await traffic.transactions.measure(transaction, value_bytes(records))
         except TimeoutError:
             answer = last_refusal(self._client) or self._connection.sign_ins.failure
+            if answer is None and traffic.silent_seconds() < timeout / 2:
+                answer = f"The network is too slow for its {byte_size(value_bytes(records))}."
             what = "did not respond to" if answer is None else "did not confirm the records of"
             raise self._fail(
                 OutcomeUnknown(

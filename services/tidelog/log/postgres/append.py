@@ -10,7 +10,7 @@ from math import inf
 from operator import itemgetter
 from typing import Final, TypeAlias
 
-from tidelog.log.adapter import check_sizes, missing_key
+from tidelog.log.adapter import check_sizes, missing_key, value_bytes
 from tidelog.log.port import (
     Fenced,
     LogError,
@@ -181,6 +181,7 @@ class PostgresWriter(Writer):
         self._appender = _Appender(session, topics)
         self._transactional_id = transactional_id
         self._epoch = epoch
+        self._limit = session.traffic.transactions
         self._end: LogError | None = None
 
     async def append(self, records: Sequence[NewRecord], *, timeout: float) -> None:
@@ -189,9 +190,10 @@ class PostgresWriter(Writer):
         if not records:
             return
         try:
-            is_appended = await self._appender.append(
+            append = self._appender.append(
                 records, timeout=timeout, writer=self._transactional_id, epoch=self._epoch
             )
+            is_appended = await self._limit.measure(append, value_bytes(records))
         except asyncio.CancelledError:
             self._end = OutcomeUnknown(
                 f"An append of the writer {self._transactional_id!r} was cancelled. The records may have"

@@ -77,6 +77,7 @@ class PostgresLog(Log):
         self, session: Session, clock: Callable[[], float], server: EmbeddedPostgres | None = None
     ) -> None:
         self._session = session
+        self.traffic = session.traffic
         self._server = server
         self._cleaner = Cleaner(session, clock)
         self._topics = TopicCatalog(session, finds_moved=self._finds_moved_topics)

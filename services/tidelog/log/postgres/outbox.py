@@ -22,7 +22,7 @@ from tidelog_events.instants import Instant
 from tidelog_projections.postgres.address import shown
 
 if TYPE_CHECKING:
-    from tidelog.log.postgres.session import Connection, Session
+    from tidelog.log.postgres.session import Connection, Rows, Session
 
 _FORWARD_SECONDS: Final = 20.0
 """The timeout of one batch. The server ends the transaction after 30 s without a statement."""
@@ -130,16 +130,21 @@ class Outbox:
         self._signal.clear()  # before reading: jobs that come after it set the signal again
         self._looked_at = time.monotonic()
 
-        async def work(connection: Connection) -> int:
+        limit = self._session.traffic.reads
+
+        async def work(connection: Connection) -> Rows:
             async with connection.transaction(isolation="read_committed"):
-                rows = await connection.fetch(_READ, self._topic.name, _BATCH_RECORDS, _BATCH_BYTES)
+                rows = await connection.fetch(
+                    _READ, self._topic.name, _BATCH_RECORDS, min(limit.size, _BATCH_BYTES)
+                )
                 if rows:
                     await send([(row["key"], row["value"]) for row in rows])
                     ends = {row["partition_id"]: row["offset"] + 1 for row in rows}
                     await connection.execute(_DELETE, list(ends), list(ends.values()))
-                return len(rows)
+                return rows
 
-        return await self._session.run(work, timeout=_FORWARD_SECONDS)
+        forwarding = self._session.run(work, timeout=_FORWARD_SECONDS)
+        return len(await limit.measure(forwarding, lambda rows: sum(len(row["value"]) for row in rows)))
 
     async def status(self) -> OutboxStatus:
         """Count the jobs that wait to be forwarded."""

@@ -11,7 +11,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from tidelog.log.adapter import SignalledReader, out_of_range
+from tidelog.log.adapter import SignalledReader, out_of_range, value_bytes
 from tidelog.log.port import LogUnavailable, Record, TopicPartition
 from tidelog.log.postgres.blocks import Content, Unpacked, decode_headers, unpack
 from tidelog.log.postgres.session import Session, channel_of
@@ -127,17 +127,22 @@ class PostgresReader(SignalledReader):
         if not wanted:
             return []
         self._unread -= wanted.keys()  # before the query: a notification during it adds them again
-        try:
+        limit = self._session.traffic.reads
+
+        async def read() -> list[Record]:
             rows = await self._session.fetch(
                 _READ,
                 [self._ids[tp] for tp in wanted],
                 list(wanted.values()),
                 PUBLISHED_AT_ONCE,
                 max_records,
-                MAX_READ_BYTES,
+                min(limit.size, MAX_READ_BYTES),
                 is_short=True,
             )
             return self._accept(wanted, rows, max_records)
+
+        try:
+            return await limit.measure(read(), value_bytes)
         except BaseException:
             self._unread |= wanted.keys()
             raise

@@ -20,10 +20,11 @@ import asyncpg
 
 from tidelog.log.adapter import log_moved
 from tidelog.log.port import LogError, LogNotFound, LogOutdated, LogUnavailable, OutcomeUnknown
+from tidelog.log.traffic import SilenceTimeout, Traffic
 from tidelog.util.clock import Backoff
 from tidelog_projections.errors import EmbeddedPostgresError, InvalidAddress, ProjectionError
 from tidelog_projections.postgres.address import PostgresAddress
-from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed
+from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS, ConnectFailed, transport_of
 from tidelog_projections.postgres.connector import Connector, belongs_to_connection, is_outdated, is_transient
 from tidelog_projections.postgres.embedded import EmbeddedPostgres
 from tidelog_projections.postgres.jit import without_jit
@@ -128,6 +129,7 @@ class Session:
         server: EmbeddedPostgres | None,
         purpose: Purpose,
     ) -> None:
+        self.traffic = Traffic()
         self._purpose = purpose
         self._connector = connector
         self._places = asyncio.Semaphore(_MAX_CONNECTIONS)
@@ -269,15 +271,18 @@ class Session:
         Raises:
             LogUnavailable: it was rolled back, or did not begin. A retry may help.
             LogError: Postgres rejected it, and it was rolled back.
-            OutcomeUnknown: the connection was lost, or `timeout` seconds have passed.
+            OutcomeUnknown: the connection was lost, or was silent for `timeout` seconds.
         """
         self.check_open()
         listener = self._choose_listener(is_short=is_short)
         has_begun = False
         try:
-            async with asyncio.timeout(timeout), self._places if listener is None else self._listener_lock:
+            async with (
+                SilenceTimeout(self.traffic, timeout) as limit,
+                self._places if listener is None else self._listener_lock,
+            ):
                 connection = listener or await self._take_connection()
-                has_begun = True
+                has_begun, limit.transport = True, transport_of(connection)
                 try:
                     with self._connector.watching():
                         return await work(connection)

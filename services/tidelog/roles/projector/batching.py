@@ -32,22 +32,22 @@ class Batcher:
     def __init__(self, listener: Listener, delay: float, max_records: int) -> None:
         self._listener = listener
         self._delay = delay
-        self._max_records = max_records
-        self._was_full = False
+        self.max_records = max_records
+        self.was_full = False
         self._was_woken = False
 
     async def read(self, reader: Reader, stop: asyncio.Event) -> list[Record]:
         """The next batch, which may be empty. The caller has written the last one."""
         if self._was_woken:  # the rest of what was held back
             self._was_woken = False
-            records = await reader.read(max_records=self._max_records, timeout=_FETCH_SECONDS)
+            records = await reader.read(max_records=self.max_records, timeout=_FETCH_SECONDS)
         else:
             await self._listener.release()
-            first = reader.read(max_records=self._max_records, timeout=READ_SECONDS)
+            first = reader.read(max_records=self.max_records, timeout=READ_SECONDS)
             records = await unless_stopped(stop, first) or []
-            if records and self._delay and not (self._was_full or self._is_full(records)):
+            if records and self._delay and not (self.was_full or self._is_full(records)):
                 await self._collect(reader, records, stop)
-        self._was_full = self._is_full(records)
+        self.was_full = self._is_full(records)
         return records
 
     async def _collect(self, reader: Reader, records: list[Record], stop: asyncio.Event) -> None:
@@ -56,10 +56,10 @@ class Batcher:
         self._was_woken = bool(await unless_stopped(stop, self._listener.wait(self._delay)))
         for timeout in (0,) if self._was_woken else (0, _FETCH_SECONDS):
             if not self._is_full(records):
-                records += await reader.read(max_records=self._max_records - len(records), timeout=timeout)
+                records += await reader.read(max_records=self.max_records - len(records), timeout=timeout)
 
     def _is_full(self, records: list[Record]) -> bool:
         return (
-            len(records) >= self._max_records
+            len(records) >= self.max_records
             or sum(len(record.value or b"") for record in records) >= _FULL_BYTES
         )

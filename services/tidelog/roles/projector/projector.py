@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
 from tidelog.log.topics import TopicWatch
+from tidelog.log.traffic import BatchLimit
 from tidelog.roles.projector.batching import READ_SECONDS, Batcher
 from tidelog.roles.projector.records import entry_of, store
 from tidelog.util.clock import Backoff, Clock, pause, unless_stopped, wall_clock
@@ -55,6 +56,8 @@ _SMALL_BATCH: Final = 500
 A batch takes 3 ms of CPU time, however small it is.
 """
 _PAUSE_SECONDS: Final = 0.25
+_WRITE_SECONDS: Final = 10.0
+"""After a slower write, batches get fewer records. Otherwise one that has timed out would do so again."""
 _FIND_SECONDS: Final = 20.0
 _DELETE_OLD_SECONDS: Final = 3_600.0
 _RETRY_DELETING_SECONDS: Final = 60.0
@@ -127,6 +130,7 @@ class Projector:
         self._delay = delay
         self._others = [] if log_address is None else [PostgresAddress.resolve(log_address)]
         self._batch_records = batch_records
+        self._limit = BatchLimit(batch_records, least=1, seconds=_WRITE_SECONDS)
         self._clock = clock
         self._assigned: frozenset[Partition] = frozenset()
         self._member: Member | None = None
@@ -220,13 +224,15 @@ class Projector:
                     await listener.release()
                     await unless_stopped(stop, member.changed(timeout=READ_SECONDS))
                     continue
+                batcher.max_records = min(self._limit.size, self._batch_records)
                 records = await batcher.read(reader, stop)
                 now, began = self._clock(), time.monotonic()
-                if await self._write(reader, records, assigned):
+                if await self._limit.measure(self._write(reader, records, assigned), len(records)):
                     await reader.close()
                     reader = await self._open(assigned)
                 elif self.stopped.keys().isdisjoint(assigned):
-                    if len(records) < self._batch_records:  # the other partitions had no more
+                    is_slow = self._log.traffic.silent_seconds() < _WRITE_SECONDS
+                    if not (batcher.was_full or is_slow):  # the other partitions had no more
                         complete = dict.fromkeys(assigned, now)
                     for partition in {Partition(record.partition) for record in records}:
                         complete[partition] = self._positions[partition].last_event_at or now

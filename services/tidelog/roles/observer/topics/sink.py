@@ -156,7 +156,8 @@ class TopicWriter(TopicConsumer):
                 for record in records:
                     if _is_needed(record.value or b"", wire_name):
                         await self._add(record, jobs[TopicPartition(record.topic, record.partition)], wait)
-                        if len(self._outputs) >= self._most or self._added_bytes >= _BATCH_BYTES:
+                        room = min(self._log.traffic.transactions.size, _BATCH_BYTES)
+                        if len(self._outputs) >= self._most or self._added_bytes >= room:
                             await self._write(wait)
                 self._progress = {tp: reader.position(tp) for tp in jobs}
                 due = self._lingers_until if self._outputs else commit_at
