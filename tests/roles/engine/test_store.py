@@ -10,9 +10,10 @@ from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from threading import Event
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
+from rocksdict import Rdict
 from tests.core.playing import cancel, claim, dead, enqueue, report, requeue, revive, success
 from tests.log.conformance.cluster import SECONDS
 from tests.roles.engine.house import REPLY_PARTITIONS, House, eventually
@@ -322,6 +323,49 @@ async def test_jobs_stay_in_memory_while_the_disk_is_full(
         await house.ask(enqueue("q/b", command_id="4"))
         await eventually(lambda: list(state.jobs) == ["q/b"])
         assert (await house.ask(enqueue("q/a", command_id="5")))["state"] == "Cancelled"
+
+
+def fail_writes(monkeypatch: pytest.MonkeyPatch, marker: Path, status: str) -> None:
+    """While a file exists, RocksDB acts as after an error in the background: writing and closing fail."""
+
+    def open_database(*arguments: Any, **options: Any) -> Mock:
+        database = Rdict(*arguments, **options)
+
+        def fail(*_: object, text: str = status) -> object:
+            if marker.exists():
+                raise Exception(text)  # noqa: TRY002  as rocksdict does
+            return DEFAULT
+
+        def close() -> None:
+            database.close()
+            fail(text="IO error: Writer has previous error.")
+
+        return Mock(wraps=database, close=close, **{"write.side_effect": fail, "put.side_effect": fail})
+
+    monkeypatch.setattr("tidelog.roles.engine.store.Rdict", Mock(wraps=Rdict, side_effect=open_database))
+
+
+@pytest.mark.parametrize("status", ["Corruption: block checksum mismatch", "IO error: Input/output error"])
+async def test_a_store_is_replaced_if_its_compaction_finds_damage(
+    house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: str
+) -> None:
+    house.store, damage = tmp_path, tmp_path / f"{house.topics.prefix}-0/damage"
+    fail_writes(monkeypatch, damage, status)
+    async with house.running() as engine:
+        await run_jobs(house, engine)
+        damage.touch()
+        await house.ask(enqueue("q/a", command_id="a"))
+        await house.ask(cancel("q/a", command_id="b"))
+        await eventually(lambda: not damage.exists() and bool(engine.serving))
+        await check_jobs(house, 0)
+
+
+async def test_a_takeover_names_a_full_disk(
+    house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_writes(monkeypatch, tmp_path, "IO error: No space left on device")
+    with pytest.raises(StoreFailed, match=r"is full .*No space left.*TIDELOG_STORE"):
+        await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
 
 
 async def test_a_failure_of_the_log_does_not_end_the_saves(

@@ -53,16 +53,7 @@ from tidelog_events.states import REQUEUEABLE_STATES, TERMINAL_STATES, JobState
 from tidelog_events.wire import decode
 
 try:
-    from rocksdict import (
-        BlockBasedOptions,
-        Cache,
-        DbClosedError,
-        DBCompressionType,
-        Options,
-        Rdict,
-        ReadOptions,
-        WriteBatch,
-    )
+    from rocksdict import BlockBasedOptions, Cache, DBCompressionType, Options, Rdict, ReadOptions, WriteBatch
 except ModuleNotFoundError as error:
     raise TidelogError(
         "An engine needs the package rocksdict, which comes with Tidelog only on Python 3.11 to 3.14. Run "
@@ -144,7 +135,7 @@ class Store:
         self.checkpoint: StoreCheckpoint | None = None
         self._folder = folder
         self._db = _open_database(folder)
-        self._is_disposable = False
+        self._is_temporary = self._is_damaged = False
         self._first_ends: dict[JobState, Instant] = {}
         self._taken = dict.fromkeys(_STATES, b"")
         self._taken_purges = ""
@@ -175,7 +166,7 @@ class Store:
         """
         if folder is None:
             store = cls(Path(mkdtemp(prefix="tidelog-store-")))
-            store._is_disposable = True
+            store._is_temporary = True
             return store
         with _opening:
             _delete_unused(folder)
@@ -208,18 +199,17 @@ class Store:
 
     def clear(self) -> None:
         """Delete everything. Raises `StoreFailed`."""
+        self._close_database()
         with self._failing():
-            self._db.close()
             Rdict.destroy(str(self._folder), _options())  # fails if another engine has just opened it
             create_folder(self._folder)
             self._db = _open_database(self._folder)
-            self.checkpoint = None
+            self.checkpoint, self._is_damaged = None, False
 
     async def close(self) -> None:
         """Close it, and delete it if it is damaged or temporary."""
-        with suppress(DbClosedError):  # after `clear` has failed
-            await asyncio.to_thread(self._db.close)
-        if self._is_disposable:
+        await asyncio.to_thread(self._close_database)
+        if self._is_temporary or self._is_damaged:
             await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
 
     # What the engine commits
@@ -260,7 +250,8 @@ class Store:
     async def save(self, log: Log, source: TopicPartition, state: PartitionState) -> None:
         """Save what was committed, and evict ended jobs from memory.
 
-        If the disk is full, they stay in memory, and the next call tries again. Raises `LogError`.
+        If the disk is full, they stay in memory, and the next call tries again. Raises `LogError`, or
+        `StoreFailed` for a damaged store, to which RocksDB never writes again.
         """
         self._is_saving = True
         try:
@@ -270,6 +261,8 @@ class Store:
         except StoreFailed as error:
             self._saving.update(self._unsaved)
             self._unsaved, self._saving = self._saving, {}
+            if self._is_damaged:
+                raise
             if not self._has_failed:
                 logger.warning("Ended jobs stay in memory until the store can be written again: %s", error)
             self._has_failed = True
@@ -386,6 +379,11 @@ class Store:
 
     # RocksDB
 
+    def _close_database(self) -> None:
+        # RocksDB closes, and then repeats an earlier error in other words, which would hide the cause.
+        with suppress(StoreFailed), self._failing():
+            self._db.close()
+
     @contextmanager
     def _failing(self) -> Iterator[None]:
         try:
@@ -396,7 +394,12 @@ class Store:
             raise self._failure(error) from None
 
     def _failure(self, error: Exception) -> StoreFailed:
-        self._is_disposable = self._is_disposable or _is_corrupt(error)
+        self._is_damaged |= _is_damage(error)
+        if _is_full(error):
+            return StoreFailed(
+                f"The disk of the store in {self._folder} is full ({error}). Make room on it, or set"
+                " TIDELOG_STORE to a folder on a larger disk."
+            )
         return StoreFailed(f"The store in {self._folder} failed: {error}")
 
     def _get(self, key: bytes) -> bytes | None:
@@ -537,8 +540,12 @@ def _is_locked(error: Exception) -> bool:
     return "/LOCK:" in str(error)
 
 
-def _is_corrupt(error: Exception) -> bool:
-    return "corruption" in str(error).lower()
+def _is_damage(error: Exception) -> bool:
+    return any(sign in str(error).lower() for sign in ("corruption", "input/output error", "no such file"))
+
+
+def _is_full(error: Exception) -> bool:
+    return any(sign in str(error).lower() for sign in ("no space left", "quota exceeded"))
 
 
 def _open_database(folder: Path) -> Rdict:
