@@ -290,7 +290,7 @@ class Processor:
         is_from_clients = record.topic == self._commands.topic  # `links` has messages and forwarded commands
         decided = term.positions.decided if is_from_clients else 0
         for index, value in enumerate(values[decided:], decided):
-            if is_from_clients and index and pipeline.batch.size >= self._settings.max_bytes:
+            if is_from_clients and index and pipeline.batch.size >= self._max_bytes:
                 term.positions.commands, term.positions.decided = record.offset, index
                 await pipeline.flush()
                 self._checkpoint(term.state, pipeline, now)
@@ -326,8 +326,12 @@ class Processor:
         if self._save is not None:
             await asyncio.shield(self._save)  # a cancelled task would not wait for its thread
 
+    @property
+    def _max_bytes(self) -> int:
+        return min(self._settings.max_bytes, self._log.traffic.transactions.size)
+
     def _is_full(self, batch: CommitBatch) -> bool:
-        return batch.size >= self._settings.max_bytes or batch.inputs >= self._settings.max_commands
+        return batch.size >= self._max_bytes or batch.inputs >= self._settings.max_commands
 
     def _pass_gaps(self, term: Term, reader: Reader, batch: CommitBatch) -> None:
         """Advance the positions past transaction markers and aborted transactions, which have no records.
@@ -387,7 +391,7 @@ class Processor:
         if not is_urgent and pipeline.commit_began is not None:
             return False
         batch = pipeline.batch
-        size = state.checkpoint(now, self._settings.max_bytes // (2 if is_urgent else 8) - batch.size)
+        size = state.checkpoint(now, self._max_bytes // (2 if is_urgent else 8) - batch.size)
         batch.size += size
         batch.has_changes = batch.has_changes or size > 0
         return size > 0
