@@ -250,19 +250,12 @@ class Connector:
         was_pooled = self.server is not None and self.server.is_pooled
         connection = await self._open_connection(host, is_pooled=was_pooled)
         try:
-            # A pooler gives its clients a made-up process id. Without arguments, nothing is prepared.
-            query = f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid()}"
-            is_pooled = await connection.execute(query) != "SELECT 1"
+            is_pooled = not await _set_up_if_direct(connection)
             if is_pooled and not was_pooled:
                 connection.terminate()
                 connection = await self._open_connection(host, is_pooled=True)
             ((started_at, is_writable, is_read_committed, has_jit),) = await connection.fetch(_DESCRIBE)
-            if not is_pooled:
-                await connection.execute("SET jit = off")
-                with suppress(asyncpg.InvalidParameterValueError, asyncpg.UndefinedObjectError):
-                    # Ends a statement that waits for a lock after its client has gone. Some systems lack it.
-                    await connection.execute("SET client_connection_check_interval = '2s'")
-            elif has_jit:
+            if is_pooled and has_jit:
                 try:
                     await look_up_types(connection)
                 except asyncpg.PostgresConnectionError:  # a pooler in statement mode allows no transactions
@@ -290,6 +283,17 @@ class Connector:
             "it has not finished earlier statements of this process, so no more connections are opened. If it"
             " has a synchronous standby, that one is probably away"
         )
+
+
+async def _set_up_if_direct(connection: Connection) -> bool:
+    """Change the settings of a session in one round trip. Behind a pooler, return False instead."""
+    # A pooler gives its clients a made-up process id. Without arguments, nothing is prepared.
+    no_jit = f"set_config('jit', 'off', false) WHERE pg_backend_pid() = {connection.get_server_pid()}"
+    with suppress(asyncpg.InvalidParameterValueError, asyncpg.UndefinedObjectError):
+        # Ends a statement that waits for a lock after its client has gone. Some systems lack it.
+        check = "set_config('client_connection_check_interval', '2s', false)"
+        return await connection.execute(f"SELECT {check}, {no_jit}") == "SELECT 1"
+    return await connection.execute(f"SELECT {no_jit}") == "SELECT 1"
 
 
 def _successful(attempts: Iterable[_Attempt]) -> list[_Attempt]:

@@ -136,18 +136,18 @@ SELECT j.queue, j.wire_name, count(*) AS attempts, max(t.at) AS newest FROM (
 ) AS t JOIN tidelog.jobs j USING (job_id)
 GROUP BY j.queue, j.wire_name ORDER BY j.queue, j.wire_name
 """
-_CHILDREN: Final = "SELECT count(*) FROM tidelog.job_dependencies WHERE parent_id = $1"
 _LAST_ERROR: Final = (
     "SELECT attempt, at, type, coalesce(error, terminal_cause, 'the lease expired') AS error,"
     " nullif(failure_detail, error) AS traceback"
     " FROM tidelog.job_transitions WHERE job_id = $1 AND (error IS NOT NULL OR type IN"
     " ('lease_expired', 'quarantined')) ORDER BY ordinal DESC LIMIT 1"
 )
-_LEASED_AT: Final = "SELECT leased_at FROM tidelog.jobs WHERE job_id = $1"
 QUEUE_QUERY: Final = f"SELECT {names(QUEUE_COLUMNS)} FROM tidelog.queues WHERE queue = $1"
-_LEASED: Final = (
-    f"SELECT count FROM tidelog.queue_depths WHERE queue = $1 AND state = '{JobState.LEASED.value}'"
-)
+_SCALARS: Final = f"""
+SELECT now(), (SELECT count(*) FROM tidelog.job_dependencies WHERE parent_id = $1),
+    (SELECT leased_at FROM tidelog.jobs WHERE job_id = $1),
+    (SELECT count FROM tidelog.queue_depths WHERE queue = $2 AND state = '{JobState.LEASED.value}')
+"""
 _LEASED_WITH_KEY: Final = (
     f"SELECT count(*) FROM tidelog.jobs WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]}"
     " AND queue = $1 AND concurrency_key = $2"
@@ -194,7 +194,8 @@ async def diagnose(connection: Connection, job_id: JobId) -> JobDiagnostics:
 async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagnostics:
     # The record comes from Postgres, so its strings are storable.
     queue = await connection.fetchrow(QUEUE_QUERY, job.queue)
-    owner, now = job.lease_owner, await connection.fetchval("SELECT now()")
+    ((now, children, leased_at, leased),) = await connection.fetch(_SCALARS, job.job_id, job.queue)
+    owner = job.lease_owner
     operations = []
     if job.state is not JobState.SUCCEEDED:
         steps, notes = await job_steps(connection, job.job_id), await step_notes(connection, job.job_id)
@@ -209,14 +210,16 @@ async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagn
     return JobDiagnostics(
         job=job,
         parents=tuple(await queries.parents(connection, job.job_id)),
-        children=await connection.fetchval(_CHILDREN, job.job_id),
+        children=children,
         last_error=await last_error(connection, job.job_id),
         pause=await queries.pause(connection, job.job_id) if job.paused else None,
-        cancel_requests=tuple(await queries.cancel_requests(connection, job.job_id)),
-        leased_at=None if owner is None else await connection.fetchval(_LEASED_AT, job.job_id),
+        cancel_requests=tuple(await queries.cancel_requests(connection, job.job_id))
+        if job.cancel_requested
+        else (),
+        leased_at=None if owner is None else leased_at,
         worker=None if owner is None else await workers.worker(connection, owner),
         queue=None if queue is None else QueueRow(**dict(queue)),
-        leased=await connection.fetchval(_LEASED, job.queue) or 0,
+        leased=leased or 0,
         leased_with_key=0
         if job.concurrency_key is None
         else await connection.fetchval(_LEASED_WITH_KEY, job.queue, job.concurrency_key),

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidelog_events.identity import OF_SOURCE, JobId, Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
+from tidelog_projections.errors import ProjectionError
 from tidelog_projections.postgres.connection import Postgres
 from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder, require_server
 from tidelog_projections.postgres.migration import SCHEMA_VERSION, find_version
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
 _HOUR: Final = 3_600 * SECOND
+_FAR_SECONDS: Final = 0.005
 RECENT_SECONDS: Final = 600
 """The period that `Inspection.recent` covers."""
 MIN_FAILURES: Final = 10
@@ -145,9 +149,9 @@ async def inspect(address: str, *, retry_seconds: float) -> Inspection:
     server = None if folder is None else await EmbeddedPostgres.start(folder)
     try:
         dsn = address if server is None else server.dsn
-        postgres = await Postgres.connect(dsn, max_connections=1, retry_seconds=retry_seconds)
+        postgres = await Postgres.connect(dsn, max_connections=3, retry_seconds=retry_seconds)
         try:
-            return await postgres.run(lambda connection: _inspect(connection, postgres.address))
+            return await postgres.run(lambda connection: _inspect(connection, postgres))
         finally:
             await postgres.close()
     finally:
@@ -155,19 +159,41 @@ async def inspect(address: str, *, retry_seconds: float) -> Inspection:
             await server.stop()
 
 
-async def _inspect(connection: Connection, address: str) -> Inspection:
+async def _inspect(connection: Connection, postgres: Postgres) -> Inspection:
     sent_at, began = time.time(), time.monotonic()
-    server_time = await connection.fetchval("SELECT clock_timestamp()")
+    ((server_version, server_time),) = await connection.fetch(f"{_SERVER_VERSION}, clock_timestamp()")
     half_trip = (time.monotonic() - began) / 2
-    inspection = Inspection(
-        address,
-        server_version=await connection.fetchval(_SERVER_VERSION),
-        schema_version=await find_version(connection),
-        clock_ahead=server_time / SECOND - (sent_at + half_trip),
-        clock_within=half_trip,
-    )
-    if inspection.schema_version < SCHEMA_VERSION:
-        return inspection
+
+    async def read_aside(read: Callable[[Connection, Instant], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+        """Read on another connection if the server is far. Returns nothing if that fails, as at a limit."""
+        if half_trip > _FAR_SECONDS:
+            with suppress(ProjectionError):
+                async with postgres.session() as other:
+                    return await read(other, server_time)
+        return {}
+
+    aside = {read: asyncio.create_task(read_aside(read)) for read in (_read_progress, _read_jobs)}
+    try:
+        inspection = Inspection(
+            postgres.address,
+            server_version=server_version,
+            schema_version=await find_version(connection),
+            clock_ahead=server_time / SECOND - (sent_at + half_trip),
+            clock_within=half_trip,
+        )
+        if inspection.schema_version < SCHEMA_VERSION:
+            return inspection
+        found = await _read_queues(connection, server_time)
+        for read, task in aside.items():
+            found |= await task or await read(connection, server_time)
+        return replace(inspection, **found)
+    finally:
+        for task in aside.values():
+            task.cancel()
+        await asyncio.wait(aside.values())
+
+
+async def _read_queues(connection: Connection, server_time: Instant) -> dict[str, Any]:
     recent = await activity(
         connection,
         since=Instant(server_time - RECENT_SECONDS * SECOND),
@@ -189,25 +215,29 @@ async def _inspect(connection: Connection, address: str) -> Inspection:
             histograms=True,
         )
         failing = await frequent_reasons(connection, Instant(server_time - RECENT_SECONDS * SECOND))
-    hour = await activity(connection, since=Instant(server_time - _HOUR), until=server_time, by=["queue"])
-    return replace(
-        inspection,
-        positions=await queries.positions(connection),
-        rejects=await connection.fetchval("SELECT count(*) FROM tidelog.projection_rejects"),
-        newest_reject=await connection.fetchval(
+    return {"queues": queues, "recent": tuple(recent), "usual": tuple(usual), "failing": failing}
+
+
+async def _read_progress(connection: Connection, _: Instant) -> dict[str, Any]:
+    return {
+        "rejects": await connection.fetchval("SELECT count(*) FROM tidelog.projection_rejects"),
+        "newest_reject": await connection.fetchval(
             "SELECT reason FROM tidelog.projection_rejects ORDER BY at DESC, log_offset DESC LIMIT 1"
         ),
-        queues=queues,
-        recent=tuple(recent),
-        usual=tuple(usual),
-        failing=failing,
-        broken_schedules=await broken(connection),
-        skipping_schedules=await skipping(connection),
-        hanging=await hanging_handlers(connection, server_time),
-        idle_batches=await idle_batches(connection, server_time),
-        stopped_keys=await stopped_keys(connection),
-        dropped={each.queue: each.dropped for each in hour if each.queue is not None and each.dropped},
-        returned=tuple(ReturnedJobs(*row) for row in await connection.fetch(_RETURNED)),
-        failed_records=tuple(map(tuple, await connection.fetch(_FAILED_RECORDS))),
-        ignoring_keys=await ignoring_keys(connection),
-    )
+        "broken_schedules": await broken(connection),
+        "skipping_schedules": await skipping(connection),
+        "ignoring_keys": await ignoring_keys(connection),
+        "positions": await queries.positions(connection),
+    }
+
+
+async def _read_jobs(connection: Connection, server_time: Instant) -> dict[str, Any]:
+    hour = await activity(connection, since=Instant(server_time - _HOUR), until=server_time, by=["queue"])
+    return {
+        "hanging": await hanging_handlers(connection, server_time),
+        "idle_batches": await idle_batches(connection, server_time),
+        "stopped_keys": await stopped_keys(connection),
+        "dropped": {each.queue: each.dropped for each in hour if each.queue is not None and each.dropped},
+        "returned": tuple(ReturnedJobs(*row) for row in await connection.fetch(_RETURNED)),
+        "failed_records": tuple(map(tuple, await connection.fetch(_FAILED_RECORDS))),
+    }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -151,15 +152,20 @@ async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
     """Explain why a job is not running. If it has started or ended, also where its time went."""
     from tidelog.client.building.checking import check_job_id
     from tidelog.explain.why import ReasonCode, ask_timeline, ask_why
+    from tidelog.util.together import both, meanwhile
 
     settings = read_settings()
     valid_id = check_job_id(job_id)
-    async with open_log(settings) as log, open_projection(settings) as projection:
-        answer = await ask_why(log, settings.topics, projection, valid_id)
-        exists = answer.state is not None or answer.has(ReasonCode.PURGED)
-        record = await projection.job(valid_id) if exists else None
-        has_past = exists and (record is None or record.attempt > 0 or record.state.is_terminal)
-        timeline = await ask_timeline(log, settings.topics, projection, valid_id) if has_past else None
+    async with (
+        AsyncExitStack() as stack,
+        meanwhile(stack.enter_async_context(open_projection(settings))) as opening,
+    ):
+        log, projection = await stack.enter_async_context(open_log(settings)), await opening
+        answer, timeline = await both(
+            ask_why(log, settings.topics, projection, valid_id),
+            ask_timeline(log, settings.topics, projection, valid_id, only_past=True),
+        )
+    exists = answer.state is not None or answer.has(ReasonCode.PURGED)
     if as_json:
         print_json({**answer.to_json(), "timeline": None if timeline is None else timeline.to_json()})
         if not exists:

@@ -30,8 +30,7 @@ CLAIM_SECONDS: Final = 20
 ACTIVE_SECONDS: Final = 60
 """A worker is active if it sent commands this recently: it renews leases every 20 seconds by default."""
 _MAX_COMMANDS: Final = 20_000
-_MAX_CONCURRENT: Final = 8
-"""How many partitions are read at the same time."""
+_READ_RECORDS: Final = 1_000
 _MAX_OF_EACH: Final = 5_000
 """The most commands to read from each partition when all are read. That takes at most a second or two."""
 
@@ -122,15 +121,8 @@ async def active_workers_of(
     clock: Clock = wall_clock,
 ) -> dict[Partition, ActiveWorkers]:
     """The active workers of some partitions. Arguments and errors are those of `active_workers`."""
-    limit = asyncio.Semaphore(_MAX_CONCURRENT)
-
-    async def read(partition: Partition) -> ActiveWorkers:
-        async with limit:
-            return await active_workers(
-                log, TopicPartition(topics.commands, partition), most=most, clock=clock
-            )
-
-    return dict(zip(partitions, await gather(map(read, partitions)), strict=True))
+    sources = [TopicPartition(topics.commands, partition) for partition in partitions]
+    return dict(zip(partitions, await _find(log, sources, most, clock(), is_past=False), strict=True))
 
 
 async def active_workers(
@@ -149,41 +141,72 @@ async def active_workers(
         LogUnavailable: the log does not answer.
         UnknownTopic: there is no such partition.
     """
-    now = (clock() if until is None else until) / SECOND
-    end = await (log.end_offset(commands) if until is None else log.offset_at(commands, now))
-    start = await log.offset_at(commands, now - ACTIVE_SECONDS)
-    recent = await log.offset_at(commands, now - CLAIM_SECONDS)
-    first = max(start, end - most)
-    is_complete = first == start
-    slots: dict[WorkerId, int] = {}
-    claiming: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
-    running: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
-    try:
-        async with asyncio.timeout(LOG_TIMEOUT), aclosing(scan(log, commands, end, begin=first)) as parts:
-            async for records, _ in parts:
-                for record, command in _worker_commands(records):
-                    match command:
-                        case {"worker_id": str(worker), "slots": int(number)}:
-                            slots[WorkerId(worker)] = number
-                    match command:
-                        case {"type": "claim", "worker_id": str(worker), "queue": str(queue), **others}:
-                            if record.offset >= recent or _is_long(others.get("wait_seconds")):
-                                claiming[QueueName(queue)].add(WorkerId(worker))
-                        case {"type": "heartbeat", "worker_id": str(worker), "leases": list(rows)} | {
-                            "type": "report",
-                            "worker_id": str(worker),
-                            "outcomes": list(rows),
-                        }:
-                            for name in set(_queues_of(rows)):
-                                running[name].add(WorkerId(worker))
-    except TimeoutError:
-        is_complete = False
-    return ActiveWorkers(
-        {queue: frozenset(workers) for queue, workers in claiming.items()},
-        {queue: frozenset(workers) for queue, workers in running.items()},
-        is_complete,
-        slots,
-    )
+    [found] = await _find(log, [commands], most, until or clock(), is_past=until is not None)
+    return found
+
+
+class _Search:
+    """Collects the workers in the commands of a partition, from the offset `first` to `end`."""
+
+    def __init__(self, end: int, start: int, recent: int, most: int) -> None:
+        self.first, self.end, self._start, self._recent = max(start, end - most), end, start, recent
+        self._slots: dict[WorkerId, int] = {}
+        self._claiming: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
+        self._running: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
+
+    def add(self, offset: int, command: Json) -> None:
+        match command:
+            case {"worker_id": str(worker), "slots": int(number)}:
+                self._slots[WorkerId(worker)] = number
+        match command:
+            case {"type": "claim", "worker_id": str(worker), "queue": str(queue), **others}:
+                if offset >= self._recent or _is_long(others.get("wait_seconds")):
+                    self._claiming[QueueName(queue)].add(WorkerId(worker))
+            case {"type": "heartbeat", "worker_id": str(worker), "leases": list(rows)} | {
+                "type": "report",
+                "worker_id": str(worker),
+                "outcomes": list(rows),
+            }:
+                for name in set(_queues_of(rows)):
+                    self._running[name].add(WorkerId(worker))
+
+    def result(self, *, is_read: bool) -> ActiveWorkers:
+        return ActiveWorkers(
+            {queue: frozenset(workers) for queue, workers in self._claiming.items()},
+            {queue: frozenset(workers) for queue, workers in self._running.items()},
+            is_read and self.first == self._start,
+            self._slots,
+        )
+
+
+async def _find(
+    log: Log, sources: list[TopicPartition], most: int, at: Instant, *, is_past: bool
+) -> list[ActiveWorkers]:
+    """Search all partitions with one reader."""
+
+    async def begin(tp: TopicPartition) -> _Search:
+        last = log.offset_at(tp, at / SECOND) if is_past else log.end_offset(tp)
+        earlier = [log.offset_at(tp, at / SECOND - seconds) for seconds in (ACTIVE_SECONDS, CLAIM_SECONDS)]
+        end, start, recent = await gather([last, *earlier])
+        return _Search(end, start, recent, most)
+
+    searches = dict(zip(sources, await gather(map(begin, sources)), strict=True))
+    if left := {tp: search.first for tp, search in searches.items() if search.first < search.end}:
+        reader = await log.reader(left)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOG_TIMEOUT):
+                    while left:
+                        records = await reader.read(max_records=_READ_RECORDS, timeout=1.0)
+                        for record, command in _worker_commands(records):
+                            if record.offset < (search := searches[TopicPartition(*record[:2])]).end:
+                                search.add(record.offset, command)
+                        for tp in [tp for tp in left if reader.position(tp) >= searches[tp].end]:
+                            del left[tp]
+                            reader.pause(tp)
+        finally:
+            await reader.close()
+    return [search.result(is_read=tp not in left) for tp, search in searches.items()]
 
 
 async def are_parked(log: Log, commands: TopicPartition, begin: int, end: int, now: Instant) -> bool:

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from tidelog.log.port import Reader, Record, TopicPartition
 from tidelog.log.tail import newest_records
+from tidelog.util.clock import gather
+from tidelog.util.together import both
 from tidelog_events.identity import Partition, QueueName, Sequence, partition_of
 from tidelog_events.instants import SECOND, Instant, NotAnInstant, parse_instant
 from tidelog_events.jsontext import NotJson, loads
@@ -132,13 +134,11 @@ async def wait_until_fresh(
     Returns the partitions that are still behind after `FRESH_SECONDS`. Raises as the log and Postgres do.
     """
     deadline = time.monotonic() + FRESH_SECONDS
-    count = await log.partitions(topic)
-    partitions = map(Partition, range(count)) if queue is None else [partition_of(queue, count)]
-    ends = {partition: await log.end_offset(TopicPartition(topic, partition)) for partition in partitions}
-    behind = _behind(ends, await projection.positions())
-    if behind:
-        await projection.wake()
-        behind = await _ends_of_records(log, topic, behind)
+    behind = _behind(*await both(_ends(log, topic, queue), projection.positions()))
+    if not behind:
+        return []
+    await projection.wake()
+    behind = await _ends_of_records(log, topic, behind)
     while behind := _behind(behind, await projection.positions()):
         if time.monotonic() > deadline:
             return sorted(behind)
@@ -156,11 +156,7 @@ async def seconds_behind(
         LogUnavailable: the log does not answer.
         OffsetOutOfRange: the positions belong to another log, or retention has deleted the next event.
     """
-    count = await log.partitions(topic)
-    ends = {
-        partition: await log.end_offset(TopicPartition(topic, partition))
-        for partition in map(Partition, range(count))
-    }
+    ends = await _ends(log, topic, None)
     lags = await projection_lags(log, topic, positions, _behind(ends, positions))
     return max(0, now - min((lag.oldest or now for lag in lags), default=now)) / SECOND
 
@@ -176,6 +172,13 @@ async def projection_lags(
         if record.offset >= next_offset:
             lags.append(await partition_lag(log, tp, next_offset, record, timeout=LOG_TIMEOUT))
     return lags
+
+
+async def _ends(log: Log, topic: str, queue: QueueName | None) -> dict[Partition, int]:
+    count = await log.partitions(topic)
+    partitions = map(Partition, range(count)) if queue is None else [partition_of(queue, count)]
+    asked = {partition: log.end_offset(TopicPartition(topic, partition)) for partition in partitions}
+    return dict(zip(asked, await gather(asked.values()), strict=True))
 
 
 def _behind(

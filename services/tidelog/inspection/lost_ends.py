@@ -15,6 +15,7 @@ from tidelog.log.epochs import EpochLog
 from tidelog.log.port import Isolation, Log, LogUnavailable, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
+from tidelog.util.clock import gather
 from tidelog.util.shell import suggest
 from tidelog_events.instants import SECOND
 
@@ -90,19 +91,21 @@ async def check_ends(log: Log, topics: Topics, partitions: Collection[int]) -> d
         LogUnavailable: one of them ends within a transaction, or the log cannot be read.
     """
     pairs = [(TopicPartition(topics.state, n), TopicPartition(topics.transitions, n)) for n in partitions]
-    ends = {tp: await log.end_offset(tp, Isolation.UNCOMMITTED) for pair in pairs for tp in pair}
+    tps = [tp for pair in pairs for tp in pair]
+    ends = dict(zip(tps, await gather(log.end_offset(tp, Isolation.UNCOMMITTED) for tp in tps), strict=True))
     newest = await newest_records(log, ends, timeout=LOG_TIMEOUT)
-    for state, events in pairs:
+
+    async def check(state: TopicPartition, events: TopicPartition) -> None:
         position, (last, _) = newest.get(state), sequence_and_time(newest.get(events))
         if position is None or position.key != POSITION_KEY.encode() or last is None:
-            continue  # every transaction ends with the position, and retention may delete all events
+            return  # every transaction ends with the position, and retention may delete all events
         saved = saved_position(position.value or b"").sequence
         if saved == last + 1:
-            continue
+            return
         committed = {tp: await log.end_offset(tp) for tp in (state, events)}
         if any([await log.end_offset(tp, Isolation.UNCOMMITTED) != ends[tp] for tp in committed]):
             # An engine is writing to the partition, so it has already made this check.
-            continue
+            return
         short = state if saved <= last else events
         name = f"{short.topic}[{short.partition}]"
         if any(end != ends[tp] for tp, end in committed.items()):
@@ -115,4 +118,6 @@ async def check_ends(log: Log, topics: Topics, partitions: Collection[int]) -> d
             f"Return to the last complete transaction with {suggest('restore', topics.prefix)} into another"
             f" TIDELOG_PREFIX {_MANUAL}.",
         )
+
+    await gather(check(*pair) for pair in pairs)
     return {state.partition: InputNotes.of(newest.get(state)) for state, _ in pairs}

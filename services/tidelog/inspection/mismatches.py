@@ -8,6 +8,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from tidelog.log.port import Isolation, LogUnavailable, Record, TopicPartition
+from tidelog.log.tail import bounds_of
 from tidelog_projections.tables.position import Mark
 
 if TYPE_CHECKING:
@@ -71,10 +72,10 @@ async def find_mismatches(
     """
     found: dict[TopicPartition, Mismatch] = {}
     sought: dict[TopicPartition, Mark] = {}
-    for tp, mark in marks.items():
-        if mark.offset >= await log.end_offset(tp):
+    for tp, (start, end) in (await bounds_of(log, marks)).items():
+        if (mark := marks[tp]).offset >= end:
             found[tp] = Mismatch.NO_RECORD
-        elif mark.offset >= await log.start_offset(tp):
+        elif mark.offset >= start:
             sought[tp] = mark
     if sought:
         reader = await log.reader({tp: mark.offset for tp, mark in sought.items()})

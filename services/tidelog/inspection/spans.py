@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from tidelog.inspection.lag import next_records, sequence_and_time
 from tidelog.log.scan import event_in, scan
+from tidelog.log.tail import bounds_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_events.transitions import (
@@ -64,7 +65,7 @@ async def offsets_at(log: Log, source: TopicPartition, times: Iterable[Instant])
     `Log.offset_at` is only the first guess of a bisection. It knows when a record was appended, which is long
     after its event if the log was moved or imported.
     """
-    start, end = await log.start_offset(source), await log.end_offset(source)
+    start, end = (await bounds_of(log, [source]))[source]
     offsets, probes = [], dict[int, list[Position]]()
     reader = await log.reader({source: start})
     try:

@@ -10,12 +10,19 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from tidelog.log.port import Log, LogUnavailable, Reader, Record, TopicPartition
+from tidelog.util.clock import gather
 
 _FIRST_WINDOW: Final = 8
 """The offsets before the end that are read first. One of Tidelog's transactions ends with one marker."""
 _WINDOW_GROWTH: Final = 32
 _READ_RECORDS: Final = 1_000
 _READ_SECONDS: Final = 1.0
+
+
+async def bounds_of(log: Log, tps: Collection[TopicPartition]) -> dict[TopicPartition, tuple[int, int]]:
+    """The start offset and the committed end offset of each partition, all asked for at the same time."""
+    found = await gather(ask(tp) for tp in tps for ask in (log.start_offset, log.end_offset))
+    return dict(zip(tps, zip(found[::2], found[1::2], strict=True), strict=True))
 
 
 async def newest_records(
@@ -42,9 +49,9 @@ async def newest_records(
     seconds_left = log.traffic.countdown(timeout)
     found: dict[TopicPartition, Record] = {}
     window = _FIRST_WINDOW
-    bounds = {
-        tp: (await log.start_offset(tp), await log.end_offset(tp) if before is None else before) for tp in tps
-    }
+    bounds = await bounds_of(log, tps)
+    if before is not None:
+        bounds = {tp: (start, before) for tp, (start, _) in bounds.items()}
     while True:
         # The window ends where the last one began, since that had no matching records.
         sought = {tp: max(start, end - window) for tp, (start, end) in bounds.items() if tp not in found}

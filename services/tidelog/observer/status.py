@@ -158,7 +158,7 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
         if observer_id.startswith(SOURCE):
             statuses.append(await _source_status(log, observer_id, group, followed.get(observer_id)))
             continue
-        positions = tuple([await _position(log, group, tp, newest.get(tp)) for tp in tps])
+        positions = tuple(await gather(_position(log, group, tp, newest.get(tp)) for tp in tps))
         if observer_id.startswith(SINK):
             note = next(iter(group.notes.values()), None)
             statuses.append(ObserverStatus(observer_id, len(group.members), positions, 0, note, note))

@@ -18,6 +18,7 @@ from tidelog.log.topics import Topics
 from tidelog.util.clock import Clock, gather, wall_clock
 from tidelog.util.formatting import plural
 from tidelog.util.liveness import silent_seconds
+from tidelog.util.together import meanwhile
 from tidelog_events.errors import TidelogError
 from tidelog_projections.errors import ProjectionRefused
 from tidelog_projections.postgres.migration import SCHEMA_VERSION
@@ -163,29 +164,32 @@ async def examine(target: Target, only: Collection[str]) -> list[Finding]:
 
 async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
     needs_postgres = not _NEED_POSTGRES.isdisjoint(only)
-    async with AsyncExitStack() as stack:
-        (log, log_finding), (postgres, postgres_finding) = await asyncio.gather(
-            _open_log(stack, target), _inspect_postgres(target) if needs_postgres else _skip()
-        )
+    async with (
+        AsyncExitStack() as stack,
+        meanwhile(_inspect_postgres(target) if needs_postgres else _skip()) as inspecting,
+    ):
+        log, log_finding = await _open_log(stack, target)
+
+        async def check(log: Log, name: str) -> list[Finding]:
+            context = CheckContext(
+                log=log,
+                topics=target.topics,
+                partitions=target.partitions,
+                replication=target.replication,
+                postgres=(await inspecting)[0] if name in _NEED_POSTGRES else None,
+                outboxes=target.outboxes,
+                clock=target.clock,
+                requires_observers=target.requires_observers,
+                large_values=target.large_values,
+            )
+            return await _check(name, context, target.check_seconds)
+
+        checked = [] if log is None else await gather(check(log, name) for name in _CHECKS if name in only)
+        _, postgres_finding = await inspecting
         findings = [log_finding] if _LOG in only or log_finding.unreachable else []
         if postgres_finding is not None and (_POSTGRES in only or postgres_finding.health is not Health.OK):
             findings.append(postgres_finding)
-        if log is None:
-            return findings
-        context = CheckContext(
-            log=log,
-            topics=target.topics,
-            partitions=target.partitions,
-            replication=target.replication,
-            postgres=postgres,
-            outboxes=target.outboxes,
-            clock=target.clock,
-            requires_observers=target.requires_observers,
-            large_values=target.large_values,
-        )
-        names = [name for name in _CHECKS if name in only]
-        for found in await gather(_check(name, context, target.check_seconds) for name in names):
-            findings += found
+        findings += chain.from_iterable(checked)
         # Checks that meet the log of an earlier release report that as a finding of the log. One is enough.
         of_log = [finding for finding in findings if finding.check == _LOG]
         return of_log[-1:] + [finding for finding in findings if finding.check != _LOG]

@@ -11,7 +11,7 @@ from tidelog.admin.doctor.findings import TOPICS_RUNBOOK, CheckContext, Finding,
 from tidelog.inspection.lag import LOG_TIMEOUT, PartitionLag, committed_lag, partition_lag, sequence_and_time
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import GroupDescription, Record, TopicPartition
-from tidelog.log.tail import newest_records
+from tidelog.log.tail import bounds_of, newest_records
 from tidelog.observer.status import ObserverStatus, observer_statuses
 from tidelog.topics.groups import SINK, SOURCE, Halt
 from tidelog.util.clock import gather
@@ -85,8 +85,11 @@ async def _lag(
     records = 0
     oldest: list[Instant] = []
     lost: list[int] = []
-    for tp, offset in committed.items():
-        lag = await committed_lag(context.log, tp, offset, newest.get(tp), timeout=LOG_TIMEOUT)
+    lags = await gather(
+        committed_lag(context.log, tp, offset, newest.get(tp), timeout=LOG_TIMEOUT)
+        for tp, offset in committed.items()
+    )
+    for tp, lag in zip(committed, lags, strict=True):
         if lag is None:
             lost.append(tp.partition)
         else:
@@ -127,22 +130,22 @@ async def check_projection(context: CheckContext) -> list[Finding]:
         return judge_projection([], [], sorted(context.postgres.positions), context.clock())
     tps = await context.partitions_of(context.topics.transitions)
     newest = await newest_records(log, tps, timeout=LOG_TIMEOUT)
-    lags: list[PartitionLag] = []
+    behind: dict[TopicPartition, int] = {}
     outside: list[int] = []
     marks: dict[TopicPartition, Mark] = {}
-    for tp in tps:
-        start = await log.start_offset(tp)
+    for tp, (start, end) in (await bounds_of(log, tps)).items():
         position = context.postgres.positions.get(Partition(tp.partition))
         if position is None:
             position = ProjectionPosition(Partition(tp.partition), next_offset=start)
         record = newest.get(tp)
-        if is_outside_log(position, start, await log.end_offset(tp), record):
+        if is_outside_log(position, start, end, record):
             outside.append(tp.partition)
             continue
         if position.last is not None:
             marks[tp] = position.last
         if record is not None and record.offset >= position.next_offset:
-            lags.append(await partition_lag(log, tp, position.next_offset, record, timeout=LOG_TIMEOUT))
+            behind[tp] = position.next_offset
+    lags = await gather(partition_lag(log, tp, behind[tp], newest[tp], timeout=LOG_TIMEOUT) for tp in behind)
     mismatched = sorted(tp.partition for tp in await find_mismatches(log, marks, timeout=LOG_TIMEOUT))
     return judge_projection(
         [lag for lag in lags if lag.partition not in mismatched], outside, mismatched, context.clock()

@@ -254,9 +254,7 @@ async def check_rejects(context: CheckContext) -> list[Finding]:
     """Records on the commands topic that are not commands, and events that Postgres could not store."""
     topic = context.topics.rejects
     newest = await newest_records(context.log, await context.partitions_of(topic), timeout=LOG_TIMEOUT)
-    count = 0
-    for tp, record in newest.items():
-        count += await _count(context, tp, record.offset + 1)
+    count = sum(await gather(_count(context, tp, record.offset + 1) for tp, record in newest.items()))
     findings = [judge_rejected_commands(topic, count, list(newest.values()))]
     if context.postgres is not None:
         findings.append(judge_rejected_events(context.postgres))

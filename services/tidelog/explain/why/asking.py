@@ -16,6 +16,7 @@ from tidelog.inspection.lag import HasPositions, projection_lags, wait_until_fre
 from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
 from tidelog.log.port import LogError, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
+from tidelog.util.together import both
 from tidelog_events.identity import JobId, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
@@ -58,9 +59,9 @@ async def ask_why(
         ProjectionUnavailable: Postgres does not answer.
     """
     queue = queue_of(job_id)
-    partition = partition_of(queue, await log.partitions(topics.transitions))
     behind = await wait_until_fresh(log, topics.transitions, projection, queue)
-    diagnostics = visible(await projection.diagnose(job_id))
+    count, found = await both(log.partitions(topics.transitions), projection.diagnose(job_id))
+    partition, diagnostics = partition_of(queue, count), visible(found)
     job = diagnostics.job
     # An unknown id may be a job whose enqueue waits for an engine.
     needs_engine = diagnostics.archived is None if job is None else not job.state.is_terminal
@@ -68,16 +69,19 @@ async def ask_why(
     lags = (
         await projection_lags(log, topics.transitions, await projection.positions(), behind) if behind else []
     )
+    now, is_scheduled = clock(), job is not None and job.state is JobState.SCHEDULED
+    engine, workers = await both(
+        _engine(log, topics, commands) if needs_engine else asyncio.sleep(0, EngineState.UNKNOWN),
+        active_workers(log, commands, clock=clock) if is_scheduled else asyncio.sleep(0),
+    )
     snapshot = Evidence(
-        now=clock(),
+        now=now,
         job_id=job_id,
         partition=partition,
         diagnostics=diagnostics,
         lag=lags[0] if lags else None,
-        engine=await _engine(log, topics, commands) if needs_engine else EngineState.UNKNOWN,
-        workers=await active_workers(log, commands, clock=clock)
-        if job is not None and job.state is JobState.SCHEDULED
-        else None,
+        engine=engine,
+        workers=workers,
     )
     return Why(job_id, None if job is None else job.state, snapshot.now, tuple(explain(snapshot)))
 
@@ -97,9 +101,17 @@ async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineS
 
 
 async def ask_timeline(
-    log: Log, topics: Topics, projection: Projection, job_id: JobId, *, clock: Clock = wall_clock
+    log: Log,
+    topics: Topics,
+    projection: Projection,
+    job_id: JobId,
+    *,
+    clock: Clock = wall_clock,
+    only_past: bool = False,
 ) -> Timeline | None:
     """Where the time of a job went. None if there is no such job, not even in the archive.
+
+    With `only_past`, it is also None for a job that has neither started nor ended.
 
     Raises:
         LogUnavailable, UnknownTopic: the log does not answer, or has no topics.
@@ -108,7 +120,7 @@ async def ask_timeline(
     now = clock()
     await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
     extent = await projection.read(job_extent, job_id)
-    if extent is None:
+    if extent is None or (only_past and not extent.job.attempt and not extent.job.state.is_terminal):
         return None
     job, span = extent.job, Span(extent.job, extent.due)
     sequence, at = await _fill_span(log, TopicPartition(topics.transitions, job.partition), extent, span)

@@ -76,6 +76,7 @@ _WATCH_SECONDS: Final = 1.0
 """How often to look for silent brokers. It is longer than a short fetch waits for records."""
 _LONG_FETCH_MS: Final = 4_500
 """The wait of an idle fetch. A silent broker is noticed within 6 s; Kafka needs 7 s to replace a leader."""
+_KNOWN_SECONDS: Final = 10.0
 _LONGEST_REQUEST_MS: Final = 3_600_000
 """For aiokafka's own timeout of a request, which ignores progress."""
 _BATCH_START: Final = struct.Struct(">8xii")
@@ -86,6 +87,13 @@ _logger: Final = logging.getLogger("aiokafka")
 _Key: TypeAlias = tuple[int, int]
 """A broker's id and a connection group. Requests to coordinators have a connection of their own."""
 _Offsets: TypeAlias = Mapping[tuple[str, int], int]
+
+
+class KnownBrokers:
+    """The last response of the bootstrap servers, with its monotonic time. The clients of a log share it."""
+
+    metadata: Response = None
+    at = -inf
 
 
 class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no types
@@ -117,6 +125,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """Add the attributes that aiokafka's client lacks."""
         self.is_closed = False
         self.traffic = Traffic()
+        self.known_brokers = KnownBrokers()
         self.has_unanswered_commit = False
         self.mends_headers = False
         self.epochs: dict[str, int] | None = None
@@ -145,8 +154,14 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         return BrokerAnswer.of(code, coordinator) if time.monotonic() - at < _REFUSAL_SECONDS else None
 
     async def bootstrap(self) -> None:
-        """Ask the bootstrap servers for the brokers. Raises `KafkaError`."""
-        self.cluster.update_metadata(await self._ask_bootstrap_servers(MetadataRequest([])))
+        """Ask the bootstrap servers for the brokers, unless another client just has. Raises `KafkaError`."""
+        known = self.known_brokers
+        if time.monotonic() - known.at > _KNOWN_SECONDS or not known.metadata.brokers:
+            known.metadata, known.at = (
+                await self._ask_bootstrap_servers(MetadataRequest([])),
+                time.monotonic(),
+            )
+        self.cluster.update_metadata(known.metadata)
         if self._watching is None and not self.is_closed:
             self._sync_task = asyncio.create_task(self._md_synchronizer())
             self._watching = asyncio.create_task(self._watch())

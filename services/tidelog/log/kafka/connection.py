@@ -22,6 +22,7 @@ from aiokafka.errors import (
 from tidelog.log.kafka.client import (
     BrokerClient,
     Client,
+    KnownBrokers,
     broker_client,
     cancel_tasks,
     last_refusal,
@@ -77,6 +78,7 @@ class Connection:
     compression: Compression = "none"
     session_seconds: float = SESSION_SECONDS
     traffic: Traffic = field(default_factory=Traffic, init=False, repr=False)
+    _brokers: KnownBrokers = field(default_factory=KnownBrokers, init=False, repr=False)
     sign_ins: SignIns = field(init=False, repr=False)
     _ssl_context: ssl.SSLContext | None = field(init=False, repr=False)
     _tokens: Tokens | None = field(init=False, repr=False)
@@ -175,6 +177,7 @@ class Connection:
         use_broker_client(client)
         broker_client(client).on_sign_in = self.sign_ins.record
         broker_client(client).traffic = self.traffic
+        broker_client(client).known_brokers = self._brokers
         try:
             async with self.request(action, client=client):
                 await (client.bootstrap() if isinstance(client, BrokerClient) else client.start())

@@ -31,7 +31,7 @@ from tidelog.log.port import (
 from tidelog.log.postgres.append import PostgresProducer, PostgresWriter
 from tidelog.log.postgres.cleaner import Cleaner
 from tidelog.log.postgres.member import PostgresMember
-from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE, PostgresReader, publish, read_stored
+from tidelog.log.postgres.reader import PUBLISH, PUBLISHED_AT_ONCE, PostgresReader, read_stored
 from tidelog.log.postgres.session import AS_LOG, Purpose, Session
 from tidelog.log.postgres.topics import Topic, TopicCatalog
 from tidelog.log.postgres.upgrade import finalize, upgrade_status
@@ -50,6 +50,11 @@ FROM tidelog_log.groups g JOIN tidelog_log.topics t ON t.id = g.topic_id
 LEFT JOIN LATERAL tidelog_log.living_members(g.id) m ON true
 LEFT JOIN LATERAL tidelog_log.committed_offsets(g.id) o ON true
 WHERE starts_with(g.name, $1) ORDER BY g.name, m.member, o.partition
+"""
+_OFFSET_AT: Final = """
+SELECT *, tidelog_log.offset_at(id, low, high, at)
+FROM unnest($1::text[]::integer[], $2::text[]::bigint[], $3::text[]::bigint[], $4::text[]::bigint[])
+    AS asked (id, low, high, at)
 """
 _DELETE_GROUP: Final = """
 WITH living AS (
@@ -220,9 +225,7 @@ class PostgresLog(Log):
         partition_id = await self._topics.partition_id(tp)
         start, end = await self._bounds(tp)
         since = round(at * 1_000)
-        ((low,),) = await self._session.fetch(
-            "SELECT tidelog_log.offset_at($1, $2, $3, $4)", partition_id, start, end, since
-        )
+        ((*_, low),) = await self._session.fetch_together(_OFFSET_AT, partition_id, start, end, since)
         while low < end:  # it may be in the middle of the next block
             offsets, times, _ = await read_stored(self._session, partition_id, low, 1)
             for offset, appended_at in zip(offsets, times, strict=True):
@@ -297,10 +300,10 @@ class PostgresLog(Log):
         partition_id = await self._topics.partition_id(tp)
         end = 0
         while True:
-            bounds = (await publish(self._session, [partition_id]))[partition_id]
-            if bounds[1] < end + PUBLISHED_AT_ONCE:
-                return bounds
-            end = bounds[1]
+            ((_, start, published),) = await self._session.fetch_together(PUBLISH, partition_id)
+            if published < end + PUBLISHED_AT_ONCE:
+                return start, published
+            end = published
 
     def _adopted(self, child: _Child) -> _Child:
         self._children.add(child)

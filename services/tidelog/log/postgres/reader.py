@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.log.adapter import SignalledReader, out_of_range, value_bytes
 from tidelog.log.port import LogUnavailable, Record, TopicPartition
 from tidelog.log.postgres.blocks import Content, Unpacked, decode_headers, unpack
-from tidelog.log.postgres.session import Session, channel_of
+from tidelog.log.postgres.session import Session, as_array, channel_of
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Rows
@@ -22,16 +22,20 @@ if TYPE_CHECKING:
 MAX_READ_BYTES: Final = 8 * 1024 * 1024
 PUBLISHED_AT_ONCE: Final = 20_000
 """One call of `publish` gives offsets to at most this many rows and blocks of a partition."""
+_LISTENING_LOOK: Final = 2
 _MANY_NOTIFICATIONS: Final = 20
 _MANY_SECONDS: Final = 0.02
 """After `_MANY_NOTIFICATIONS` for one partition within this time, the reader asks Postgres to notify at a
 fixed interval instead of after each append."""
-_PUBLISH: Final = "SELECT * FROM tidelog_log.publish($1, $2)"
-_READ: Final = "SELECT * FROM tidelog_log.publish_and_read($1, $2, $3, $4, $5)"
-_READ_STORED: Final = """
-SELECT "offset", appended_at, key, value, headers, block
-FROM tidelog_log.read_stored(ARRAY[$1::integer], ARRAY[$2::bigint], $3, $4)
-"""
+PUBLISH: Final = f"SELECT * FROM tidelog_log.publish($1::text[]::integer[], {PUBLISHED_AT_ONCE})"  # noqa: S608
+_READ: Final = (
+    "SELECT * FROM tidelog_log.publish_and_read($1::text[]::integer[], $2::text[]::bigint[], $3, $4, $5)"
+)
+_READ_STORED: Final = f"""
+SELECT asked.*, "offset", appended_at, key, value, headers, block
+FROM unnest($1::text[]::integer[], $2::text[]::bigint[], $3::text[]::integer[]) AS asked (id, first, count),
+    tidelog_log.read_stored(ARRAY[asked.id], ARRAY[asked.first], asked.count, {MAX_READ_BYTES})
+"""  # noqa: S608
 _READ_NEWEST: Final = "SELECT * FROM tidelog_log.read_newest($1, $2, $3)"
 _NEWEST: Final = re.compile(r"([0-9]{1,18}) [0-9]+ ([1-9])")
 """A notification of `publish_newest`: the first offset, the first id and the number of records."""
@@ -43,7 +47,7 @@ Bounds = Mapping[int, tuple[int, int]]
 async def publish(session: Session, partition_ids: list[int]) -> Bounds:
     """Give offsets to the new records of some partitions, and return their bounds."""
     ids = sorted(partition_ids)  # since it locks them
-    rows = await session.fetch(_PUBLISH, ids, PUBLISHED_AT_ONCE)
+    rows = await session.fetch(PUBLISH, as_array(ids))
     return {partition_id: (start, end) for partition_id, start, end in rows}
 
 
@@ -52,8 +56,8 @@ async def read_stored(session: Session, partition_id: int, offset: int, count: i
     offsets: list[int] = []
     times: list[int] = []
     contents: list[Content] = []
-    rows = await session.fetch(_READ_STORED, partition_id, offset, count, MAX_READ_BYTES)
-    for last, at, key, value, headers, block in rows:
+    rows = await session.fetch_together(_READ_STORED, partition_id, offset, count)
+    for *_, last, at, key, value, headers, block in rows:
         if block is None:
             found = Unpacked([last], [at], [(key, value, decode_headers(headers))])
         else:
@@ -84,8 +88,7 @@ class PostgresReader(SignalledReader):
         self._steady: set[asyncio.Task[None]] = set()
         self._is_closed = False
         self._callbacks = {channel_of(ids[tp]): partial(self._receive, tp) for tp in offsets}
-        for channel, callback in self._callbacks.items():
-            session.subscribe([channel], callback)
+        self._looks = 0
 
     @property
     def _longest_wait(self) -> float:
@@ -114,6 +117,14 @@ class PostgresReader(SignalledReader):
     async def _take(self, max_records: int) -> list[Record]:
         if self._is_closed:
             raise LogUnavailable("This reader is closed. Open another one.")
+        # Listening takes two round trips for each partition, and many readers need only one look.
+        self._looks += 1
+        if self._looks == 1:
+            self._signal.set()
+        elif self._looks == _LISTENING_LOOK:
+            self._looked_at_all = -inf
+            for channel, callback in self._callbacks.items():
+                self._session.subscribe([channel], callback)
         now = asyncio.get_running_loop().time()
         if now - self._looked_at_all >= self._session.poll_seconds:
             self._looked_at_all = now
@@ -132,8 +143,8 @@ class PostgresReader(SignalledReader):
         async def read() -> list[Record]:
             rows = await self._session.fetch(
                 _READ,
-                [self._ids[tp] for tp in wanted],
-                list(wanted.values()),
+                as_array(self._ids[tp] for tp in wanted),
+                as_array(wanted.values()),
                 PUBLISHED_AT_ONCE,
                 max_records,
                 min(limit.size, MAX_READ_BYTES),

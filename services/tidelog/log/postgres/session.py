@@ -112,6 +112,11 @@ def channel_of(partition_id: int) -> str:
     return f"{SCHEMA}_{partition_id}"
 
 
+def as_array(numbers: Iterable[int]) -> list[str]:
+    """Numbers as a `text[]`. For an array of integers, asyncpg asks each new connection about that type."""
+    return list(map(str, numbers))
+
+
 class Session:
     """The connections of a `PostgresLog`. Use `open`.
 
@@ -143,6 +148,7 @@ class Session:
         self.address = connector.address.shown
         self._server = server
         self._callbacks: defaultdict[str, set[Callback]] = defaultdict(set)
+        self._together: dict[str, tuple[set[tuple[int, ...]], asyncio.Task[Rows]]] = {}
         self._unsent: set[str] = set()
         self._has_work = asyncio.Event()
         self._listener = listener
@@ -234,6 +240,25 @@ class Session:
         return await self.run(
             lambda connection: connection.fetch(sql, *arguments), timeout=timeout, is_short=is_short
         )
+
+    async def fetch_together(self, sql: str, *numbers: int) -> Rows:
+        """Like `fetch`, but the calls of one turn of the event loop share a statement.
+
+        The statement gets each argument `as_array`, with the calls in sorted order. Each row must begin with
+        the arguments of its call.
+        """
+
+        async def fetch_all() -> Rows:
+            calls, _ = self._together.pop(sql)
+            return await self.fetch(sql, *map(as_array, zip(*sorted(calls), strict=True)))
+
+        if sql not in self._together:
+            task = asyncio.create_task(fetch_all())
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # all callers may leave
+            self._together[sql] = set(), task
+        calls, task = self._together[sql]
+        calls.add(numbers)
+        return [row for row in await asyncio.shield(task) if row[: len(numbers)] == numbers]
 
     async def scan(self, sql: str, *arguments: Any) -> Rows:
         """Like `fetch`, for a query outside the log's functions whose estimated cost grows with the log."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection
 
 _FIND = """
-SELECT t.id, t.name, t.cleanup, t.moved_to, array_agg(p.id ORDER BY p.partition) AS partition_ids
+SELECT t.id, t.name, t.cleanup, t.moved_to, array_agg(p.id ORDER BY p.partition)::text[] AS partition_ids
 FROM tidelog_log.topics t JOIN tidelog_log.partitions p ON p.topic_id = t.id
 WHERE t.name = ANY($1) GROUP BY t.id
 """
@@ -155,4 +155,4 @@ class TopicCatalog:
     def _read(self, row: asyncpg.Record) -> Topic:
         if row["moved_to"] is not None and not self._finds_moved:
             raise log_moved(self._session.address, row["moved_to"])
-        return Topic(row["id"], row["name"], Cleanup(row["cleanup"]), tuple(row["partition_ids"]))
+        return Topic(row["id"], row["name"], Cleanup(row["cleanup"]), tuple(map(int, row["partition_ids"])))
