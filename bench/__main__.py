@@ -44,13 +44,16 @@ def bench(
     repeat: Annotated[
         int, typer.Option(min=1, help="How often to run each measure. The result is the median.")
     ] = 1,
+    delay: Annotated[
+        float, typer.Option(min=0, help="Milliseconds to add to each round trip to the log.")
+    ] = 0,
     json: Annotated[Path | None, typer.Option(help="Also write the results to this file.")] = None,
 ) -> None:
     """Measure the throughput and latency of Tidelog on this machine."""
     names = list(dict.fromkeys(map(str, only or Name)))
     try:
         with addresses(log or [EMBEDDED]) as logs:
-            report = asyncio.run(_measure(names, logs, Load(jobs, concurrency), repeat))
+            report = asyncio.run(_measure(names, logs, Load(jobs, concurrency), repeat, delay))
     except (TidelogError, NoBroker) as error:
         _stderr.print(f"The bench failed: {error}", style="red", markup=False)
         raise typer.Exit(1) from None
@@ -63,7 +66,7 @@ def bench(
         json.write_bytes(to_json(report))
 
 
-async def _measure(names: list[str], logs: list[str], load: Load, repeat: int) -> Report:
+async def _measure(names: list[str], logs: list[str], load: Load, repeat: int, delay_ms: float) -> Report:
     task = asyncio.current_task()
     if task is not None:  # by default, SIGTERM would leave the roles running
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -82,10 +85,10 @@ async def _measure(names: list[str], logs: list[str], load: Load, repeat: int) -
             values = []
             for _ in range(repeat):
                 with _stderr.status(f"{name} on {log}"):
-                    async with installed(log) as installation:
+                    async with installed(log, delay_ms) as installation:
                         values.append(await _MEASURES[name](installation, load))
             readings += _readings(name, log, values)
-    return Report(machine, began, load.jobs, load.concurrency, logs, readings)
+    return Report(machine, began, load.jobs, load.concurrency, logs, readings, delay_ms)
 
 
 def _readings(name: str, log: str | None, values: list[Mapping[Figure, float]]) -> list[Reading]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from math import nan
 from pathlib import Path
@@ -16,6 +17,7 @@ from uuid import uuid4
 
 import orjson
 from tests.providers.kafka import running_kafka
+from tests.providers.proxy import Proxy
 
 from bench.figures import MeasureFailed
 from bench.jobs import QUEUE
@@ -27,6 +29,7 @@ from tidelog.log.topics import Topics
 from tidelog.runtime.supervisor import RoleProcess
 from tidelog_events.identity import Partition, partition_of
 from tidelog_events.instants import parse_instant
+from tidelog_projections.postgres.embedded import EmbeddedPostgres, embedded_folder
 from tidelog_projections.projection import Projection
 
 EMBEDDED = "embedded"
@@ -248,8 +251,10 @@ class Installation:
 
 
 @asynccontextmanager
-async def installed(address: str) -> AsyncIterator[Installation]:
+async def installed(address: str, delay_ms: float = 0) -> AsyncIterator[Installation]:
     """Create an installation. Its topics remain on the log, under a new prefix.
+
+    With `delay_ms`, all processes reach the log through a proxy that adds this to each round trip.
 
     Raises:
         MeasureFailed: the engine does not reply.
@@ -257,11 +262,11 @@ async def installed(address: str) -> AsyncIterator[Installation]:
     """
     with TemporaryDirectory(prefix="tidelog-bench-") as folder:
         topics = Topics(f"bench-{uuid4().hex[:12]}")
-        address = f"embedded:{folder}" if address == EMBEDDED else address
-        async with await open_log(address) as log:
+        direct = f"embedded:{folder}" if address == EMBEDDED else address
+        async with _delayed(direct, delay_ms) as reached, await open_log(reached) as log:
             await log.create_topics(topics.specs())
             async with (
-                running(["engine"], address, topics, folder) as engine,
+                running(["engine"], reached, topics, folder) as engine,
                 Client.open(log, topics) as client,
             ):
                 try:
@@ -269,7 +274,24 @@ async def installed(address: str) -> AsyncIterator[Installation]:
                 except ReplyTimeout as error:
                     engine.check()
                     raise MeasureFailed(f"the engine does not reply: {error}") from error
-                yield Installation(address, log, topics, client, engine, folder)
+                yield Installation(reached, log, topics, client, engine, folder)
+
+
+@asynccontextmanager
+async def _delayed(address: str, delay_ms: float) -> AsyncIterator[str]:
+    if not delay_ms:
+        yield address
+        return
+    if address.startswith("kafka:") and not re.fullmatch(r"kafka://127\.0\.0\.1:\d+", address):
+        raise MeasureFailed("a delay needs a single broker on 127.0.0.1")
+    async with AsyncExitStack() as stack:
+        if (folder := embedded_folder(address)) is not None:
+            server = await EmbeddedPostgres.start(folder)
+            stack.push_async_callback(server.stop)
+            address = server.dsn
+        proxy = await stack.enter_async_context(Proxy.running(address))
+        proxy.delay = delay_ms / 1_000
+        yield proxy.dsn
 
 
 @asynccontextmanager

@@ -22,6 +22,7 @@ class Report:
         jobs: how many each measure ran.
         concurrency: how many handlers the worker ran at once.
         logs: the addresses of the measured logs.
+        delay_ms: what was added to each round trip to the log.
     """
 
     machine: Machine
@@ -30,6 +31,7 @@ class Report:
     concurrency: int
     logs: Sequence[str]
     readings: Sequence[Reading]
+    delay_ms: float = 0
 
 
 def to_json(report: Report) -> bytes:
@@ -38,6 +40,7 @@ def to_json(report: Report) -> bytes:
         "began": report.began,
         "jobs": report.jobs,
         "concurrency": report.concurrency,
+        "delay_ms": report.delay_ms,
         "machine": asdict(report.machine),
         "readings": [
             {
@@ -79,10 +82,11 @@ def to_facts(report: Report) -> str:
     """Describe how and where the results were measured."""
     machine = report.machine
     memory = "" if machine.memory_mib is None else f", {machine.memory_mib:,} MiB"
+    delay = f", {report.delay_ms:g} ms added to each round trip" if report.delay_ms else ""
     packages = ", ".join(f"{name} {version}" for name, version in machine.packages.items())
     return "\n".join(
         [
-            f"{report.jobs:,} jobs, {report.concurrency} handlers at once",
+            f"{report.jobs:,} jobs, {report.concurrency} handlers at once{delay}",
             f"{report.began:%Y-%m-%d %H:%M} UTC, commit {machine.revision or 'unknown'}",
             f"{machine.cpu}, {machine.cores} cores{memory}; {machine.kernel}",
             f"{machine.python}; {packages}",

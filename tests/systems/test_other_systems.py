@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.cli.running import SECONDS, Installation
-from tests.log.postgres.proxy import Proxy
+from tests.providers.proxy import Proxy
 
 from tidelog import Settings
 from tidelog.cli.admin import initialise

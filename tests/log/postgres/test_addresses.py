@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url
 from tests.cli.running import Installation
-from tests.log.postgres.proxy import Proxy
 from tests.providers.certificates import make_certificate
+from tests.providers.proxy import Proxy
 
 from tidelog import Settings
 from tidelog.log.address import open_log

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 
 import psutil
 import pytest
-from tests.log.postgres.proxy import Proxy
 from tests.providers.certificates import issue, make_certificate
 from tests.providers.pgbouncer import running_pgbouncer
 from tests.providers.postgres import server_folder
+from tests.providers.proxy import Proxy
 
 from tidelog.log.address import open_log
 from tidelog.log.port import LogUnavailable

@@ -17,7 +17,7 @@ import asyncpg
 import pytest
 from tests.at_work import at_work
 from tests.log.conformance.cluster import SECONDS, append, read_count, read_to_end, record, values
-from tests.log.postgres.proxy import Proxy
+from tests.providers.proxy import Proxy
 from tests.torture.targets import Postgres, running_postgres
 
 from tidelog.client.building.newjob import NewJob

@@ -1,11 +1,14 @@
-"""A TCP proxy that loses a connection at a chosen moment."""
+"""A TCP proxy for Postgres or a single Kafka broker. It can be far away, be slow, or lose a connection."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from math import inf
 from urllib.parse import parse_qs, urlsplit, urlunsplit
 
 
@@ -16,6 +19,9 @@ class Proxy:
         dsn: the address of the database through this proxy.
         swallow: a text. Once a client has sent it, the server's next reply is lost, with the connection.
         hides_end: whether clients do not notice that the server has closed a connection.
+        delay: the seconds that it adds to each round trip. Connecting takes one, too.
+        rate: the bytes per second in each direction, which all connections share.
+        round_trips: the length of the longest chain of requests, each sent after the response to the last.
     """
 
     def __init__(self, dsn: str, tls: ssl.SSLContext | None = None) -> None:
@@ -24,6 +30,22 @@ class Proxy:
         self.dsn = ""
         self.swallow: bytes | None = None
         self.hides_end = False
+        self.delay, self.rate, self.round_trips = 0.0, inf, 0
+        self._free_at = [0.0, 0.0]
+
+    async def _throttle(self, size: int, *, is_request: bool) -> None:
+        if self.rate < inf:
+            self._free_at[is_request] = max(self._free_at[is_request], time.monotonic()) + size / self.rate
+            await asyncio.sleep(self._free_at[is_request] - time.monotonic())
+
+    def _advertise(self, response: bytes) -> bytes:
+        """Let a broker name this proxy as its address."""
+        if self._target.scheme != "kafka":
+            return response
+        real, own = (
+            b"127.0.0.1" + (each.port or 0).to_bytes(4) for each in (self._target, urlsplit(self.dsn))
+        )
+        return response.replace(real, own)
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         host = self._target.hostname or parse_qs(self._target.query)["host"][0]
@@ -41,22 +63,42 @@ class Proxy:
             except OSError:  # the client does not trust the certificate
                 to_client.transport.abort()
                 return
+        depth = self.round_trips + 1
+        await asyncio.sleep(self.delay)
+        self.round_trips = max(self.round_trips, depth)
         from_server, to_server = await self._connect()
-        is_lost = False
+        is_lost, responses = False, asyncio.Queue[tuple[float, int, bytes]]()
+
+        async def deliver() -> None:
+            while True:
+                due, trips, data = await responses.get()
+                await asyncio.sleep(due - time.monotonic())
+                self.round_trips = max(self.round_trips, trips)
+                to_client.write(data)
+                await to_client.drain()
+                responses.task_done()
 
         async def pass_on(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-            nonlocal is_lost
-            while data := await source.read(65_536):
+            nonlocal is_lost, depth
+            while data := await source.read(65_536 if self.rate == inf else 8_192):
                 if source is from_client and self.swallow is not None and self.swallow in data:
                     is_lost, self.swallow = True, None
                 elif source is from_server and is_lost:
                     return
+                await self._throttle(len(data), is_request=source is from_client)
+                if source is from_server:
+                    responses.put_nowait((time.monotonic() + self.delay, depth, self._advertise(data)))
+                    continue
+                depth = self.round_trips + 1
                 target.write(data)
                 await target.drain()
+            if source is from_server:
+                await responses.join()
             if source is from_server and self.hides_end:
                 await asyncio.Event().wait()
 
         directions = [
+            asyncio.create_task(deliver()),
             asyncio.create_task(pass_on(from_client, to_server)),
             asyncio.create_task(pass_on(from_server, to_client)),
         ]
@@ -76,10 +118,14 @@ class Proxy:
     async def running(cls, dsn: str, tls: ssl.SSLContext | None = None) -> AsyncIterator[Proxy]:
         """Run a proxy for a server, and close it with its connections."""
         proxy = cls(dsn, tls)
-        server = await asyncio.start_server(proxy._serve, "127.0.0.1", 0)
+        server = await asyncio.start_server(proxy._serve, "127.0.0.1", 0, limit=16_384)
+        # With large buffers, a sender would not notice the rate.
+        server.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+        server.sockets[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_400)
         user = proxy._target.username or "postgres"
         password = f":{proxy._target.password}" if proxy._target.password else ""
-        address = f"{user}{password}@127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        login = "" if proxy._target.scheme == "kafka" else f"{user}{password}@"
+        address = f"{login}127.0.0.1:{server.sockets[0].getsockname()[1]}"
         proxy.dsn = urlunsplit(proxy._target._replace(netloc=address, query=""))
         try:
             yield proxy
