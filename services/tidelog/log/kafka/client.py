@@ -156,12 +156,10 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
     async def bootstrap(self) -> None:
         """Ask the bootstrap servers for the brokers, unless another client just has. Raises `KafkaError`."""
         known = self.known_brokers
-        if time.monotonic() - known.at > _KNOWN_SECONDS or not known.metadata.brokers:
-            known.metadata, known.at = (
-                await self._ask_bootstrap_servers(MetadataRequest([])),
-                time.monotonic(),
-            )
-        self.cluster.update_metadata(known.metadata)
+        if time.monotonic() - known.at > _KNOWN_SECONDS or not await self._reaches_any(known.metadata):
+            known.metadata = await self._ask_bootstrap_servers(MetadataRequest([]))
+            known.at = time.monotonic()
+            self.cluster.update_metadata(known.metadata)
         if self._watching is None and not self.is_closed:
             self._sync_task = asyncio.create_task(self._md_synchronizer())
             self._watching = asyncio.create_task(self._watch())
@@ -356,6 +354,19 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             raise
         self.on_sign_in(f"{host}:{port}", None)
         return connection
+
+    async def _reaches_any(self, metadata: Response) -> bool:
+        """Connect to one of these brokers. Unlike that to a bootstrap server, the connection is kept."""
+
+        async def connect(broker: int) -> bool:
+            if await self._get_conn(broker, group=ConnectionGroup.DEFAULT) is None:
+                raise NodeNotReadyError(f"there is no connection to broker {broker}")
+            return True
+
+        self.cluster.update_metadata(metadata)
+        with suppress(KafkaError):
+            return bool(await _first_response(partial(connect, broker) for broker, *_ in metadata.brokers))
+        return False
 
     async def _ask_bootstrap_servers(self, request: Request) -> Response:
         async def ask(host: str, port: int) -> Response:
