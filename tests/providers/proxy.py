@@ -63,9 +63,7 @@ class Proxy:
             except OSError:  # the client does not trust the certificate
                 to_client.transport.abort()
                 return
-        depth = self.round_trips + 1
-        await asyncio.sleep(self.delay)
-        self.round_trips = max(self.round_trips, depth)
+        depth, cost = 0, 2  # the first response also pays for connecting
         from_server, to_server = await self._connect()
         is_lost, responses = False, asyncio.Queue[tuple[float, int, bytes]]()
 
@@ -79,7 +77,7 @@ class Proxy:
                 responses.task_done()
 
         async def pass_on(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-            nonlocal is_lost, depth
+            nonlocal is_lost, depth, cost
             while data := await source.read(65_536 if self.rate == inf else 8_192):
                 if source is from_client and self.swallow is not None and self.swallow in data:
                     is_lost, self.swallow = True, None
@@ -87,9 +85,10 @@ class Proxy:
                     return
                 await self._throttle(len(data), is_request=source is from_client)
                 if source is from_server:
-                    responses.put_nowait((time.monotonic() + self.delay, depth, self._advertise(data)))
+                    responses.put_nowait((time.monotonic() + cost * self.delay, depth, self._advertise(data)))
+                    cost = 1
                     continue
-                depth = self.round_trips + 1
+                depth = self.round_trips + cost
                 target.write(data)
                 await target.drain()
             if source is from_server:
