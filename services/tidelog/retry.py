@@ -105,14 +105,14 @@ class Retry:
             UNSET if self.max_expiries is None else self.max_expiries,
         )
 
-    def due_after(self, error: BaseException, grant: Grant, now: Instant) -> NextDue:
+    def due_after(self, error: BaseException, grant: Grant, now: Instant, step: str = "") -> NextDue:
         """When a job is retried after an exception of its handler. The engine does not apply this."""
         if issubclass(type(error), self.give_up_on):
             return None
         if not self.jitter or grant.retry.is_exhausted(grant.charged):
             return BY_POLICY
-        # The jitter depends only on the attempt, so that tests are repeatable.
-        share = crc32(f"{grant.job_id}:{grant.lease}".encode()) / 2**32
+        # The jitter depends only on the attempt and its `step`, so that tests are repeatable.
+        share = crc32(f"{grant.job_id}:{grant.lease}{step}".encode()) / 2**32
         delay = grant.retry.delay_after(grant.charged)
         return later(now, Micros(round(delay * (1 + self.jitter * share))))
 

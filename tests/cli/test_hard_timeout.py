@@ -216,6 +216,8 @@ def test_the_handler_is_ended_its_stack_is_reported_and_other_jobs_lose_no_attem
         assert "TimedOut" in history
         assert "in stand_***" in history
         assert {site.ended(f"{queue}/{key}")["state"] for key in ("beside", "unseen")} == {"Succeeded"}
+        beside = site.job(f"{queue}/beside")
+        assert beside["due_time"] == beside["enqueued_at"], "it must keep its place"
         supervisor.stop()
     wait_until(lambda: any(f"{queue}/{name}" in event and "in stand_***" in event for event in events))
     assert "hunter2" not in history + "".join(events + supervisor.said)

@@ -1,5 +1,6 @@
 """Upgrades a running installation from each release to this tree, as docs/runbooks/upgrading.md describes.
 
+It then upgrades another one in the reverse order, as happens when an application gets the release first.
 Exits with 0 if every job succeeded at its first attempt, ran once and was observed, and no process failed.
 """
 
@@ -29,7 +30,8 @@ from tests.releases.stored import RELEASES, Release
 SECONDS = 180
 ROUNDS = 8
 """How many rounds of jobs each application must complete after each step."""
-APP = "tests.releases.shop:app"
+APP = "tests.releases.strict_shop:app"
+ORDERS = ("right", "reverse")
 ROLES = {
     "projector": ["tidelog", "projector"],
     "engine": ["tidelog", "engine"],
@@ -164,6 +166,19 @@ def upgrade_one_at_a_time(site: Site, old: dict[str, Process], *, needs_finalizi
         site.keep_working("an old engine, worker, observer and client were refused")
 
 
+def upgrade_in_reverse(site: Site, old: dict[str, Process], *, must_wait: bool) -> None:
+    for role in ("worker", "engine", "projector"):
+        if role == "projector":
+            site.run("new", "init")
+        new = site.start("new", role)
+        site.keep_working(f"a new {role} beside the old one")
+        site.stop(old[role])
+        site.keep_working(f"the old {role} has stopped")
+        if role == "worker" and must_wait != ("Upgrade the engines" in str(site.lines(f"{new.name}.log"))):
+            raise UpgradeFailed(f"{new.name} is wrong about whether its engine is too old")
+    enqueue_for_later(site)
+
+
 def upgrade_from_0_1_0(site: Site, old: dict[str, Process]) -> None:
     """Its processes refuse a later schema in Postgres, and its engines the state that later ones write."""
     producer = site.start("old", "producer")
@@ -211,7 +226,8 @@ def audit(site: Site, dsn: str) -> int:
     except UpgradeFailed as error:
         raise UpgradeFailed(f"{error}: {unfinished()}") from None
     runs = Counter(site.lines("runs.txt"))
-    if repeated := {job: runs[job] for job in jobs if runs[job] != 1}:
+    effects = jobs | {f"{job} ship" for job in jobs if job.startswith("trips/")}
+    if repeated := {job: runs[job] for job in effects if runs[job] != 1}:
         raise UpgradeFailed(f"these jobs did not run once: {repeated}")
     site.run("new", "cancel", "--queue", "later", "--state", "Scheduled")
     states = [
@@ -225,7 +241,7 @@ def audit(site: Site, dsn: str) -> int:
     return len(jobs)
 
 
-def upgrade(release: Release, server: str, kafka: str | None, folder: Path) -> int:
+def upgrade(release: Release, server: str, kafka: str | None, folder: Path, order: str) -> int:
     dsn = asyncio.run(create_database(server))
     variables = {"TIDELOG_POSTGRES": dsn, "TIDELOG_PARTITIONS": "4"}
     if kafka is not None:
@@ -235,7 +251,9 @@ def upgrade(release: Release, server: str, kafka: str | None, folder: Path) -> i
         site.run("old", "init")
         old = {role: site.start("old", role) for role in ROLES if role != "producer"}
         site.keep_working(f"{release} runs")
-        if release.version == "0.1.0":
+        if order == "reverse":
+            upgrade_in_reverse(site, old, must_wait=release.version < "0.6.0")
+        elif release.version == "0.1.0":
             upgrade_from_0_1_0(site, old)
         else:
             upgrade_one_at_a_time(
@@ -251,11 +269,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make upgrade", description=__doc__)
     parser.add_argument("--release", choices=list(map(str, RELEASES)), help="default: each")
     parser.add_argument("--log", choices=("postgres", "kafka"), help="default: both")
+    parser.add_argument("--order", choices=ORDERS, help="default: both")
     given = parser.parse_args()
     cases = [
-        (release, log)
+        (release, log, order)
         for log in ("postgres", "kafka")
         for release in RELEASES
+        for order in ORDERS
+        if given.order in (None, order)
         if given.release in (None, release.version) and given.log in (None, log)
         if (release.version, log) != ("0.1.0", "postgres")
     ]
@@ -265,15 +286,16 @@ def main() -> int:
     failures = 0
     with ExitStack() as servers:
         postgres, kafka = servers.enter_context(running_postgres()), None
-        for release, log in cases:
+        for release, log, order in cases:
             if log == "kafka" and kafka is None:
                 (folder / "kafka").mkdir()
                 kafka = servers.enter_context(running_kafka(folder / "kafka")).address
-            logs = folder / f"{release}-{log}"
+            logs = folder / f"{release}-{log}-{order}"
             logs.mkdir()
-            print(f"From {release} on {log}, with logs in {logs}", flush=True)  # noqa: T201
+            print(f"From {release} on {log} in the {order} order, with logs in {logs}", flush=True)  # noqa: T201
             try:
-                verdict = f"Passed: {upgrade(release, postgres, kafka, logs)} jobs ran once, and none failed."
+                jobs = upgrade(release, postgres, kafka, logs, order)
+                verdict = f"Passed: {jobs} jobs ran once, and none failed."
             except UpgradeFailed as error:
                 verdict, failures = f"FAILED: {error}", failures + 1
             print(verdict, flush=True)  # noqa: T201

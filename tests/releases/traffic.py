@@ -11,6 +11,7 @@ import sys
 from itertools import count
 
 from tests.releases.shop import app, echo, nap, note, quote
+from tests.releases.strict_shop import book
 
 SECONDS = 120
 PAUSE_SECONDS = 0.3
@@ -25,12 +26,13 @@ async def main(name, *, reads):
             parent = await client.enqueue(echo.job(text=key), key=key, timeout=SECONDS)
             child = await client.enqueue(quote.job(parent=parent), key=key, parents=[parent], timeout=SECONDS)
             long = await client.enqueue(nap.job(seconds=1.5), key=f"{key}-nap", timeout=SECONDS)
+            strict = await client.enqueue(book.job(), key=key, timeout=SECONDS)
             if reads:
                 assert (await client.wait(child, SECONDS)).output_value == f"> {key}"
                 assert (await client.get(parent, timeout=SECONDS)).state == "Succeeded"
             if reads and number == 0:
                 await client.why(long)
-            note(f"{name}.txt", f"{parent} {child} {long}")
+            note(f"{name}.txt", f"{parent} {child} {long} {strict}")
             if stop.is_set():
                 return
             await asyncio.sleep(PAUSE_SECONDS)

@@ -22,6 +22,7 @@ def main() -> None:
     if has_python_handler:
         signal.signal(signal.SIGINT, _exit_on_signal if is_process_1 else signal.SIG_DFL)
     from tidelog.cli.commands import app
+    from tidelog.cli.entry import owns_process
 
     if has_python_handler:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -29,6 +30,7 @@ def main() -> None:
         # Characters that the terminal's encoding lacks are escaped instead of raising an error.
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
+    owns_process.set()
     app()
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
+import sys
+import threading
 from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
 from functools import wraps
 from inspect import cleandoc
-from typing import Final, NoReturn, ParamSpec
+from typing import Final, NoReturn, ParamSpec, cast
 
 import typer
 
@@ -21,8 +25,13 @@ from tidelog_events.errors import TidelogError
 logger = logging.getLogger("tidelog.cli")
 
 _CANCEL_SECONDS: Final = 2.0
+_EXIT_SECONDS: Final = 5.0
+"""A role that has ended waits for threads and exit handlers for its grace time, and at least this long."""
 _OPEN_FILES: Final = 4_096
 """macOS allows a process 256 by default, and the store of an engine alone keeps up to 512 open."""
+
+owns_process: Final = threading.Event()
+"""Set if the process ends with the command. With Django's `call_command`, the caller goes on."""
 
 P = ParamSpec("P")
 
@@ -35,11 +44,24 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
 
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
+        with ExitStack() as closing:
+            code = 128 + signal.SIGINT
+            try:
+                call(closing, *args, **kwargs)
+                code = ExitCode.DONE
+            except typer.Exit as ended:
+                code = ended.exit_code
+                raise
+            finally:
+                if owns_process.is_set() and "lifeline" in kwargs:  # every role has this option
+                    _end_within(max(cast("float", kwargs.get("grace_seconds", 0)), _EXIT_SECONDS), code)
+
+    def call(closing: ExitStack, /, *args: P.args, **kwargs: P.kwargs) -> None:
         try:
             _prepare_system()
             work = function(*args, **kwargs)
             if work is not None:
-                _run(work)
+                _run(work, closing)
         except TidelogError as error:
             raise typer.Exit(print_error(error, as_json=kwargs.get("as_json") is True)) from None
         except (typer.Exit, typer.Abort, BrokenPipeError):
@@ -90,9 +112,9 @@ def print_error(error: TidelogError, *, as_json: bool) -> int:
     return code
 
 
-def _run(coroutine: Coroutine[None, None, None]) -> None:
+def _run(coroutine: Coroutine[None, None, None], closing: ExitStack) -> None:
+    """The event loop is closed with `closing`, because that waits for the threads of its pool."""
     import asyncio
-    import signal
 
     from tidelog.runtime.stopping import reset_signals_in_children
 
@@ -113,8 +135,12 @@ def _run(coroutine: Coroutine[None, None, None]) -> None:
         await _cancel_tasks(ExitCode.DONE)
 
     reset_signals_in_children()
+    if sys.version_info < (3, 14) and owns_process.is_set():
+        # The loop asks the current policy how to wait for a program. The application may set uvloop's
+        # policy after this loop was created, and that policy has no answer.
+        asyncio.events.get_child_watcher = asyncio.get_event_loop_policy().get_child_watcher
     try:
-        asyncio.run(main())
+        closing.enter_context(asyncio.Runner()).run(main())
     except asyncio.CancelledError as error:
         # `stop_on_signals` passes the signal's name; without one it was SIGTERM.
         name = error.args[0] if error.args else signal.SIGTERM.name
@@ -127,6 +153,25 @@ def end_process(code: int) -> NoReturn:
 
     flush_logs()
     os._exit(code)
+
+
+def _end_within(seconds: float, code: int) -> None:
+    """Python waits without a limit for the threads, pools and child processes of the application."""
+
+    def end() -> None:
+        frames = sys._current_frames()  # noqa: SLF001
+        threads = [
+            f"{thread.name} in {frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})"
+            for thread in reversed(threading.enumerate())
+            if not thread.daemon and (frame := frames.get(thread.ident or 0))
+        ]
+        logger.warning("Exiting although these threads still run after %g s: %s", seconds, ", ".join(threads))
+        end_process(code)
+
+    # A thread that hangs may hold a lock of logging.
+    for timer in threading.Timer(seconds, end), threading.Timer(seconds + _EXIT_SECONDS, os._exit, [code]):
+        timer.daemon = True
+        timer.start()
 
 
 async def _cancel_tasks(code: int) -> None:

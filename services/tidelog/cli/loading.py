@@ -76,6 +76,17 @@ def load_app(target: str, *, needs_jobs: bool = True) -> App:
     return found
 
 
+def refuse_gevent() -> None:
+    """Raise `UsageError` if threads are greenlets, which cannot each run an event loop."""
+    from tidelog.util.threads import patching_gevent
+
+    if (gevent := patching_gevent()) is not None and gevent.monkey.is_module_patched("threading"):
+        raise UsageError(
+            "Workers and observers need real threads, so move gevent's `monkey.patch_all()` into a module "
+            "that only your web server imports."
+        )
+
+
 def django_project() -> Project | None:
     """The project that `DJANGO_SETTINGS_MODULE` names, if it has Tidelog's app.
 

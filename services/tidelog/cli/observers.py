@@ -12,7 +12,7 @@ from tidelog.cli.common import read_settings
 from tidelog.cli.console import print_json, print_message, print_result, print_table
 from tidelog.cli.entry import command
 from tidelog.cli.exits import CommandFailed, UsageError
-from tidelog.cli.loading import load_app
+from tidelog.cli.loading import load_app, refuse_gevent
 from tidelog.cli.log_guard import guard_logging
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 from tidelog.cli.metrics import MetricsOption, serve_metrics
@@ -60,6 +60,7 @@ async def observe(
     set_up_logging(log_level or LogLevel.INFO, log_format)
     guard_logging()
     application = load_app(target)
+    refuse_gevent()
     selected = select_observers(
         application, observer or (), grace_seconds, metrics_enabled=metrics is not None
     )

@@ -18,7 +18,7 @@ from tidelog.cli.common import read_settings, without_password
 from tidelog.cli.console import print_message
 from tidelog.cli.entry import end_process, print_error
 from tidelog.cli.exits import ExitCode, UsageError, missing_package
-from tidelog.cli.loading import load_app
+from tidelog.cli.loading import load_app, refuse_gevent
 from tidelog.cli.log_guard import guard_logging
 from tidelog.cli.logs import LogFormat, LogLevel, set_up_logging
 from tidelog.cli.metrics import (
@@ -211,8 +211,10 @@ async def worker(
     app = _load(target, prune=prune_schedules)
     supervise = (supervise or hard_timeout) and not is_child
     if supervise or (processes is not None and (processes > 1 or max_jobs or max_memory)):
-        from tidelog.runtime.hard_timeout import send_reports, watch_worker
+        from tidelog.runtime.hard_timeout import send_reports, warn_of_short_lease, watch_worker
 
+        if hard_timeout:
+            warn_of_short_lease(app, settings)
         options |= {"processes": None, "metrics": None, "is_child": supervise}
         arguments = _command_line("worker", options)
         with metrics_of_children(metrics, "worker") as folder:
@@ -284,6 +286,7 @@ async def up(
     if reload:
         await _run_and_reload("up", options, lifeline)
         return
+    from tidelog.roles.worker.settings import WorkerLimits
     from tidelog.runtime.engine_role import open_engine
     from tidelog.runtime.observer_role import open_observers, select_observers
     from tidelog.runtime.projector_role import open_projector
@@ -324,6 +327,7 @@ async def up(
             prune=prune_schedules,
             give_up=_exit_at_once,
             metrics_enabled=metrics_enabled,
+            limits=WorkerLimits(hanging_in_pool=_MAX_HANGING_IN_UP),
         ) as work,
     ):
         await first_connection.aclose()
@@ -446,6 +450,7 @@ def _exit_at_once(error: TidelogError) -> None:
 
 def _load(target: str, *, prune: bool) -> App:
     app = load_app(target)
+    refuse_gevent()
     if prune and app.name is None:
         raise UsageError(
             "--prune-schedules needs a name, to tell this application's schedules from others: App(name=...)."

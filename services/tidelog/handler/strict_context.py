@@ -79,9 +79,13 @@ class StrictContext(JobContext[StateT_co]):
 
     @property
     def is_last_attempt(self) -> bool:
-        """Whether a failure now would be final. Within a step, that is about the tries of this step."""
-        step = self._strict.running_step
-        return super().is_last_attempt if step is None else step.is_last_try
+        """Whether a failure now would be final. Within a step, that is about the tries of this step.
+
+        It is also true there if the job's earlier attempts, such as timeouts, have left it no further one.
+        """
+        if (step := self._strict.running_step) is None:
+            return super().is_last_attempt
+        return step.is_last_try or (self.counted_attempt > 1 and super().is_last_attempt)
 
     @overload
     async def step(

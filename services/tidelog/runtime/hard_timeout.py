@@ -15,6 +15,7 @@ import socket
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
+from math import ceil
 from typing import Final, cast
 
 from msgspec import DecodeError, msgpack
@@ -22,9 +23,11 @@ from msgspec import DecodeError, msgpack
 from tidelog.app import App
 from tidelog.client.sending.inbox import Inbox
 from tidelog.log.port import Log, NewRecord
+from tidelog.roles.worker.attempts import CANCEL_SECONDS
 from tidelog.roles.worker.driver import WorkerHangs
 from tidelog.roles.worker.outcomes import returned
 from tidelog.roles.worker.scoreboard import Scoreboard
+from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.stopping import flush_logs
 from tidelog.runtime.supervisor import EXIT_RETIRED, READY, RoleProcess
@@ -43,6 +46,22 @@ _CLOSE_ON_EXEC: Final = 1
 _REPORT_SECONDS: Final = 10.0
 _EXIT_SECONDS: Final = 2.0
 """The limit for flushing the logs, whose locks a hanging handler may hold."""
+
+
+def warn_of_short_lease(app: App, settings: WorkerSettings) -> None:
+    """No lease is renewed while a handler holds the interpreter lock, so each must outlast the timeouts."""
+    served = settings.policy(app.registry.queues).queues
+    timeouts = ((job.timeout or 0, job.wire_name) for job in app.registry if job.queue in served)
+    timeout, name = max(timeouts, default=(0, ""))
+    if timeout and settings.lease_seconds < (needed := 2 * (timeout + CANCEL_SECONDS)):
+        logger.warning(
+            "The job type %r has a timeout of %g s. If it holds the interpreter lock, the leases of its "
+            "process expire before --hard-timeout ends it. Set --lease-seconds %.0f, or lower the timeout. "
+            "After a crash, jobs wait for as long as their leases last.",
+            name,
+            timeout,
+            ceil(needed),
+        )
 
 
 def share_scoreboard(lifeline: int, ended: Future[list[JobId]]) -> Scoreboard | None:

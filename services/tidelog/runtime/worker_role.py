@@ -19,6 +19,7 @@ from tidelog.metrics.probes import Probe, expected
 from tidelog.roles.worker.driver import WorkerHangs
 from tidelog.roles.worker.group_stop import watch_for_stop
 from tidelog.roles.worker.lifespan import Lifespan
+from tidelog.roles.worker.pool_watch import watch_pool
 from tidelog.roles.worker.settings import NO_LIMITS, WorkerLimits, WorkerSettings
 from tidelog.roles.worker.worker import Worker
 from tidelog.runtime.connections import open_client, open_log
@@ -26,6 +27,7 @@ from tidelog.runtime.hard_timeout import exit_if_hanging, share_scoreboard
 from tidelog.runtime.roles import Role, beside, on_own_loop, require_topics
 from tidelog.runtime.stopping import StopRequest
 from tidelog.runtime.supervisor import report_ready
+from tidelog.util.formatting import first_few
 from tidelog_events.identity import JobId
 from tidelog_projections.projection import Projection
 
@@ -96,7 +98,11 @@ async def open_worker(
             gc.freeze()  # so that collections skip everything that was imported
             report_ready(lifeline)
             async with _declared_schedules(app, prune=prune):
-                await worker.run(stopped, scoreboard)
+                watching = asyncio.create_task(watch_pool(worker.request_restart, limits.hanging_in_pool))
+                try:
+                    await worker.run(stopped, scoreboard)
+                finally:
+                    watching.cancel()
             await lifespan.leave()  # here, because `tidelog up` now stops the engine
 
         with nullcontext() if probe is None else expected(probe), watch_for_stop(lambda: stop.was_signalled):
@@ -110,13 +116,14 @@ def give_up_if_blocked(
     *,
     seconds: float = 10.0,
 ) -> None:
-    """Give up if the worker has too many hanging handlers and one of them blocks the event loop.
+    """Give up if the worker has ended, and a handler still blocks the event loop.
 
     Called on the worker's own thread, because a blocked event loop cannot end the process.
     """
     error = ended.exception()
     if not isinstance(error, WorkerHangs):
-        return
+        jobs = "" if error or not ended.result() else f" These jobs still run: {first_few(ended.result())}."
+        error = WorkerHangs(f"The worker has stopped, but a handler blocks its event loop.{jobs}")
     responded = threading.Event()
     loop.call_soon_threadsafe(responded.set)
     if not responded.wait(seconds):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from tests.handler.strict.shop import JOB
 
@@ -99,3 +101,39 @@ async def test_within_a_step_the_last_attempt_is_its_last_try(shop, is_plain):
 
     job = await shop.run(plain if is_plain else handler, retry=Retry(1))
     assert (job.state, shop.effects) == ("DeadLettered", [False, False, True])
+
+
+async def test_within_a_step_the_last_attempt_after_timeouts_is_known(shop):
+    async def draw(ctx) -> None:
+        shop.effects.append(ctx.is_last_attempt)
+        await asyncio.sleep(1 if ctx.is_last_attempt else 100)
+
+    async def handler(ctx: StrictContext):
+        await ctx.step("draw", draw, ctx)
+
+    job = await shop.run(handler, retry=Retry(3), timeout=60)
+    assert (job.state, shop.effects) == ("Succeeded", [False, False, True])
+
+
+async def test_steps_that_fail_together_get_different_jitter(shop):
+    shop.broken = {"mail"}
+    h = await shop.start(newsletter(shop, 50), retry=Retry(2, delays=[60], jitter=1))
+    await h.advance(1)
+    shop.broken.clear()
+    await h.advance(89)
+    assert 10 < len(shop.effects) < 40
+
+
+async def test_the_messages_of_steps_that_have_recovered_leave_room_for_others(shop):
+    async def flaky(number: int) -> None:
+        if number not in shop.effects:
+            shop.effects.append(number)
+            raise ConnectionError("x" * 400)
+
+    async def handler(ctx: StrictContext):
+        for number in range(60):
+            await ctx.step(f"a{number}", flaky, number)
+
+    await shop.run(handler, retry=Retry(2, delays=[0]))
+    failures = [step for step in await shop.h.steps(JOB) if step.name.startswith("failed#")]
+    assert [len(step.value["message"]) for step in failures] == [400] * 60

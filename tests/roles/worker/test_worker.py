@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 from tests.roles.worker.installation import PARTITIONS, TOPICS, Installation
@@ -12,6 +14,9 @@ from tidelog import App
 from tidelog.client.building.newjob import NewJob
 from tidelog.handler.context import JobContext
 from tidelog.log.port import Log, LogUnavailable, TopicPartition
+from tidelog.roles.worker import stalls
+from tidelog.roles.worker.driver_port import Began
+from tidelog.roles.worker.pump import Pump
 from tidelog.roles.worker.registry import JobRegistry
 from tidelog.roles.worker.settings import BadWorkerSettings, WorkerLimits, WorkerRetired, WorkerSettings
 from tidelog.roles.worker.worker import Worker, new_worker_id
@@ -231,3 +236,45 @@ async def test_the_log_tells_the_life_of_a_worker_and_its_engine(installation: I
         "Attempt 1 of job default/k (work) started.",
         "Attempt 1 of job default/k (work) ended: Success.",
     ]
+
+
+async def test_a_handler_that_begins_just_after_a_stop_gets_its_grace_time(installation, monkeypatch) -> None:
+    async def work(ctx: JobContext) -> bool:
+        await ctx.client.enqueue("other", queue="other")  # meanwhile, the worker handles the stop
+        return ctx.cancelled.is_set()
+
+    def stop_first(pump, event, add_event=Pump.add_event):
+        if isinstance(event, Began):
+            worker.request_stop()
+        add_event(pump, event)
+
+    monkeypatch.setattr(Pump, "add_event", stop_first)
+    installation.job(work)
+    async with installation.running_worker() as worker:
+        job_id = await installation.client.enqueue("work")
+        assert (await installation.until(job_id, Succeeded)).output == b"false"
+
+
+async def test_a_job_that_a_stop_returns_keeps_its_place(installation) -> None:
+    order = asyncio.Queue()
+
+    async def work(ctx: JobContext) -> None:
+        order.put_nowait(ctx.job_id)
+        await asyncio.Event().wait()
+
+    installation.job(work)
+    oldest, _ = [await installation.client.enqueue("work") for _ in range(2)]
+    for _ in range(2):
+        async with installation.running_worker(concurrency=1, grace_seconds=0):
+            assert await order.get() == oldest
+
+
+@pytest.mark.parametrize(("cpu", "line"), [(8.0, "The handler add held"), (4.0, "This worker could not run")])
+async def test_a_stall_on_a_throttled_host_names_its_handler(monkeypatch, caplog, cpu, line) -> None:
+    """A process that was only suspended may have computed for 5 s before."""
+    watch, thread = stalls.StallWatch(60), threading.Thread(name=f"{stalls.THREAD_PREFIX}add")
+    watch.check()
+    monkeypatch.setattr(stalls, "_cpu_by_thread", lambda: {thread: cpu})
+    monkeypatch.setattr(stalls, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 60))
+    watch.check()
+    assert line in caplog.text

@@ -30,6 +30,7 @@ from tidelog.roles.worker.driver_port import (
     LeaseKey,
     Outgoing,
     Progressed,
+    Restart,
     Retire,
     SendFailed,
     Stored,
@@ -181,8 +182,8 @@ class Driver:
         if now >= self._grace_ends:
             self._attempts.stop_all(now)
         reason = self._attempts.check(now)
-        if reason is not None and (self._hard_timeout or not self.is_draining):
-            self._drain_for_restart(reason, now)
+        if reason is not None:
+            self._drain_for_restart(f"{reason}: {self._attempts.describe_hanging(now)}", now)
         if self._suspects.chosen is not None:
             self._start_suspect(now)
         if self._settings.prefetch:
@@ -263,6 +264,8 @@ class Driver:
                 self._drain(grace_seconds, now)
             case Retire(reason):
                 self._retire(reason)
+            case Restart(reason):
+                self._drain_for_restart(reason, now)
             case _:
                 assert_never(event)
 
@@ -359,10 +362,11 @@ class Driver:
 
     def _drain_for_restart(self, reason: str, now: float) -> None:
         """Finish the other jobs, then end. Only a new process gets rid of handlers that hang."""
+        if self.is_draining and not self._hard_timeout:
+            return
         restart = "The supervisor replaces the process" if self._hard_timeout else "Restart the worker"
         self.failure = WorkerHangs(
-            f"{reason}: {self._attempts.describe_hanging(now)}. {restart}. Find what these handlers "
-            "wait for, and set a timeout for it."
+            f"{reason}. {restart}. Find what these handlers wait for, and set a timeout for it."
         )
         self.failure.reports = self._attempts.withheld  # the list grows until the worker ends
         logger.critical(

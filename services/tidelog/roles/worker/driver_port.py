@@ -103,8 +103,14 @@ class Retire(Struct, frozen=True):
     reason: str
 
 
+class Restart(Struct, frozen=True):
+    """Threads of handlers hang. Stop as for `Drain`, and then end with `WorkerHangs`."""
+
+    reason: str
+
+
 HandlerEvent: TypeAlias = Began | Progressed | CursorChanged | HasNotes | Ended
-Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain | Retire
+Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain | Retire | Restart
 
 
 class Start(Struct, frozen=True):

@@ -32,6 +32,7 @@ from tidelog.roles.worker.driver_port import (
     HandlerEvent,
     HasNotes,
     Outgoing,
+    Restart,
     Retire,
     SendFailed,
     Start,
@@ -113,7 +114,7 @@ class Pump:
         self._stalls = StallWatch(self._settings.lease_seconds)
         self._thread.start(lambda: self._run(runner))
 
-    def add_event(self, event: HandlerEvent | Drain) -> None:
+    def add_event(self, event: HandlerEvent | Drain | Restart) -> None:
         """Pass an event to the driver. Thread-safe, and signal handlers may pass a `Drain`."""
         self._events.append(event)
         if not isinstance(event, Drain):

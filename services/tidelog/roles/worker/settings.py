@@ -125,6 +125,7 @@ class WorkerLimits:
         jobs: how many attempts it starts.
         memory: bytes of resident memory. It is checked when an attempt ends, so even a process that is over
             the limit from its start gets work done.
+        hanging_in_pool: how many threads may hang in asyncio's pool before a full pool ends the worker.
         hard_timeout: whether it ends at the first handler that hangs. It leaves the attempts whose handlers
             still run for its supervisor to report.
     """
@@ -132,6 +133,7 @@ class WorkerLimits:
     jobs: int | None = None
     memory: int | None = None
     hard_timeout: bool = False
+    hanging_in_pool: int = 0
 
 
 NO_LIMITS: Final = WorkerLimits()

@@ -98,7 +98,8 @@ class StallWatch:
         """
         used = {thread: cpu - self._cpu.get(thread, 0.0) for thread, cpu in _cpu_by_thread().items()}
         thread = max(used, key=used.__getitem__, default=None)
-        if thread is None or used[thread] < seconds * _BUSY_SHARE:
+        # On a throttled host the holder gets a smaller share, but more than fits between two samples.
+        if thread is None or used[thread] < min(seconds * _BUSY_SHARE, self._seconds * (1 + _BUSY_SHARE)):
             return None
         name = thread.name
         if thread is self._loop_thread and task is not None:

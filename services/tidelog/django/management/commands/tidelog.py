@@ -14,6 +14,7 @@ from typing import Any
 from django.core.management import BaseCommand, CommandError
 
 from tidelog.cli.commands import app
+from tidelog.cli.entry import owns_process
 from tidelog.cli.exits import exit_code
 from tidelog.django.project import project_app, project_target
 from tidelog.settings import SettingsError
@@ -43,6 +44,7 @@ class Command(BaseCommand):
         paths = [own.pythonpath, folder, os.environ.get("PYTHONPATH")]
         if any(paths):
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+        owns_process.set()
         try:
             _run(others, f"{script.name} tidelog")
         except SettingsError as error:

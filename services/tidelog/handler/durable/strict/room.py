@@ -67,6 +67,8 @@ class Room:
                 self._superseded[earlier] = sizes[earlier]
             if is_failure:
                 self._newest_failures[name] = step.name
+            else:
+                self.forget_message(name)
 
     def remove(self, name: str) -> None:
         """Stop counting a record that was dropped."""
@@ -99,6 +101,10 @@ class Room:
             return False
         self._messages[step] = len(message.encode())
         return True
+
+    def forget_message(self, step: str) -> None:
+        """A step is not tried again, so others may use the room of its message."""
+        self._messages.pop(step, None)
 
     @property
     def is_full(self) -> bool:

@@ -245,7 +245,9 @@ class StepOperation(StrictOperation):
             self.error, number = error, self._failures + 1
             retry_at, reason = self._verdict(error)
             message = failure_text(reason, host.redact).error.partition(": ")[2]
-            if retry_at is not None and not attempt.room.allow_message(self.name, message):
+            if retry_at is None:
+                attempt.room.forget_message(self.name)
+            elif not attempt.room.allow_message(self.name, message):
                 message = ""
             failure = FailedTry(error_type=type(reason).__name__, message=message, retry_at=retry_at)
             text = host.report_failed_try(self.name, number, error, self._ran, is_last=retry_at is None)
@@ -267,7 +269,7 @@ class StepOperation(StrictOperation):
         rules = self._step.retry or self.attempt.host.rules
         due, reason = verdict_on(error, tried, now, rules)
         if due is BY_POLICY:
-            due = rules.due_after(error, tried, now)
+            due = rules.due_after(error, tried, now, self.name)
         asked = UNSET if due is BY_POLICY else due
         return tried.retry.next_attempt(tried.attempt, now, tried.deadline or None, asked), reason
 

@@ -1,0 +1,135 @@
+"""What an application leaves in a process: threads, a full pool, a loop policy and gevent's patches."""
+
+import signal
+
+import pytest
+from tests.cli.running import begin, wait_until
+
+from tidelog.cli.exits import ExitCode
+
+long = pytest.mark.long
+APP = """
+import atexit, threading
+from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
+from tidelog import Retry
+
+
+def call_bank(seconds=3600):
+    Path("calls").touch()
+    time.sleep(seconds)
+
+
+@app.job("fetch", queue="web", timeout=2, retry=Retry(1))
+async def fetch(seconds: float) -> None:
+    await asyncio.to_thread(call_bank, seconds)
+
+
+@app.job("convert", queue="web", retry=Retry(1))
+async def convert() -> int:
+    return await (await asyncio.create_subprocess_exec("true")).wait()
+
+
+"""
+THREAD = "threading.Thread(target=call_bank, name='poller').start()\n"
+SMALL_POOL = "asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))"
+
+
+def start(installation, code, role, *options):
+    with (installation.folder / "shop.py").open("a") as file:
+        file.write(APP + code)
+    return installation.start(role, "shop:app", "--grace-seconds=1", *options)
+
+
+def test_a_retired_worker_ends_and_names_the_thread_of_a_timeout(installation):
+    with (
+        installation.start("engine"),
+        start(installation, "", "worker", "--queues=web", "--max-jobs=1") as worker,
+    ):
+        installation.enqueue("fetch", "web/k", {"seconds": 3600})
+        assert " in call_bank (" in worker.expect("Exiting although these threads still run")
+        assert worker.end() == ExitCode.RETIRED
+
+
+@long
+@pytest.mark.parametrize(
+    ("command", "ready"),
+    [("worker --supervise", "serves the queues"), ("observe", "starts partitions"), ("up", "Tidelog is up")],
+)
+def test_a_stopped_role_ends_although_the_application_has_a_thread(installation, command, ready):
+    with start(installation, THREAD, *command.split()) as role:
+        role.expect(ready)
+        role.stop()
+        role.expect("poller in call_bank")
+
+
+@long
+def test_a_role_that_fails_says_why_and_ends_with_its_code(installation):
+    with start(installation, THREAD + "raise OSError('no disk')", "worker") as worker:
+        worker.expect("no disk")
+        worker.expect("poller in call_bank")
+        assert worker.end() == ExitCode.USAGE
+
+
+@long
+def test_threads_and_exit_handlers_still_finish_their_work(installation):
+    code = (
+        "threading.Thread(target=lambda: threading.main_thread().join() or call_bank(1)).start()\n"
+        "atexit.register(lambda: print(Path('calls').exists()))"
+    )
+    with start(installation, code, "worker") as worker:
+        worker.expect("serves the queues")
+        worker.stop()
+        assert worker.output() == "True\n"
+        assert "Exiting although" not in "".join(worker.said)
+
+
+@long
+def test_a_stopped_worker_ends_although_a_handler_blocks_its_event_loop(installation):
+    with installation.start("engine"), start(installation, "", "worker") as worker:
+        begin(installation, "block", release="never")
+        worker.signal(signal.SIGTERM)
+        assert "naps/block" in worker.expect("a handler blocks its event loop")
+        assert worker.end() == ExitCode.HANGING
+
+
+@long
+def test_a_worker_ends_once_the_threads_of_timeouts_fill_its_pool(installation):
+    with installation.start("engine"), start(installation, SMALL_POOL, "worker") as worker:
+        for key in "ab":
+            installation.enqueue("fetch", f"web/{key}", {"seconds": 3600})
+        worker.expect("have filled asyncio's pool: web/a (fetch), web/b (fetch)")
+        assert worker.end() == ExitCode.HANGING
+
+
+@long
+def test_up_goes_on_with_a_new_pool(installation):
+    with start(installation, SMALL_POOL, "up") as up:
+        up.expect("Tidelog is up")
+        for key in "ab":
+            installation.enqueue("fetch", f"web/{key}", {"seconds": 3600})
+        up.expect("Other jobs get a new pool")
+        installation.enqueue("fetch", "web/healthy", {"seconds": 0})
+        assert installation.ended("web/healthy")["state"] == "Succeeded"
+        up.signal(signal.SIGTERM)
+        assert up.end() == 0
+
+
+def test_supervisors_and_handlers_start_programs_under_the_policy_of_uvloop(installation):
+    code = "import uvloop; asyncio.set_event_loop_policy(uvloop.EventLoopPolicy())"
+    with (
+        installation.start("engine"),
+        start(installation, code, "worker", "--queues=web", "--hard-timeout", "--lease-seconds=13") as worker,
+    ):
+        assert "'fetch' has a timeout of 2 s" in worker.expect("Set --lease-seconds 14,")
+        installation.enqueue("convert", "web/k")
+        wait_until(lambda: "succeeded" in installation.events("web/k", "--from-log"))
+        worker.stop()
+
+
+@pytest.mark.parametrize("role", ["worker", *(pytest.param(each, marks=long) for each in ("observe", "up"))])
+def test_the_patches_of_gevent_are_refused(installation, role):
+    with start(installation, "from gevent import monkey; monkey.patch_all()", role) as process:
+        process.expect("need real threads, so move gevent's")
+        assert process.end() == ExitCode.USAGE
+        assert "Traceback" not in "".join(process.said)

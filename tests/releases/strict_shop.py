@@ -1,0 +1,14 @@
+"""The shop with a strict job, for `make upgrade`. Releases before 0.5.0 can only enqueue that job."""
+
+from tests.releases.shop import app, note
+
+import tidelog
+
+Context = getattr(tidelog, "StrictContext", tidelog.JobContext)
+
+
+@(tidelog.App() if Context is tidelog.JobContext else app).job("book", queue="trips")
+async def book(ctx: Context) -> None:
+    await ctx.step("charge", note, "runs.txt", ctx.job_id)
+    await ctx.sleep("pause", 1)
+    await ctx.step("ship", note, "runs.txt", f"{ctx.job_id} ship")
