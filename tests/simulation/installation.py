@@ -72,11 +72,10 @@ class Installation:
         store = MemoryStore(clock=lambda: EPOCH + scheduler.now)
         store.create_topics(TOPICS.specs(setup.partitions, _REPLY_PARTITIONS))
         self.network = Network(store, self.loop, self.conditions, setup.has_markers, setup.max_read)
+        self.network.clock = lambda: EPOCH + scheduler.now
         kept = from_seconds(setup.retention)
         self.retention = Retention(kept, kept, 2 * kept, 2 * kept, from_seconds(setup.remember))
-        errors = [
-            step.seconds for step in plan.injections if step.fault in (Fault.CLOCK_JUMP, Fault.CLOCK_SKEW)
-        ]
+        errors = plan.believed_clock_errors
         skew = from_seconds(max([0, *errors]) - min([0, *errors]))
         self.ledger = Ledger(
             TOPICS,
@@ -87,6 +86,7 @@ class Installation:
             links_end=lambda number: store.bounds(
                 TopicPartition(TOPICS.links, number), Isolation.UNCOMMITTED
             )[1],
+            true_time=lambda: EPOCH + scheduler.now,
         )
         self.hosts = {name: Host(name) for name in setup.hosts}
         self.processes, self.engines, self._stops = {}, {}, {}

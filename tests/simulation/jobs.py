@@ -47,6 +47,9 @@ async def scripted(
             ctx.progress(1, 2)
             _save_cursor(ctx, ctx.lease)
         await asyncio.sleep(seconds)
+        if script == "kill":
+            ctx.state.kill(socket.gethostname(), 1.0)
+            await asyncio.sleep(NEVER)
         if script == "resume":
             _resume(ctx)
         if script in ("snooze", "pause") and ctx.attempt == 1:
@@ -89,7 +92,9 @@ async def _step(ctx: JobContext, name: str, seconds: float) -> int:
 async def _run_steps(ctx, seconds):
     await asyncio.gather(*(ctx.step(name, _step, ctx, name, 1 + seconds / 2) for name in "ab"))
     _save_cursor(ctx, ctx.attempt)
+    ctx.state.ledger.waits.begin(ctx, "sleeps", 2 if seconds else 1)
     await asyncio.gather(ctx.sleep("nap", 1), *([ctx.sleep("rest", 2)] if seconds else []))
+    ctx.state.ledger.waits.end(ctx, "sleeps")
     is_steered = f"/{Kind.STEERED}." in ctx.job_id
     with suppress(SignalTimeout):
         await ctx.wait_for(SIGNAL, timeout=4 if is_steered else NEVER)

@@ -18,6 +18,7 @@ from tests.core.log_checker import LogChecker, fields_of
 from tests.simulation.calls import CallMessages
 from tests.simulation.promises import Backlog, CallOrder, Cursors
 from tests.simulation.replays import Replays, is_strict
+from tests.simulation.waits import Waits
 from tests.torture.audit import Audit
 from tests.torture.prefetched import PrefetchCount
 
@@ -31,6 +32,7 @@ from tidelog_events.transitions import (
     JobEvent,
     JobSignalled,
     JobTransition,
+    Leased,
     Purged,
     Requeued,
     Revived,
@@ -58,6 +60,8 @@ class Invariant(StrEnum):
     """A caller gets the end of each child. A child is cancelled if, and only if, its caller gives it up."""
     REPLAY = "replay"
     """A strict handler runs no recorded step again, and gets the results of its first run in their order."""
+    WAITS = "waits"
+    """No sleep, timeout of a signal or pause between the tries of a step ends early."""
     PROJECTION = "projection"
     """The projector's fold equals the engine's state."""
     REPLIES = "replies"
@@ -136,7 +140,7 @@ class Ledger:
         abandoned: the numbers of the actions that a client did not finish, because it was killed.
     """
 
-    def __init__(self, topics, partitions, retention, skew, *, has_late_timers, links_end):
+    def __init__(self, topics, partitions, retention, skew, *, has_late_timers, links_end, true_time):
         self.violations = []
         self.digest = sha256()
         self.occurred = {"events": set(), "changes of state": set(), "commands": set(), "steps": set()}
@@ -161,6 +165,7 @@ class Ledger:
         self.calls = CallMessages(self.folds, links_end)
         self.replays = Replays(partial(self.report, Invariant.REPLAY))
         self.occurred["strict handlers"] = self.replays.occurred
+        self.waits = Waits(true_time, skew, partial(self.report, Invariant.WAITS))
         self._is_audited = False
         self._records_after = {}
         self._letters, self._observed = set(), set()
@@ -266,6 +271,8 @@ class Ledger:
             self.occurred["steps"].add(event.kind)
         elif isinstance(event, Succeeded):
             self.audit.acknowledged(event.follow_ups)
+        elif isinstance(event, Leased):
+            self.waits.granted(event)
         elif isinstance(event, Revived):
             self.revived.add(event.job_id)
         if isinstance(event, Revived | Requeued) or (

@@ -396,6 +396,19 @@ async def backlog(actor):
     await insist(actor.client.cancel, cancelled.job_id)
 
 
+async def killer(actor):
+    """A job kills its worker whenever it runs. Without other faults, its neighbours have enough attempts."""
+    rng = actor.rng
+    retry = rng.choice([Retry(3, delays=[0.5]), Retry(3), Retry(1, max_expiries=3)])
+    jobs = [
+        actor.job(Kind.ASYNC, "work", queue=rng.choice(actor.queues), seconds=seconds, retry=retry)
+        for seconds in rng.choices([0, 0.02, 1, 3], k=rng.choice([3, 9, 30]))
+    ]
+    bad = actor.job(Kind.FAILING, "kill", seconds=rng.choice([0, 0.1, 2]), retry=retry)
+    jobs.insert(rng.randint(0, len(jobs)), bad)
+    await actor.enqueue(*jobs)
+
+
 async def changed_line(actor):
     """A job stops its key. An operator skips and requeues it, so it is behind jobs that came later."""
     key = actor.key("line")
@@ -484,7 +497,7 @@ ACTIONS = {
         *(job_with_steps, job_with_signal, cancelled_job, unroutable_job),
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
-        *(strict_job, wide_strict_job, steered_strict_job, backlog),
+        *(strict_job, wide_strict_job, steered_strict_job, backlog, killer),
     )
 }
 

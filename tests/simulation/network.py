@@ -7,6 +7,7 @@ the conformance suite of logs.
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -25,6 +26,7 @@ from tidelog.log.port import (
     Producer,
     Writer,
 )
+from tidelog_events.instants import from_seconds
 
 _REQUEST_SECONDS = 15.0
 _AT_ONCE_SECONDS = 0.002
@@ -42,6 +44,7 @@ class Network:
         has_markers: whether transactions are as in Kafka, not as in Postgres.
         max_read: the most records that a read returns.
         on_commit: gets the records of each append, at the moment at which it is committed.
+        clock: the clock of the servers. As in Kafka, a log with markers does not tell it.
         members: those of all consumer groups.
     """
 
@@ -51,6 +54,7 @@ class Network:
     has_markers: bool
     max_read: int = 1_000
     on_commit: object = lambda _: None
+    clock: object = time.time
     members: list[Member] = field(default_factory=list)
 
     def lateness(self):
@@ -123,6 +127,9 @@ class Connection(MemoryLog):
 
     async def partitions(self, topic):
         return await self.request(lambda: self._store.partitions(topic))
+
+    async def server_time(self):
+        return None if self.network.has_markers else from_seconds(await self.request(self.network.clock))
 
     async def start_offset(self, tp):
         return await self.request(lambda: self._store.bounds(tp)[0])

@@ -10,9 +10,11 @@ from tests.simulation.load import ACTIONS
 
 HOUR = 3_600.0
 WEEK = 7 * 24 * HOUR
+YEAR = 365 * 24 * HOUR
 
+_OF_CLOCKS = (Fault.CLOCK_JUMP, Fault.CLOCK_SKEW)
 _OF_ENGINES = {Fault.STORE_LOST, Fault.STORE_OLD, Fault.STORE_DAMAGED, Fault.QUIET}
-_OF_ONE_HOST = {Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, Fault.CLOCK_JUMP, Fault.CLOCK_SKEW, *_OF_ENGINES}
+_OF_ONE_HOST = {Fault.CRASH, Fault.ZOMBIE, Fault.RESTART, *_OF_CLOCKS, *_OF_ENGINES}
 _AT_AN_AWAIT = {Fault.CRASH, Fault.ZOMBIE, Fault.QUIET}
 _ROLES = {"engine": 5, "worker": 3, "observer": 1.5, "client": 0.5}
 _WEIGHTS = {Fault.CRASH: 4, Fault.ZOMBIE: 3, Fault.UNKNOWN_OUTCOME: 2, Fault.QUIET: 1.5, Fault.IDLE: 0.1}
@@ -108,18 +110,25 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
     def injections(self):
         return [step for step in self.steps if isinstance(step, Injection)]
 
+    @property
+    def believed_clock_errors(self):
+        """The errors of engines' clocks that a slow answer of the server can hide. None takes a year."""
+        steps = [step for step in self.injections if step.fault in _OF_CLOCKS]
+        return [step.seconds for step in steps if step.host.startswith("engine") and step.seconds < YEAR]
+
 
 def plan_of(seed, size=1):
     """Each plan uses only some actions and faults, so that those meet each other often.
 
     `size` multiplies its time and its steps. One plan in 200 is five times as large anyway. One in 16 is
     dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs, and one
-    in four gets a backlog for workers that prefetch.
+    in four gets a backlog for workers that prefetch. In one of four, most hosts have wrong clocks. One in 32
+    has nothing but a job that kills its worker, and that job's neighbours.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
-    names = [name for name in ACTIONS if name not in (*_STRICT_ACTIONS, "backlog")]
+    names = [name for name in ACTIONS if name not in (*_STRICT_ACTIONS, "backlog", "killer")]
     names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
     bursts, actions = rng.randint(2, 6), rng.randint(2, 6)
@@ -144,6 +153,10 @@ def plan_of(seed, size=1):
         host, fault = rng.choice([each for each in _STRICT_FAULTS if each[1] is not Fault.CRASH_AFTER_STEP])
         steps.append(Action(at, "backlog", (actions + 3) * size + 1))
         steps.append(Injection(round(at + rng.random() / 2, 2), fault, host, 2.0, rng.randint(1, 80)))
+    if rng.random() < 0.25:
+        steps += _wrong_clocks(rng, setup, seconds)
+    if rng.random() < 1 / 32:
+        steps = [Action(times[0], "killer", 0)]
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 
@@ -201,6 +214,15 @@ def _injections(rng, setup, fault, at):
             Injection(at, fault, host, seconds, steps),
         ]
     return [Injection(at, fault, host, seconds, int(rng.random() ** 2 * 150))]
+
+
+def _wrong_clocks(rng, setup, seconds):
+    """Each clock is wrong from the start, and jumps. A client's delays go by its clock, so it errs little."""
+    errors = {"engine": [0.0] if setup.has_markers else [0.0, YEAR], "client": [0.0, -2.0, 2.0]}
+    for host in setup.hosts:
+        choices = errors.get(host.partition("-")[0], [0.0, -YEAR, -300.0, -2.0, 2.0, 300.0, YEAR])
+        yield Injection(0.0, Fault.CLOCK_SKEW, host, rng.choice(choices), 0)
+        yield Injection(round(rng.uniform(0, seconds + 2), 2), Fault.CLOCK_JUMP, host, rng.choice(choices), 0)
 
 
 def _strict_job(rng, at, number):

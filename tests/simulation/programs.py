@@ -14,6 +14,7 @@ from tests.torture.journal import recorded
 
 from tidelog import CallFailed, Retry, SignalTimeout, Step, StepFailed, StrictContext
 
+_PAUSE_SECONDS = 0.2
 _LEAVES = {"step": 5, "sleep": 1.5, "wait": 1.5, "call": 2}
 _FORKS = {"in_turn": 2, "gather": 3, "race": 4, "bare_calls": 1}
 
@@ -83,6 +84,7 @@ class _Interpreter:
 
     def __init__(self, ctx, catches):
         self._ctx, self._catches = ctx, catches
+        self._waits = ctx.state.ledger.waits
         self._checks = ctx.state.ledger.replays.attempts[ctx.job_id, ctx.lease]
 
     async def run(self, node):
@@ -100,6 +102,8 @@ class _Interpreter:
 
         async def work() -> str:
             number = self._checks.begins_try(name, tries)
+            self._waits.end(self._ctx, f"after try {number - 1} of {name}")
+            self._waits.begin(self._ctx, f"after try {number} of {name}", _PAUSE_SECONDS)
             await hang_if_due(self._ctx.state.conditions)
             await asyncio.sleep(NEVER if number <= failures and seconds > 1 else seconds)
             self._ctx.state.crash_if_due()
@@ -107,17 +111,21 @@ class _Interpreter:
                 raise RuntimeError(f"try {number} in lease {self._ctx.lease}")
             return self._checks.returns(name, f"{name} in lease {self._ctx.lease}")
 
-        step = Step(name, retry=Retry(max_attempts=tries, delays=[0.2]), timeout=2)
+        step = Step(name, retry=Retry(max_attempts=tries, delays=[_PAUSE_SECONDS]), timeout=2)
         self._checks.got(name, await self._ctx.step(step, work))
 
     async def sleep(self, name, seconds):
+        self._waits.begin(self._ctx, name, seconds)
         await self._ctx.sleep(name, seconds)
+        self._waits.end(self._ctx, name)
         self._checks.got(name, None)
 
     async def wait(self, name, seconds):
+        self._waits.begin(self._ctx, name, seconds)
         try:
             self._checks.got(name, await self._ctx.wait_for(name, timeout=seconds))
         except SignalTimeout:
+            self._waits.end(self._ctx, name)
             self._checks.got(name, None)
 
     async def call(self, name, payload, options):

@@ -30,10 +30,13 @@ from tidelog.handler.durable.strict.steps import StrictSteps
 from tidelog.handler.durable.strict.tries import StepOperation
 from tidelog.handler.durable.strict.waves import Waves
 from tidelog.roles.engine import intake, processor, takeover
+from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
 from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
 from tidelog.roles.worker import outcomes
+from tidelog.roles.worker.driver import Driver
+from tidelog.roles.worker.engines import Engines
 from tidelog_events.steps import StepKind, StepValue
 from tidelog_projections.tables.fold import Changes
 
@@ -289,3 +292,19 @@ async def children_of_losers_are_not_cancelled(real, attempt, name, *args, cance
 @_sabotage(StrictAttempt, "record", {Invariant.CALLS})
 async def timeout_of_a_call_does_not_cancel_its_child(real, attempt, name, *args, cancels=(), **options):
     await real(attempt, name, *args, cancels=() if name.startswith("retry#") else cancels, **options)
+
+
+@_sabotage(Engines, "note_grant", {Invariant.WAITS})
+def worker_believes_its_own_clock(*_):
+    pass
+
+
+@_sabotage(CheckedClock, "_compare", {Invariant.WAITS})
+def engine_believes_its_own_clock(*_, **__):
+    pass
+
+
+@_sabotage(Driver, "__init__", {Invariant.AUDIT})
+def suspects_run_together(real, driver, *args, **options):
+    real(driver, *args, **options)
+    driver._may_crash = False  # noqa: SLF001

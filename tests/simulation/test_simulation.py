@@ -101,6 +101,13 @@ def test_strict_jobs_repeat_their_first_run_during_a_fault(call, fault):
     assert {"replay", "race"} <= set(result.occurred["strict handlers"])
 
 
+@pytest.mark.parametrize("prefetch", [0, 100])
+def test_a_job_that_kills_its_worker_fails_alone(call, prefetch):
+    for seed in range(3):
+        plan = Plan(seed, Setup(lease=8.0, prefetch=prefetch), [Action(0.5, "killer", 0)])
+        assert call(simulate, plan).violation is None, command_for(plan)
+
+
 @pytest.mark.parametrize("name", SABOTAGES)
 def test_a_sabotage_is_found(call, name):
     advice = f'Keep the plan of `make simulate ARGS="--sabotage {name}"` in plans/sabotages.'
