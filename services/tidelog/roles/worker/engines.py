@@ -43,20 +43,26 @@ class _QueueClock:
     """The time of a queue's partition, with which the engine compares each due time.
 
     A job is granted between the sending of a claim and the arrival of its reply, which bounds the offset of
-    that time from the monotonic clock. The host's clock is used while it is within the bounds. Otherwise the
-    lower bound is, which is off by the journey of the quickest reply.
+    that time from the monotonic clock. The offset of the host's clock is taken if it is within the bounds.
+    Otherwise the lower bound is, which is off by the journey of the quickest reply. An offset is kept until a
+    grant refutes it, because the bounds of a parked claim are wide enough to hide a jump of the host's clock.
     """
 
     def __init__(self) -> None:
         self._bounds = -inf, inf
+        self._offset = inf
 
     def narrow(self, lowest: float, highest: float) -> None:
         both = max(lowest, self._bounds[0]), min(highest, self._bounds[1])
         self._bounds = both if both[0] <= both[1] else (lowest, highest)  # a clock has drifted or jumped
+        (lowest, highest), host = self._bounds, wall_clock() - time.monotonic() * SECOND
+        if not lowest <= self._offset <= highest:
+            self._offset = host if lowest <= host <= highest else lowest
 
     def now(self) -> Instant:
-        host, steady, (lowest, highest) = wall_clock(), time.monotonic() * SECOND, self._bounds
-        return host if lowest <= host - steady <= highest else Instant(round(steady + lowest))
+        if self._offset == inf:
+            return wall_clock()
+        return Instant(round(time.monotonic() * SECOND + self._offset))
 
 
 class Engines:
