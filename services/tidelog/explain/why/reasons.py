@@ -370,8 +370,8 @@ def _clock_ahead(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
     yield Reason(
         ReasonCode.CLOCK_AHEAD,
         f"Partition {snapshot.partition} was {span(snapshot.now, job.updated_at)} ahead of this host's clock "
-        "when the job last changed, so the times above are off by that much. Retries and lease expiries take "
-        "up to twice as long until the clocks agree. Check NTP on all engine hosts.",
+        "when the job last changed, so the times above are off by that much. Until the clocks agree, due "
+        "times and deadlines come early, and retries take up to twice as long. Check NTP on all hosts.",
         {"partition": snapshot.partition, "ahead_seconds": ahead},
     )
 
