@@ -30,7 +30,7 @@ async def enqueue_in_the_future(address, topics):
     async with await open_log(address) as log:
         log.server_time = server_time
         async with at_work(Engine(log, topics, clock=wrong_clock)), Client.open(log, topics) as client:
-            await client.enqueue("greet", {"name": "Ada"}, key="kept", timeout=60)
+            await client.enqueue("greet", {"name": "Ada"}, queue="greetings", key="kept", timeout=60)
 
 
 async def delete_log(address, topics):
@@ -64,10 +64,10 @@ def test_a_new_log_has_the_right_time_and_the_unfinished_jobs(tmp_path, postgres
     assert site.run("rebuild", "--force").exit_code == 0
     with site.start("up", "shop:app", "--no-monitor") as running:
         running.expect("Tidelog is up")
-        site.enqueue("greet", "default/delayed", {"name": "Bo"}, "--delay", "20m")
+        site.enqueue("greet", "greetings/delayed", {"name": "Bo"}, "--delay", "20m")
         assert site.run("enqueue-lost", "--all").stdout == "Enqueued 1 job again.\n"
-        assert site.run("reschedule", "default/kept").exit_code == 0
-        assert site.ended("default/kept")["state"] == "Succeeded"
-        assert site.job("default/delayed")["attempt"] == 0
+        assert site.run("reschedule", "greetings/kept").exit_code == 0
+        assert site.ended("greetings/kept")["state"] == "Succeeded"
+        assert site.job("greetings/delayed")["attempt"] == 0
         assert site.run("doctor", "--only", "clock").exit_code == 0
         running.stop()

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,13 +16,15 @@ from tidelog.core.state.retention import Retention
 from tidelog.inspection.active_workers import are_parked
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.origin import ids_by_topic, is_replaced
-from tidelog.log.port import GroupDescription, TopicPartition
-from tidelog.log.tail import newest_records
+from tidelog.log.clock_headers import WrongClock
+from tidelog.log.port import GroupDescription, Record, TopicPartition
+from tidelog.log.tail import bounds_of, newest_records
 from tidelog.util.clock import gather
-from tidelog.util.formatting import listed, plural
+from tidelog.util.formatting import ahead_or_behind, listed, plural
 from tidelog.util.shell import suggest
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import NotJson, loads
 from tidelog_projections.read.inspection import Inspection
 
 OWNERS: Final = "owners"
@@ -31,6 +34,9 @@ _STUCK_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.25
 _CLOCK_WARNING_SECONDS: Final = 1.0
 _CLOCK_ERROR_SECONDS: Final = 60.0
+_SYNCHRONISE: Final = "Synchronise the clocks of all hosts with NTP."
+_SAMPLED_COMMANDS: Final = 50
+_RECENT_GRANT: Final = 300 * SECOND
 
 
 # --- Who serves which partition
@@ -109,11 +115,13 @@ class EngineProgress:
         next_offsets: where they continue in each input topic.
         now: the engine's time at its last decision; None before the first one.
         next_sequence: the sequence of its next event.
+        wrong_clock: set if the clock of the engine's host disagrees with that of the log's server.
     """
 
     next_offsets: Mapping[TopicPartition, int]
     now: Instant | None
     next_sequence: int = 0
+    wrong_clock: WrongClock | None = None
 
 
 async def engine_progress(context: CheckContext, partitions: Collection[int]) -> dict[int, EngineProgress]:
@@ -138,7 +146,9 @@ async def engine_progress(context: CheckContext, partitions: Collection[int]) ->
                         log, tp, offset, known=known.get(tp.topic), found=ids.get(tp.topic)
                     ):
                         offsets[tp] = await log.start_offset(tp)
-                found[partition] = EngineProgress(offsets, restored.state.now, restored.state.sequence)
+                found[partition] = EngineProgress(
+                    offsets, restored.state.now, restored.state.sequence, WrongClock.read(record)
+                )
                 continue
         starts = {tp: await log.start_offset(tp) for tp in (commands, links)}
         found[partition] = EngineProgress(starts, None)
@@ -242,29 +252,69 @@ async def _pending(
 
 
 async def check_clocks(context: CheckContext) -> list[Finding]:
-    """Compare this host's clock with those of the engines and of Postgres."""
+    """Compare this host's clock with those of the engines and of Postgres, and name other wrong clocks."""
+    engines, workers = await gather([_check_engine_clocks(context), _check_worker_clocks(context)])
+    postgres = [] if context.postgres is None else [judge_postgres_clock(context.postgres)]
+    return engines + workers + postgres
+
+
+async def _check_engine_clocks(context: CheckContext) -> list[Finding]:
     tps = await context.partitions_of(context.topics.state)
     progress = await engine_progress(context, [tp.partition for tp in tps])
     times = {partition: one.now for partition, one in progress.items() if one.now is not None}
     findings = [judge_engine_clocks(times, context.clock())]
-    if context.postgres is not None:
-        findings.append(judge_postgres_clock(context.postgres))
+    if wrong := {partition: one.wrong_clock for partition, one in progress.items() if one.wrong_clock}:
+        worst = max(wrong.values(), key=lambda clock: abs(clock.own - clock.other))
+        message = f"the engine's clock of {listed(wrong)} is up to {ahead_or_behind(*worst)} that of the log"
+        findings.append(Finding(CLOCK, Health.WARNING, message, _SYNCHRONISE))
     return findings
 
 
+async def _check_worker_clocks(context: CheckContext) -> list[Finding]:
+    """A worker compares its clock at each grant. If it is wrong, the worker's next commands say so."""
+    wrong, since = {}, context.clock() - _RECENT_GRANT
+    for record in await _sample_commands(context):
+        if (clock := WrongClock.read(record)) is not None and clock.other > since:
+            with suppress(NotJson):
+                match loads(record.value or b""):
+                    case {"worker_id": str(worker)}:
+                        wrong[worker] = (
+                            f"the clock of the worker {worker} is {ahead_or_behind(*clock)} its engine"
+                        )
+    return [Finding(CLOCK, Health.WARNING, message, _SYNCHRONISE) for message in sorted(wrong.values())]
+
+
+async def _sample_commands(context: CheckContext) -> list[Record]:
+    """The last commands of each partition. A search by time would miss workers whose clocks are behind."""
+    bounds = await bounds_of(context.log, await context.partitions_of(context.topics.commands))
+    begins = {tp: max(start, end - _SAMPLED_COMMANDS) for tp, (start, end) in bounds.items()}
+    records: list[Record] = []
+    reader = await context.log.reader(begins)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOG_TIMEOUT):
+                while any(reader.position(tp) < end for tp, (_, end) in bounds.items()):
+                    records += await reader.read(
+                        max_records=len(begins) * _SAMPLED_COMMANDS, timeout=_POLL_SECONDS
+                    )
+    finally:
+        await reader.close()
+    return records
+
+
 def judge_engine_clocks(times: Mapping[int, Instant], now: Instant) -> Finding:
-    """Report an engine clock that is ahead of this host's.
+    """Report a partition whose time is ahead of this host's clock.
 
     A clock that is behind cannot be detected, because an idle engine also reports an old time.
     """
     partition, newest = max(times.items(), key=lambda item: item[1], default=(0, now))
     ahead = (newest - now) / SECOND
     if ahead <= _CLOCK_WARNING_SECONDS:
-        return Finding(CLOCK, Health.OK, "no engine is ahead of this host's clock")
+        return Finding(CLOCK, Health.OK, "no partition is ahead of this host's clock")
     return _judge_difference(
         ahead,
-        f"the engine of partition {partition} is {ahead:.1f} s ahead of this host's clock. Retries, delays "
-        "and lease expiries are late until the clocks agree",
+        f"partition {partition} is {ahead_or_behind(newest, now)} this host's clock. Until the clocks agree, "
+        "due times and deadlines come early, and retries take up to twice as long",
     )
 
 
@@ -282,4 +332,4 @@ def _judge_difference(seconds: float, message: str) -> Finding:
     if seconds <= _CLOCK_WARNING_SECONDS:
         return Finding(CLOCK, Health.OK, message)
     health = Health.WARNING if seconds <= _CLOCK_ERROR_SECONDS else Health.ERROR
-    return Finding(CLOCK, health, message, "Synchronise the clocks of all hosts with NTP.")
+    return Finding(CLOCK, health, message, _SYNCHRONISE)

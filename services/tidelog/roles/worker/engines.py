@@ -9,15 +9,15 @@ from math import inf
 from typing import Final, NamedTuple
 
 from tidelog.client.client import Client
+from tidelog.log.clock_headers import WrongClock
 from tidelog.roles.worker.outcomes import logger
-from tidelog.util.clock import Clock, wall_clock
+from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock, wall_clock
 from tidelog_events.commands import PollSteps, StepCommand
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.replies import Grant, InvalidReply
 
 _REPLY_SECONDS: Final = 10.0
-_NOTABLE_SKEW: Final = 5 * SECOND
 
 
 class EngineFeature(NamedTuple):
@@ -66,9 +66,14 @@ class _QueueClock:
 
 
 class Engines:
-    """The engines as one worker sees them. The pump's thread reports, and the handlers' threads ask."""
+    """The engines as one worker sees them. The pump's thread reports, and the handlers' threads ask.
+
+    Attributes:
+        headers: for the worker's commands. They tell `tidelog doctor` if the last grant showed a wrong clock.
+    """
 
     def __init__(self, client: Client, worker_id: WorkerId) -> None:
+        self.headers: tuple[tuple[str, bytes], ...] = ()
         self._client = client
         self._worker_id = worker_id
         self._clocks: dict[QueueName, _QueueClock] = defaultdict(_QueueClock)
@@ -82,7 +87,10 @@ class Engines:
     def note_grant(self, queue: QueueName, at: int, sent_at: float, received_at: float) -> None:
         """The partition's time was `at` between these two readings of the monotonic clock."""
         (clock := self._clocks[queue]).narrow(at - received_at * SECOND, at - sent_at * SECOND)
-        if not self._has_warned and abs(skew := wall_clock() - clock.now()) > _NOTABLE_SKEW:
+        host, engine = wall_clock(), clock.now()
+        is_wrong = abs(skew := host - engine) > MAX_CLOCK_DIFFERENCE
+        self.headers = (WrongClock(host, engine).header(),) if is_wrong else ()
+        if is_wrong and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "This host's clock is %.0f s %s the engine of the queue %s. Handlers count their durations "

@@ -38,6 +38,7 @@ from tidelog.roles.worker.driver_port import (
     Start,
     Stored,
 )
+from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.runner import Runner
 from tidelog.roles.worker.settings import WorkerLimits, WorkerSettings, resident_bytes
 from tidelog.roles.worker.stalls import StallWatch
@@ -155,7 +156,7 @@ class Pump:
 
             if self._probe is not None:
                 background.append(asyncio.create_task(self._probe.run(is_ready), name="tidelog worker probe"))
-            sender = _Sender(producer, self._topics.commands, partitions, self._stalls)
+            sender = _Sender(producer, self._topics.commands, partitions, self._stalls, runner.engines)
             try:
                 await self._drive(driver, runner, sender, reading)
             finally:
@@ -238,8 +239,11 @@ async def _wait_for_starts(runner: Runner, count: int) -> None:
 class _Sender:
     """Appends batches of commands to the log, one at a time."""
 
-    def __init__(self, producer: Producer, topic: str, partitions: int, stalls: StallWatch) -> None:
+    def __init__(
+        self, producer: Producer, topic: str, partitions: int, stalls: StallWatch, engines: Engines | None
+    ) -> None:
         self._producer = producer
+        self._engines = engines
         self._topic = topic
         self._partitions = partitions
         self._stalls = stalls
@@ -254,6 +258,7 @@ class _Sender:
                 partition_of(outgoing.queue, self._partitions),
                 outgoing.queue.encode(),
                 encode_command(outgoing.command),
+                () if self._engines is None else self._engines.headers,
             )
             for outgoing in batch
         ]
