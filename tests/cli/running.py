@@ -270,7 +270,7 @@ class Process:
         self.signal(signal.SIGTERM)
         assert self.end() == 0
         said = "".join(self.said)
-        assert "Traceback" not in said, said[said.index("Traceback") - 500 :][:5_000]
+        assert "Traceback" not in said, said[max(said.index("Traceback") - 500, 0) :][:5_000]
 
     def output(self) -> str:
         """Its standard output, once it has ended."""

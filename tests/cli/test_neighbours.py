@@ -1,6 +1,7 @@
 """A deploy, or a job that kills its process, costs the other jobs nothing."""
 
 from collections import Counter
+from contextlib import closing
 from uuid import uuid4
 
 import pytest
@@ -36,7 +37,8 @@ app.job("expiries", retry=Retry(1, max_expiries=3))(render)
 @app.job("plain", retry=Retry(1))
 def plain(ctx: JobContext, number: int, seconds: float) -> None:
     note("began", number)
-    if not ctx.cancelled.wait(seconds):
+    time.sleep(seconds)
+    if not ctx.cancelled.is_set():
         note("ended", number)
 
 
@@ -63,7 +65,7 @@ def site(request, installation):
 def client(site, monkeypatch):
     for name, value in site.variables.items():
         monkeypatch.setenv(name, value)
-    with App().sync_client() as client:
+    with closing(App().sync_client()) as client:
         yield client
 
 

@@ -166,7 +166,10 @@ def upgrade_one_at_a_time(site: Site, old: dict[str, Process], *, needs_finalizi
         site.keep_working("an old engine, worker, observer and client were refused")
 
 
-def upgrade_in_reverse(site: Site, old: dict[str, Process], *, must_wait: bool) -> None:
+def upgrade_in_reverse(site: Site, old: dict[str, Process], version: str) -> None:
+    must_wait = version < "0.6.0"
+    if version == "0.4.0":  # new handlers cannot read its tables
+        site.run("new", "init")
     for role in ("worker", "engine", "projector"):
         if role == "projector":
             site.run("new", "init")
@@ -252,7 +255,7 @@ def upgrade(release: Release, server: str, kafka: str | None, folder: Path, orde
         old = {role: site.start("old", role) for role in ROLES if role != "producer"}
         site.keep_working(f"{release} runs")
         if order == "reverse":
-            upgrade_in_reverse(site, old, must_wait=release.version < "0.6.0")
+            upgrade_in_reverse(site, old, release.version)
         elif release.version == "0.1.0":
             upgrade_from_0_1_0(site, old)
         else:
@@ -276,12 +279,12 @@ def main() -> int:
         for log in ("postgres", "kafka")
         for release in RELEASES
         for order in ORDERS
-        if given.order in (None, order)
+        if given.order in (None, order) and (order == "right" or release.version >= "0.4.0")
         if given.release in (None, release.version) and given.log in (None, log)
         if (release.version, log) != ("0.1.0", "postgres")
     ]
     if not cases:
-        parser.error("0.1.0 had no log in Postgres")
+        parser.error("0.1.0 had no log in Postgres, and engines before 0.4.0 reject new workers' claims")
     folder = Path(tempfile.mkdtemp(prefix="tidelog-upgrade-"))
     failures = 0
     with ExitStack() as servers:
