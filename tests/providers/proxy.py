@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from math import inf
+from typing import Any
 from urllib.parse import parse_qs, urlsplit, urlunsplit
 
 
@@ -32,6 +33,7 @@ class Proxy:
         self.hides_end = False
         self.delay, self.rate, self.round_trips = 0.0, inf, 0
         self._free_at = [0.0, 0.0]
+        self._serving: list[Any] = []
 
     async def _throttle(self, size: int, *, is_request: bool) -> None:
         if self.rate < inf:
@@ -55,6 +57,7 @@ class Proxy:
         return await asyncio.open_connection(host, port)
 
     async def _serve(self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+        self._serving.append(asyncio.current_task())
         if self._tls is not None:
             await from_client.readexactly(8)  # the request for TLS
             to_client.write(b"S")
@@ -130,3 +133,5 @@ class Proxy:
             yield proxy
         finally:
             server.close()
+            if proxy._serving:  # their clients have just closed them
+                await asyncio.wait(proxy._serving, timeout=1)

@@ -17,10 +17,11 @@ from tidelog.topics.groups import SINK, SOURCE, Halt
 from tidelog.util.clock import gather
 from tidelog.util.formatting import listed, plural
 from tidelog.util.shell import suggest
+from tidelog.util.together import both
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.errors import MISMATCH_ADVICE
-from tidelog_projections.tables.position import Mark, ProjectionPosition
+from tidelog_projections.tables.position import ProjectionPosition
 
 LAG: Final = "lag"
 PROJECTION: Final = "projection"
@@ -129,24 +130,22 @@ async def check_projection(context: CheckContext) -> list[Finding]:
     if context.postgres.positions and not await log.describe_topics([context.topics.transitions]):
         return judge_projection([], [], sorted(context.postgres.positions), context.clock())
     tps = await context.partitions_of(context.topics.transitions)
-    newest = await newest_records(log, tps, timeout=LOG_TIMEOUT)
+    positions = {tp: context.postgres.positions.get(Partition(tp.partition)) for tp in tps}
+    marks = {tp: each.last for tp, each in positions.items() if each is not None and each.last is not None}
+    newest, mismatches = await both(
+        newest_records(log, tps, timeout=LOG_TIMEOUT), find_mismatches(log, marks, timeout=LOG_TIMEOUT)
+    )
     behind: dict[TopicPartition, int] = {}
     outside: list[int] = []
-    marks: dict[TopicPartition, Mark] = {}
     for tp, (start, end) in (await bounds_of(log, tps)).items():
-        position = context.postgres.positions.get(Partition(tp.partition))
-        if position is None:
-            position = ProjectionPosition(Partition(tp.partition), next_offset=start)
+        position = positions[tp] or ProjectionPosition(Partition(tp.partition), next_offset=start)
         record = newest.get(tp)
         if is_outside_log(position, start, end, record):
             outside.append(tp.partition)
-            continue
-        if position.last is not None:
-            marks[tp] = position.last
-        if record is not None and record.offset >= position.next_offset:
+        elif record is not None and record.offset >= position.next_offset:
             behind[tp] = position.next_offset
     lags = await gather(partition_lag(log, tp, behind[tp], newest[tp], timeout=LOG_TIMEOUT) for tp in behind)
-    mismatched = sorted(tp.partition for tp in await find_mismatches(log, marks, timeout=LOG_TIMEOUT))
+    mismatched = sorted(tp.partition for tp in mismatches if tp.partition not in outside)
     return judge_projection(
         [lag for lag in lags if lag.partition not in mismatched], outside, mismatched, context.clock()
     )

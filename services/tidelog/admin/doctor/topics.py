@@ -17,6 +17,7 @@ from tidelog.log.topics import PARTITIONS_ADVICE, TopicDifference, TopicSetting,
 from tidelog.util.clock import gather
 from tidelog.util.formatting import byte_size, listed, plural, seconds
 from tidelog.util.shell import suggest_words
+from tidelog.util.together import meanwhile
 from tidelog_events.instants import SECOND, Instant, format_instant
 from tidelog_projections.read.inspection import Inspection
 
@@ -80,9 +81,13 @@ async def check_topics(context: CheckContext) -> list[Finding]:
     losses: list[Finding] = []
     if is_readable and found.keys() >= set(context.topics.partitioned):
         try:
-            await check_origins(context.log, context.topics)
-            await check_not_lost(context.log, context.topics)
-            losses = await _check_losses(context, found)
+            async with (
+                meanwhile(check_not_lost(context.log, context.topics)) as second,
+                meanwhile(_check_losses(context, found)) as third,
+            ):
+                await check_origins(context.log, context.topics)
+                await second
+                losses = await third
         except ForeignState as error:
             title = "engines cannot use the state"
             return [Finding(TOPICS, Health.ERROR, error.cause, error.advice, title=title)]
