@@ -97,6 +97,21 @@ async def test_an_import_its_backlog_and_a_takeover_finish_at_2_mbit(near, proxy
                 assert len(await client.enqueue_many(jobs(96), timeout=240)) == 96
 
 
+@on_linux
+@pytest.mark.long
+@pytest.mark.timeout(600)
+async def test_an_enqueue_of_several_chunks_finishes_at_2_mbit(near, proxy):
+    topics = await new_topics(near, 4)
+    proxy.rate = TWO_MBIT
+    async with (
+        at_work(Engine(near, topics)),
+        await open_log(proxy.dsn) as far,
+        Client.open(far, topics) as client,
+    ):
+        await client.enqueue_many(jobs(96))
+        assert len(await client.enqueue_many(jobs(1_300, 7_500))) == 1_300
+
+
 async def test_the_first_enqueue_takes_few_round_trips(near, proxy):
     topics = await new_topics(near, 1)
     async with at_work(Engine(near, topics)), Client.open(near, topics) as client:

@@ -17,6 +17,7 @@ from math import inf
 from typing import Any, Final, Self, TypeVar
 
 _LOOK_SECONDS: Final = 1.0
+_RECENT_SECONDS: Final = 5.0
 _PROGRESS_BYTES: Final = 4_096
 """Less is no progress, because the kernel of a server that hangs still acknowledges small requests."""
 _TCP_INFO: Final = struct.Struct("120xQQ")
@@ -62,6 +63,11 @@ class Traffic:
     def __init__(self, first_bytes: int = _FIRST_BYTES) -> None:
         self.progressed_at = -inf
         self.reads, self.transactions = BatchLimit(first_bytes), BatchLimit(first_bytes)
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether a slow transfer is running, or has just ended."""
+        return self.silent_seconds() < _RECENT_SECONDS
 
     def silent_seconds(self, since: float = -inf) -> float:
         """The seconds since a monotonic time, or since the last progress if that came later."""

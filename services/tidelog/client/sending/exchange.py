@@ -15,10 +15,11 @@ from tidelog.client.building.checking import deadline_after
 from tidelog.client.building.ids import new_id
 from tidelog.client.errors import ClientClosed
 from tidelog.client.sending.inbox import Inbox, reply_id
-from tidelog.client.sending.sender import APPEND_TIMEOUT, Sender, TransactionalAppender
+from tidelog.client.sending.sender import APPEND_TIMEOUT, MAX_APPEND_BYTES, Sender, TransactionalAppender
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogError, LogUnavailable, NewRecord, OutcomeUnknown
 from tidelog.log.topics import Topics
+from tidelog.log.traffic import Traffic
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Backoff, wall_clock
 from tidelog.util.formatting import ahead_or_behind
 from tidelog_events.commands import WatchJob
@@ -30,8 +31,8 @@ _logger = logging.getLogger("tidelog.client.exchange")
 
 _CHUNK_RECORDS: Final = 500
 """Small enough that engines start on a large batch early, and that encoding does not block the event loop."""
-_CHUNK_BYTES: Final = 1024 * 1024
-"""A chunk has to cross a slow network, and to get its first reply, well within the timeout of its call."""
+_SLOW_CHUNK_BYTES: Final = 512 * 1024
+"""On a slow network, a chunk has to arrive within what the one before it has left of the call's timeout."""
 _READ_TIMEOUT: Final = 5.0
 _IDLE_READS: Final = 3
 """A client that expects no reply pauses its inbox after this many empty reads. Each of them has timed out or
@@ -46,14 +47,17 @@ _WATCH_PAUSES: Final = (2.0, 30.0)
 T = TypeVar("T")
 
 
-def in_chunks(records: Iterable[tuple[T, NewRecord]]) -> Iterator[dict[T, NewRecord]]:
+def in_chunks(
+    records: Iterable[tuple[T, NewRecord]], traffic: Traffic = Log.traffic
+) -> Iterator[dict[T, NewRecord]]:
     """Split records into appends. Each record has a key, such as its command's id."""
     chunk: dict[T, NewRecord] = {}
-    size = 0
+    size, room = 0, MAX_APPEND_BYTES
     for key, record in records:
         size += len(record.value or b"")
-        if len(chunk) == _CHUNK_RECORDS or (chunk and size > _CHUNK_BYTES):
+        if len(chunk) == _CHUNK_RECORDS or (chunk and size > room):
             yield chunk
+            room = _SLOW_CHUNK_BYTES if traffic.is_slow else room
             chunk, size = {}, len(record.value or b"")
         chunk[key] = record
     yield chunk
@@ -157,14 +161,14 @@ class _Call:
         self._changed.set()
 
     async def send_in_chunks(
-        self, records: Iterable[tuple[CommandId, NewRecord]], sender: Sender, *, repeat: bool
+        self, records: Iterable[tuple[CommandId, NewRecord]], link: _Link, *, repeat: bool
     ) -> None:
         """Encode and send a chunk at a time. Engines process the first chunks while the last are encoded.
 
         If the order matters, nothing is sent after a chunk that the log may lack.
         """
-        for chunk in in_chunks(records):
-            is_confirmed = await self.send(chunk, sender, repeat=repeat)
+        for chunk in in_chunks(records, link.log.traffic):
+            is_confirmed = await self.send(chunk, link.sender, repeat=repeat)
             if not self.seconds_left or (self._in_order and not is_confirmed):
                 return
 
@@ -294,7 +298,7 @@ class Exchange:
             if request.atomic:
                 await call.send(dict(records), link.transactions, repeat=repeat, atomic=True)
             else:
-                await call.send_in_chunks(records, link.sender, repeat=repeat)
+                await call.send_in_chunks(records, link, repeat=repeat)
             while call.missing:
                 left = call.seconds_left
                 if await call.wait_for_progress(within=left / 2 if repeat else left):
@@ -303,7 +307,7 @@ class Exchange:
                     break
                 _logger.info("No reply to %s yet. Sending it once more.", what)
                 repeat = False
-                await call.send_in_chunks(list(request.records(call.missing)), link.sender, repeat=True)
+                await call.send_in_chunks(list(request.records(call.missing)), link, repeat=True)
             return call.replies
         finally:
             for command_id in call.missing:

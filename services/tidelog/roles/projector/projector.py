@@ -231,8 +231,9 @@ class Projector:
                     await reader.close()
                     reader = await self._open(assigned)
                 elif self.stopped.keys().isdisjoint(assigned):
-                    is_slow = self._log.traffic.silent_seconds() < _WRITE_SECONDS
-                    if not (batcher.was_full or is_slow):  # the other partitions had no more
+                    if not (
+                        batcher.was_full or self._log.traffic.is_slow
+                    ):  # the other partitions had no more
                         complete = dict.fromkeys(assigned, now)
                     for partition in {Partition(record.partition) for record in records}:
                         complete[partition] = self._positions[partition].last_event_at or now
