@@ -19,6 +19,7 @@ from tests.simulation.ledger import Invariant, Ledger
 from tests.simulation.load import Actor
 from tests.simulation.machine import EPOCH
 from tests.simulation.network import Connection, Network
+from tests.simulation.plan import YEAR
 from tests.simulation.scheduler import Fuse, Host, Process, Scheduler
 
 from tidelog.client.client import Client
@@ -37,6 +38,8 @@ from tidelog_events.instants import from_seconds
 TOPICS = Topics()
 _REPLY_PARTITIONS = 4
 _RESTART_SECONDS = 2.0
+_SLOWEST_ANSWER_SECONDS = 31.0
+"""A slow log takes a second, and a zombie is frozen for up to 30."""
 # Idle processes look around less often than by default. Otherwise that would be most of the work.
 _ENGINE = EngineSettings(poll=1.0)
 _IDLE_SECONDS = 20.0
@@ -75,13 +78,15 @@ class Installation:
         self.network.clock = lambda: EPOCH + scheduler.now
         kept = from_seconds(setup.retention)
         self.retention = Retention(kept, kept, 2 * kept, 2 * kept, from_seconds(setup.remember))
-        errors = plan.believed_clock_errors
-        skew = from_seconds(max([0, *errors]) - min([0, *errors]))
+        # A slow answer of the server can hide a small error. With a large one, the engine goes by the answer.
+        believed = plan.engine_clock_errors - {YEAR}
+        skew = from_seconds(max(believed) - min(believed))
         self.ledger = Ledger(
             TOPICS,
             setup.partitions,
             self.retention,
             skew,
+            lag=from_seconds(_SLOWEST_ANSWER_SECONDS if YEAR in plan.engine_clock_errors else 0),
             has_late_timers=setup.max_timers < ProcessorSettings().max_timers,
             links_end=lambda number: store.bounds(
                 TopicPartition(TOPICS.links, number), Isolation.UNCOMMITTED

@@ -140,7 +140,7 @@ class Ledger:
         abandoned: the numbers of the actions that a client did not finish, because it was killed.
     """
 
-    def __init__(self, topics, partitions, retention, skew, *, has_late_timers, links_end, true_time):
+    def __init__(self, topics, partitions, retention, skew, *, lag, has_late_timers, links_end, true_time):
         self.violations = []
         self.digest = sha256()
         self.occurred = {"events": set(), "changes of state": set(), "commands": set(), "steps": set()}
@@ -155,7 +155,7 @@ class Ledger:
             self.handlers,
             self._observers,
             tick=TICK_SECONDS * SECOND,
-            skew=skew,
+            skew=skew + lag,  # a partition that lags behind the server's clock ends no wait early
             margin=inf,
         )
         self.folds = [

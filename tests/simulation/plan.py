@@ -111,10 +111,10 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         return [step for step in self.steps if isinstance(step, Injection)]
 
     @property
-    def believed_clock_errors(self):
-        """The errors of engines' clocks that a slow answer of the server can hide. None takes a year."""
+    def engine_clock_errors(self):
+        """By how many seconds the clocks of engines are wrong at some time, including 0."""
         steps = [step for step in self.injections if step.fault in _OF_CLOCKS]
-        return [step.seconds for step in steps if step.host.startswith("engine") and step.seconds < YEAR]
+        return {0, *(step.seconds for step in steps if step.host.startswith("engine"))}
 
 
 def plan_of(seed, size=1):
