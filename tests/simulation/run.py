@@ -107,6 +107,7 @@ class _Run(logging.Handler):
             "tidelog.core.state.checkpoint:_MAX_INTERVAL": 2 * checkpoint,
             "tidelog.roles.engine.store:_SLICE": setup.store_slice,
             "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
+            "tidelog.handler.durable.strict.waves:_MAX_RECORDS": min(setup.chunk, 100),  # it must fit a chunk
             "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
             "tidelog.handler.durable.strict.scheduler:_MIN_RECORDS_TO_LINGER": setup.linger,
             "tidelog.handler.durable.strict.scheduler:_PAUSE_SECONDS_PER_RECORD": 0.02 / setup.linger,

@@ -18,7 +18,7 @@ from tidelog.handler.durable.step_port import UnsentStep
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.operations import AT_ONCE, MAX_NAME_CHARS, StrictOperation
 from tidelog.handler.durable.strict.versions import REMEDY
-from tidelog.handler.durable.waits import Waiting, new_wait
+from tidelog.handler.durable.waits import Snooze, Waiting, new_wait
 from tidelog_events.bounds import MAX_NEXT_CALLS_BYTES, MAX_STEPS
 from tidelog_events.calls import CallFailure, failure_name, start_name
 from tidelog_events.causes import CancelCause, CancelKind
@@ -151,6 +151,10 @@ class CallOperation(StrictOperation):
         return 2 if not self._tries.number or self._is_retried else 1
 
     async def advance(self) -> None:
+        granted = (step.name for step in self.attempt.grant.steps or ())
+        if self._is_retried and failure_name(self.name, self._tries.number) not in granted:
+            # The child may have ended because this job is being cancelled. Only a new grant can tell.
+            self.attempt.end_with(Snooze(0))
         if not self._tries.number or self._is_retried:
             await self.attempt.waves.record(
                 self._prepare_try, is_wanted=lambda: not self.is_abandoned and not self.attempt.is_aborted
