@@ -71,6 +71,13 @@ async def test_a_new_partition_does_not_begin_in_the_future(house, host):
         assert await hours_ahead(house, "a") == 0
 
 
+@pytest.mark.usefixtures("host")
+async def test_a_new_partition_does_not_follow_a_server_that_is_hours_behind(house, server):
+    server.advance(-14 * HOUR)
+    async with house.running(house.log):
+        assert await hours_ahead(house, "a") == 0
+
+
 async def test_a_laptop_wakes(house, host, server, caplog):
     async with house.running(house.log):
         assert await hours_ahead(house, "a") == 0

@@ -22,6 +22,8 @@ from tidelog_events.instants import SECOND, Instant
 logger = logging.getLogger("tidelog.engine")
 
 _MIN_JUMP = SECOND
+_MAX_FIRST_LEAD = 86_400 * SECOND
+"""A new partition has no time that would show a jump. It risks this much, since the server may be behind."""
 _RECHECK_INTERVAL = 5 * SECOND
 """While the clocks disagree. The engine would not notice otherwise that the server's clock was corrected."""
 
@@ -88,7 +90,8 @@ class CheckedClock:
         self._server_offset = self._disagreement = None
         if earliest - MAX_CLOCK_DIFFERENCE <= host <= latest + MAX_CLOCK_DIFFERENCE:
             return
-        expected = self._now + monotonic - self._read_at
+        is_free_to_choose = not self._now and host < latest + _MAX_FIRST_LEAD
+        expected = host if is_free_to_choose else self._now + monotonic - self._read_at
         server = Instant(min(max(expected, earliest), latest))
         self._disagreement, self._check_at = WrongClock(host, server), monotonic + _RECHECK_INTERVAL
         if abs(server - expected) < abs(host - expected):
