@@ -29,6 +29,8 @@ async def complaints(house, clock=wall_clock):
 
 @pytest.mark.parametrize("cluster", ["postgres"], indirect=True)
 async def test_an_engine_is_named_until_its_clock_is_corrected(house):
+    async with house.running():
+        await house.ask(enqueue("q/earlier", command_id="0"))
     error = 9_000 * SECOND
     house.clock = lambda: wall_clock() + error
     async with house.running():

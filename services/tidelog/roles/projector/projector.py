@@ -231,10 +231,8 @@ class Projector:
                     await reader.close()
                     reader = await self._open(assigned)
                 elif self.stopped.keys().isdisjoint(assigned):
-                    if not (
-                        batcher.was_full or self._log.traffic.is_slow
-                    ):  # the other partitions had no more
-                        complete = dict.fromkeys(assigned, now)
+                    if not (batcher.was_full or self._log.traffic.is_slow):
+                        complete = dict.fromkeys(assigned, now)  # the other partitions had no more
                     for partition in {Partition(record.partition) for record in records}:
                         complete[partition] = self._positions[partition].last_event_at or now
                     if complete.keys() == assigned:
