@@ -3,15 +3,15 @@
 import signal
 
 import pytest
-from tests.cli.running import begin, wait_until
+from tests.cli.running import begin, is_alive, wait_until
 
 from tidelog.cli.exits import ExitCode
 
 long = pytest.mark.long
 APP = """
-import atexit, threading
+import atexit, os, threading
 from pathlib import Path
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from tidelog import Retry
 
 
@@ -21,8 +21,8 @@ def call_bank(seconds=3600):
 
 
 @app.job("fetch", queue="web", timeout=2, retry=Retry(1))
-async def fetch(seconds: float) -> None:
-    await asyncio.to_thread(call_bank, seconds)
+async def fetch(seconds: float, limit: float | None = None) -> None:
+    await asyncio.wait_for(asyncio.to_thread(call_bank, seconds), limit)
 
 
 @app.job("convert", queue="web", retry=Retry(1))
@@ -41,14 +41,21 @@ def start(installation, code, role, *options):
     return installation.start(role, "shop:app", "--grace-seconds=1", *options)
 
 
-def test_a_retired_worker_ends_and_names_the_thread_of_a_timeout(installation):
-    with (
-        installation.start("engine"),
-        start(installation, "", "worker", "--queues=web", "--max-jobs=1") as worker,
-    ):
-        installation.enqueue("fetch", "web/k", {"seconds": 3600})
+def test_a_retired_worker_names_its_threads_ends_its_children_and_runs_its_exit_handlers(installation):
+    code = """
+@app.job("crunch", queue="web", timeout=2, retry=Retry(1))
+async def crunch() -> None:
+    atexit.register(print, (pool := ProcessPoolExecutor(1)).submit(os.getpid).result())
+    pool.submit(time.sleep, 3600)
+    await asyncio.to_thread(call_bank)
+"""
+    options = "--queues=web", "--max-jobs=1", "--grace-seconds=3600"
+    with installation.start("engine"), start(installation, code, "worker", *options) as worker:
+        installation.enqueue("crunch", "web/k")
         assert " in call_bank (" in worker.expect("Exiting although these threads still run")
         assert worker.end() == ExitCode.RETIRED
+        child = int(worker.output())
+        wait_until(lambda: not is_alive(child))
 
 
 @long
@@ -75,7 +82,7 @@ def test_a_role_that_fails_says_why_and_ends_with_its_code(installation):
 def test_threads_and_exit_handlers_still_finish_their_work(installation):
     code = (
         "threading.Thread(target=lambda: threading.main_thread().join() or call_bank(1)).start()\n"
-        "atexit.register(lambda: print(Path('calls').exists()))"
+        "atexit.register(lambda: time.sleep(11) or print(Path('calls').exists()))"
     )
     with start(installation, code, "worker") as worker:
         worker.expect("serves the queues")
@@ -96,15 +103,16 @@ def test_a_stopped_worker_ends_although_a_handler_blocks_its_event_loop(installa
 @long
 def test_a_worker_ends_once_the_threads_of_timeouts_fill_its_pool(installation):
     with installation.start("engine"), start(installation, SMALL_POOL, "worker") as worker:
-        for key in "ab":
-            installation.enqueue("fetch", f"web/{key}", {"seconds": 3600})
+        for key, limit in ("a", 1), ("b", None):
+            installation.enqueue("fetch", f"web/{key}", {"seconds": 3600, "limit": limit})
         worker.expect("have filled asyncio's pool: web/a (fetch), web/b (fetch)")
         assert worker.end() == ExitCode.HANGING
 
 
 @long
 def test_up_goes_on_with_a_new_pool(installation):
-    with start(installation, SMALL_POOL, "up") as up:
+    code = SMALL_POOL + "\nimport tidelog.roles.worker.pool_watch as watch; watch._HANGING_SECONDS = 0"
+    with start(installation, code, "up") as up:
         up.expect("Tidelog is up")
         for key in "ab":
             installation.enqueue("fetch", f"web/{key}", {"seconds": 3600})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import signal
 import sys
 import threading
@@ -11,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from functools import wraps
 from inspect import cleandoc
-from typing import Final, NoReturn, ParamSpec, cast
+from typing import Final, ParamSpec
 
 import typer
 
@@ -25,8 +24,6 @@ from tidelog_events.errors import TidelogError
 logger = logging.getLogger("tidelog.cli")
 
 _CANCEL_SECONDS: Final = 2.0
-_EXIT_SECONDS: Final = 5.0
-"""A role that has ended waits for threads and exit handlers for its grace time, and at least this long."""
 _OPEN_FILES: Final = 4_096
 """macOS allows a process 256 by default, and the store of an engine alone keeps up to 512 open."""
 
@@ -54,7 +51,9 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
                 raise
             finally:
                 if owns_process.is_set() and "lifeline" in kwargs:  # every role has this option
-                    _end_within(max(cast("float", kwargs.get("grace_seconds", 0)), _EXIT_SECONDS), code)
+                    from tidelog.runtime.exiting import limit_exit
+
+                    limit_exit(code)
 
     def call(closing: ExitStack, /, *args: P.args, **kwargs: P.kwargs) -> None:
         try:
@@ -116,6 +115,7 @@ def _run(coroutine: Coroutine[None, None, None], closing: ExitStack) -> None:
     """The event loop is closed with `closing`, because that waits for the threads of its pool."""
     import asyncio
 
+    from tidelog.runtime.exiting import end_process
     from tidelog.runtime.stopping import reset_signals_in_children
 
     async def main() -> None:
@@ -147,36 +147,11 @@ def _run(coroutine: Coroutine[None, None, None], closing: ExitStack) -> None:
         raise typer.Exit(128 + signal.Signals[name]) from None
 
 
-def end_process(code: int) -> NoReturn:
-    """Exit now, without waiting for threads and tasks that hang."""
-    from tidelog.runtime.stopping import flush_logs
-
-    flush_logs()
-    os._exit(code)
-
-
-def _end_within(seconds: float, code: int) -> None:
-    """Python waits without a limit for the threads, pools and child processes of the application."""
-
-    def end() -> None:
-        frames = sys._current_frames()  # noqa: SLF001
-        threads = [
-            f"{thread.name} in {frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})"
-            for thread in reversed(threading.enumerate())
-            if not thread.daemon and (frame := frames.get(thread.ident or 0))
-        ]
-        logger.warning("Exiting although these threads still run after %g s: %s", seconds, ", ".join(threads))
-        end_process(code)
-
-    # A thread that hangs may hold a lock of logging.
-    for timer in threading.Timer(seconds, end), threading.Timer(seconds + _EXIT_SECONDS, os._exit, [code]):
-        timer.daemon = True
-        timer.start()
-
-
 async def _cancel_tasks(code: int) -> None:
     """Cancel the remaining tasks. Exit if a handler ignores that: `asyncio.run` would never return."""
     import asyncio
+
+    from tidelog.runtime.exiting import end_process
 
     left = asyncio.all_tasks() - {asyncio.current_task()}
     for task in left:

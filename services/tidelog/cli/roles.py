@@ -16,7 +16,7 @@ import typer
 
 from tidelog.cli.common import read_settings, without_password
 from tidelog.cli.console import print_message
-from tidelog.cli.entry import end_process, print_error
+from tidelog.cli.entry import print_error
 from tidelog.cli.exits import ExitCode, UsageError, missing_package
 from tidelog.cli.loading import load_app, refuse_gevent
 from tidelog.cli.log_guard import guard_logging
@@ -38,6 +38,7 @@ from tidelog.cli.options import (
     parse_size,
     parse_weights,
 )
+from tidelog.runtime.exiting import end_process
 from tidelog.runtime.roles import beside, on_own_loop, run_roles, run_when_available
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.runtime.supervisor import keep_running

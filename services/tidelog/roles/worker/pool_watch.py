@@ -10,6 +10,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tidelog.handler.context import JobContext, running_job
@@ -19,49 +20,66 @@ from tidelog.roles.worker.outcomes import logger
 from tidelog.util.formatting import first_few
 
 _CHECK_SECONDS: Final = 1.0
+_HANGING_SECONDS: Final = 30.0
+"""Threads that end within this time after they have filled the pool were only slow."""
+
+
+@dataclass(slots=True, eq=False)
+class _PoolCall:
+    job: JobContext[Any]
+    future: asyncio.Future[object] = field(init=False)
+
+    @property
+    def has_timed_out(self) -> bool:
+        """By the job's timeout, or by one of its handler."""
+        return self.future.cancelled() and self.job._stop_reason in (None, StopReason.TIMED_OUT)  # noqa: SLF001
 
 
 async def watch_pool(restart: Callable[[str], None], tolerated: int) -> None:
     """Watch this event loop's default executor until cancelled.
 
     The application may have set its own executor, of any size. So a call of our own tests whether it is full.
-    A full one is replaced. `restart` is then called, if more than `tolerated` threads hang.
+    A full one is replaced. `restart` is called if its threads still hang later, and exceed `tolerated`.
     """
     loop: Any = asyncio.get_running_loop()
-    run_in_executor, jobs_by_thread = loop.run_in_executor, dict[int, JobContext[Any]]()
+    run_in_executor, running = loop.run_in_executor, set[_PoolCall]()
 
-    def run_for(job: JobContext[Any], function: Callable[..., object], *args: object) -> object:
-        jobs_by_thread[thread := threading.get_ident()] = job
+    def run_for(call: _PoolCall, function: Callable[..., object], *args: object) -> object:
+        running.add(call)
         try:
             return function(*args)
         finally:
-            del jobs_by_thread[thread]
+            running.remove(call)
 
     def tracking(executor: object, func: Callable[..., object], *args: object) -> Any:
-        job = running_job.get(None) if executor is None else None
-        return run_in_executor(executor, *(() if job is None else (run_for, job)), func, *args)
+        if executor is not None or (job := running_job.get(None)) is None:
+            return run_in_executor(executor, func, *args)
+        call = _PoolCall(job)
+        call.future = run_in_executor(None, run_for, call, func, *args)
+        return call.future
+
+    def restart_if_hanging(calls: set[_PoolCall], reason: str) -> None:
+        if calls <= running and len(calls) > tolerated:
+            restart(reason)
 
     loop.run_in_executor = tracking
     try:
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
-            jobs = jobs_by_thread.copy()
-            reasons = {job._stop_reason for job in jobs.values()}  # noqa: SLF001
-            if StopReason.TIMED_OUT not in reasons or None in reasons:
+            calls = running.copy()
+            if not (all(each.future.done() for each in calls) and any(each.has_timed_out for each in calls)):
                 continue
             has_run = threading.Event()
             await asyncio.wait([run_in_executor(None, has_run.set)], timeout=CANCEL_SECONDS)
-            if not has_run.is_set() and jobs == jobs_by_thread.copy():
+            if not has_run.is_set() and calls == running:
                 _replace_pool(loop)
-                names = first_few([f"{job.job_id} ({job.wire_name})" for job in jobs.values()])
+                names = first_few(sorted(f"{each.job.job_id} ({each.job.wire_name})" for each in calls))
                 reason = f"Threads of attempts that timed out have filled asyncio's pool: {names}"
-                if len(jobs) > tolerated:
-                    restart(reason)
-                else:
-                    logger.critical("%s. Other jobs get a new pool. Only a restart ends the threads.", reason)
+                logger.error("%s. Other jobs get a new pool. Give the calls in them a timeout.", reason)
+                loop.call_later(_HANGING_SECONDS, restart_if_hanging, calls, reason)
     finally:
         loop.run_in_executor = run_in_executor
-        if jobs_by_thread:  # the lifespan and the connections may need a thread to close
+        if running:  # the lifespan and the connections may need a thread to close
             _replace_pool(loop)
 
 
