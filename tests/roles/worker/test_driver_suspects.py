@@ -12,7 +12,7 @@ NOW = 10_000 * SECOND
 
 def suspect(sim, key, due=NOW):
     job = sim.job(key)
-    job.lost_leases = 2
+    job.lost_leases, job.attempt = 2, job.retry.max_attempts
     job.due_time, job.lease_expiry = Instant(due), Instant(NOW + 60 * SECOND)
     return job
 
@@ -23,8 +23,9 @@ def test_a_suspect_starts_once_the_engine_has_the_others_back():
     sim.grant(sim.claim(), first, second, old, healthy, more_due=True)
     assert (sim.started, sim.claims) == ([healthy], [])
     assert sim.reported == [("q/b", "Returned"), ("q/c", "Returned")]
-    for job, row in zip((second, old), sim.reports[0].outcomes, strict=True):
-        assert 0 < row.next_due - job.due_time < 2 * SECOND, "it must stay near the front of a backlog"
+    soon, in_backlog = (row.next_due for row in sim.reports[0].outcomes)
+    assert NOW < soon < NOW + 2 * SECOND
+    assert 0 < in_backlog < 20 * SECOND, "it must stay near the front"
     sim.confirm(sim.reports[0])
     assert (sim.started, sim.claims) == ([first], [])
 
@@ -61,7 +62,7 @@ def test_no_claim_is_parked_while_a_suspect_runs_but_other_jobs_go_on():
 def test_a_suspect_that_never_ends_does_not_block_the_others_for_ever():
     sim = Simulation(lease_seconds=7_200)
     sim.grant(sim.claim(), suspect(sim, "a"))
-    sim.advance(1_790)
+    sim.advance(590)
     sim.grant(sim.claims[-1], suspect(sim, "b"))
     assert sim.reported == [("q/b", "Returned")]
     sim.confirm(sim.reports[0])
@@ -81,3 +82,26 @@ def test_a_waiting_suspect_does_not_start_after_a_stop_or_its_cancellation(outco
         sim.request_cancel(job)
         sim.confirm(report)
     assert (sim.started, sim.reported) == ([], [("q/a", outcome)])
+
+
+def test_claims_do_not_pause_for_suspects_that_have_attempts_left():
+    sim = Simulation()
+    (job := suspect(sim, "a")).attempt = 3
+    sim.grant(sim.claim(), job)
+    assert (sim.started, sim.claim().wait_seconds) == ([job], 0)
+
+
+@pytest.mark.parametrize(("field", "value"), [("deadline", NOW + 80 * SECOND), ("returned", 120)])
+def test_a_job_that_cannot_wait_any_longer_starts(field, value):
+    sim = Simulation()
+    setattr(urgent := suspect(sim, "b"), field, value)
+    sim.grant(sim.claim(), first := suspect(sim, "a"), urgent)
+    assert sim.started == [urgent, first]
+
+
+def test_after_an_outage_all_jobs_resume_at_once():
+    sim = Simulation()
+    sim.run("lost")
+    sim.advance(61)
+    sim.grant(sim.claims[-1], *(jobs := [suspect(sim, key) for key in "ab"]))
+    assert sim.started == jobs

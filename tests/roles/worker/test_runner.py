@@ -417,3 +417,10 @@ async def test_a_defect_while_a_lenient_handler_waits_fails_the_attempt(
     monkeypatch.setattr("tidelog.handler.durable.lenient.sequencer.Sequencer._look", defect)
     assert isinstance(await jobs.run("nap"), Failure)
     assert "RuntimeError: a defect" in caplog.text
+
+
+async def test_the_returns_of_a_suspect_do_not_count_towards_its_quarantine() -> None:
+    jobs, grant = Jobs(quarantine_after=600), granted(JobId("q/1"), 1)
+    grant.returned, grant.lost_leases = 50, 2
+    jobs.runner.start(grant)
+    assert isinstance((await jobs.event(key_of(grant), Ended)).outcome, ReturnedOutcome)

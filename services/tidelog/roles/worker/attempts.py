@@ -82,6 +82,8 @@ class Attempts:
         """Occupied slots."""
         self.started = 0
         """How many attempts got a slot so far."""
+        self.outlived_at = -inf
+        """When this process last outlived one of its leases, as in an outage of the log."""
         self.withheld: list[Outgoing] = []
         """Reports to send only after this process has ended. Their leases are renewed until then."""
 
@@ -379,6 +381,7 @@ class Attempts:
 
     def _check_running(self, lease: HeldLease, now: float) -> str | None:
         if now >= lease.valid_until:
+            self.outlived_at = now
             self._lose(lease, "no renewal was confirmed in time")
         elif now >= lease.abandon_at:
             lease.abandon_at = inf

@@ -48,7 +48,7 @@ _IDLE_SECONDS = 0.1
 _EMPTY_BACKOFF_SECONDS = 0.1
 """The pause after a claim that got an empty reply immediately, as all do with `wait_seconds=0`."""
 _ERROR_BACKOFF_SECONDS = 0.5
-"""The pause after a claim that was rejected or could not be sent."""
+"""The pause after a claim that was rejected, could not be sent, or was not allowed to wait for a job."""
 
 
 @dataclass(slots=True)
@@ -168,10 +168,9 @@ class Claims:
         elif not claim.is_abandoned:
             queue = claim.queue
             queue.has_backlog = reply.more_due is True
-            parks = self._wait_seconds and self.may_park
-            came_at_once = not parks or now < claim.sent_at + claim.wait_seconds / 2
-            if not reply.jobs and came_at_once:
-                queue.retry_at = now + _EMPTY_BACKOFF_SECONDS
+            came_at_once = not self._wait_seconds or now < claim.sent_at + claim.wait_seconds / 2
+            if not reply.jobs and (came_at_once or not self.may_park):
+                queue.retry_at = now + (_EMPTY_BACKOFF_SECONDS if self.may_park else _ERROR_BACKOFF_SECONDS)
         return claim.sent_at, prefetched
 
     def fail(self, command_id: CommandId, now: float) -> bool:

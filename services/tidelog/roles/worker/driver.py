@@ -324,7 +324,7 @@ class Driver:
                 first = reply.jobs[0]
                 self._engines.note_grant(first.queue, first.lease_expiry - self._lease, sent_at, now)
             for grant in reply.jobs[:with_slot]:
-                if grant.lost_leases and self._may_crash and self._takes_jobs:
+                if grant.lost_leases and self._may_crash and self._suspects.includes(grant, now):
                     self._suspects.add(grant, sent_at, now)
                 else:
                     self._start(grant, sent_at, now)

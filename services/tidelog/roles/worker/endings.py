@@ -28,6 +28,7 @@ from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
 from tidelog.roles.worker.group_stop import is_group_stop
 from tidelog.roles.worker.outcomes import job_fields, log_failure, logger
 from tidelog.roles.worker.registry import UnroutableJob
+from tidelog.roles.worker.suspects import MAX_SUSPECT_RETURNS
 from tidelog.util.clock import Clock
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, redacted
@@ -68,7 +69,8 @@ class Endings:
         """Return a job that no handler accepts, since a newer release may run it. Later, quarantine it."""
         reason = redacted(self._redact, str(error), "UnroutableJob")
         is_final = isinstance(error, UnroutableJob) and error.is_final
-        waited = sum(map(outcomes.average_delay, range(outcomes.returns_of(grant))))
+        returns = outcomes.returns_of(grant) - (MAX_SUSPECT_RETURNS if grant.lost_leases else 0)
+        waited = sum(map(outcomes.average_delay, range(returns)))
         if is_final or waited >= self._quarantine_after:
             return _quarantined(grant, reason)
         return self.postponed(grant, reason, "If no other worker can run it, it will be quarantined.")

@@ -6,13 +6,16 @@ and returns the others.
 
 A suspect loses an attempt even if it is only leased when the process dies, and the parked claim of a dead
 process is still granted jobs. So the chosen one starts when the engine has the others back and no claim is
-open. The process then claims nothing for a moment, and parks no claim while the suspect runs.
+open, and no claim is parked while it runs. If a suspect cannot afford another loss, the process also claims
+nothing for a moment.
 """
 
 from __future__ import annotations
 
 from math import inf
 from typing import Final
+
+from msgspec import UNSET
 
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.attempts import Attempts
@@ -25,6 +28,9 @@ from tidelog_events.replies import Grant
 
 _QUIET_SECONDS: Final = 5.0
 """Most crashes come soon. A longer pause of the claims would let one long job block its process."""
+_PROBATION_SECONDS: Final = 600.0
+MAX_SUSPECT_RETURNS: Final = 120
+"""They take up to two hours. Most suspects are healthy, and many long ones would otherwise wait for days."""
 _REASON: Final = "it has lost two leases in a row, and its worker already runs such a job"
 
 
@@ -41,12 +47,23 @@ class Suspects:
         self._lease_seconds = lease_seconds
         self._leased: list[LeaseKey] = []
         self._starts_at = inf
+        self._quiet_seconds = 0.0
         self.chosen: LeaseKey | None = None
         self.waiting: tuple[Grant, float] | None = None
+
+    def includes(self, grant: Grant, now: float) -> bool:
+        """Whether a job with lost leases must wait for its turn. An outage would explain its losses."""
+        return (
+            now > self._attempts.outlived_at + SUSPECT_SECONDS
+            and (grant.deadline or inf) > grant.lease_expiry + from_seconds(_PROBATION_SECONDS)
+            and outcomes.returns_of(grant) < MAX_SUSPECT_RETURNS
+        )
 
     def add(self, grant: Grant, sent_at: float, now: float) -> None:
         """Choose a granted suspect, or return it if there is one already."""
         key = LeaseKey(grant.job_id, grant.lease)
+        if _is_last_lease(grant):
+            self._quiet_seconds = _QUIET_SECONDS
         if self.chosen is None:
             self.chosen, self.waiting = key, (grant, sent_at)
             self._starts_at = sent_at + self._lease_seconds / 2  # at the latest, since nothing renews it
@@ -84,20 +101,25 @@ class Suspects:
 
     def stops_claims(self, now: float) -> bool:
         """Whether the worker must claim nothing. Call this while one is chosen."""
-        return now < self._starts_at + _QUIET_SECONDS
+        return now < self._starts_at + self._quiet_seconds
 
     def next_wake(self, now: float) -> float:
         """When something changes by itself. Call this while one is chosen."""
-        times = self._starts_at, self._starts_at + _QUIET_SECONDS, self._cleared_at
+        times = self._starts_at, self._starts_at + self._quiet_seconds, self._cleared_at
         return next((each for each in times if each > now), now)
 
     @property
     def _cleared_at(self) -> float:
-        return self._starts_at + SUSPECT_SECONDS
+        return self._starts_at + _PROBATION_SECONDS
 
     def _next_due(self, grant: Grant) -> Instant:
         """Move a job back, so that the next claim gets others. In a backlog, it stays near the front."""
         granted_at = Instant(grant.lease_expiry - from_seconds(self._lease_seconds))
         delay = outcomes.return_delay(grant)
-        behind = max(delay, 2 ** min(outcomes.returns_of(grant), 30))
-        return min(later(granted_at, from_seconds(delay)), later(grant.due_time, from_seconds(behind)))
+        return min(later(granted_at, from_seconds(delay)), later(grant.due_time, from_seconds(10 * delay)))
+
+
+def _is_last_lease(grant: Grant) -> bool:
+    if grant.retry.max_expiries is UNSET:
+        return grant.retry.is_exhausted(grant.charged)
+    return (grant.expired or 0) >= grant.retry.max_expiries
