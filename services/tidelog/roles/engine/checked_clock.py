@@ -14,13 +14,17 @@ import time
 from math import inf
 
 from tidelog.log.clock_headers import WrongClock
-from tidelog.log.port import Log, NewRecord
+from tidelog.log.port import Log, NewRecord, TopicPartition
+from tidelog.log.tail import newest_records
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock
 from tidelog.util.formatting import ahead_or_behind
 from tidelog_events.instants import SECOND, Instant
 
 logger = logging.getLogger("tidelog.engine")
 
+_LEAD_HEADER = "ahead-of-server"
+"""By how much the partition is ahead of a server that it does not follow. The next owner keeps that."""
+_SEARCH_SECONDS = 10.0
 _MIN_JUMP = SECOND
 _MAX_FIRST_LEAD = 86_400 * SECOND
 """A new partition has no time that would show a jump. It risks this much, since the server may be behind."""
@@ -38,8 +42,8 @@ class CheckedClock:
     After a jump of the host's clock, it stands still until the next `check`.
     """
 
-    def __init__(self, host: Clock, log: Log, partition: int, last_decision: Instant) -> None:
-        self._host, self._log, self._partition = host, log, partition
+    def __init__(self, host: Clock, log: Log, state: TopicPartition, last_decision: Instant) -> None:
+        self._host, self._log, self._state = host, log, state
         self._now, self._read_at = last_decision, _monotonic()
         self._highest = 0
         self._check_at = -inf
@@ -73,17 +77,25 @@ class CheckedClock:
         had_agreed, self._has_server_time = self._disagreement is None, earliest is not None
         self._host_offset, self._check_at = host - monotonic, inf
         if earliest is not None:
-            self._compare(host, monotonic, earliest, latest=earliest + monotonic - asked_at)
+            latest = earliest + monotonic - asked_at
+            if not self._highest and host > latest + MAX_CLOCK_DIFFERENCE and (lead := await self._lead()):
+                self._now = max(self._now, Instant(earliest + lead))
+            self._compare(host, monotonic, earliest, latest)
         self._advance(host, monotonic)
         if had_agreed and self._disagreement is not None:
             logger.warning(
                 "This host's clock is %s that of %s. Partition %d goes by the %s clock. Check NTP on both.",
                 ahead_or_behind(*self._disagreement),
                 self._log.address,
-                self._partition,
+                self._state.partition,
                 "host's" if self._server_offset is None else "server's",
             )
         return had_agreed != (self._disagreement is None)
+
+    async def _lead(self) -> int:
+        """The last owner's lead. The time of its last decision may be too old to tell the clocks apart."""
+        found = await newest_records(self._log, [self._state], timeout=_SEARCH_SECONDS)
+        return int(dict(found[self._state].headers).get(_LEAD_HEADER) or 0) if found else 0
 
     def _compare(self, host: Instant, monotonic: int, earliest: int, latest: int) -> None:
         """The server's clock is now between `earliest` and `latest`, since its answer took time."""
@@ -104,5 +116,8 @@ class CheckedClock:
         was corrected before the commit.
         """
         self()
-        note = () if self._disagreement is None else (self._disagreement.header(),)
-        return NewRecord(*position[:4], position.headers + note, self._highest // 1_000)
+        headers = position.headers
+        if (clocks := self._disagreement) is not None:
+            lead = clocks.own - clocks.other if self._server_offset is None else 0
+            headers += (clocks.header(), (_LEAD_HEADER, b"%d" % lead))
+        return NewRecord(*position[:4], headers, self._highest // 1_000)
