@@ -6,8 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
@@ -16,15 +15,14 @@ from tidelog.core.state.retention import Retention
 from tidelog.inspection.active_workers import are_parked
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.origin import ids_by_topic, is_replaced
-from tidelog.log.clock_headers import WrongClock
-from tidelog.log.port import GroupDescription, Record, TopicPartition
-from tidelog.log.tail import bounds_of, newest_records
+from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
+from tidelog.log.port import GroupDescription, TopicPartition
+from tidelog.log.tail import newest_records
 from tidelog.util.clock import gather
 from tidelog.util.formatting import ahead_or_behind, listed, plural
 from tidelog.util.shell import suggest
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
-from tidelog_events.jsontext import NotJson, loads
 from tidelog_projections.read.inspection import Inspection
 
 OWNERS: Final = "owners"
@@ -35,8 +33,6 @@ _POLL_SECONDS: Final = 0.25
 _CLOCK_WARNING_SECONDS: Final = 1.0
 _CLOCK_ERROR_SECONDS: Final = 60.0
 _SYNCHRONISE: Final = "Synchronise the clocks of all hosts with NTP."
-_SAMPLED_COMMANDS: Final = 50
-_RECENT_GRANT: Final = 300 * SECOND
 
 
 # --- Who serves which partition
@@ -116,12 +112,14 @@ class EngineProgress:
         now: the engine's time at its last decision; None before the first one.
         next_sequence: the sequence of its next event.
         wrong_clock: set if the clock of the engine's host disagrees with that of the log's server.
+        worker_clocks: the wrong clocks that workers have reported to the engine.
     """
 
     next_offsets: Mapping[TopicPartition, int]
     now: Instant | None
     next_sequence: int = 0
     wrong_clock: WrongClock | None = None
+    worker_clocks: Mapping[str, WrongClock] = field(default_factory=dict)
 
 
 async def engine_progress(context: CheckContext, partitions: Collection[int]) -> dict[int, EngineProgress]:
@@ -147,7 +145,11 @@ async def engine_progress(context: CheckContext, partitions: Collection[int]) ->
                     ):
                         offsets[tp] = await log.start_offset(tp)
                 found[partition] = EngineProgress(
-                    offsets, restored.state.now, restored.state.sequence, WrongClock.read(record)
+                    offsets,
+                    restored.state.now,
+                    restored.state.sequence,
+                    WrongClock.read(record),
+                    WrongClock.of_workers(record),
                 )
                 continue
         starts = {tp: await log.start_offset(tp) for tp in (commands, links)}
@@ -253,12 +255,6 @@ async def _pending(
 
 async def check_clocks(context: CheckContext) -> list[Finding]:
     """Compare this host's clock with those of the engines and of Postgres, and name other wrong clocks."""
-    engines, workers = await gather([_check_engine_clocks(context), _check_worker_clocks(context)])
-    postgres = [] if context.postgres is None else [judge_postgres_clock(context.postgres)]
-    return engines + workers + postgres
-
-
-async def _check_engine_clocks(context: CheckContext) -> list[Finding]:
     tps = await context.partitions_of(context.topics.state)
     progress = await engine_progress(context, [tp.partition for tp in tps])
     times = {partition: one.now for partition, one in progress.items() if one.now is not None}
@@ -267,39 +263,14 @@ async def _check_engine_clocks(context: CheckContext) -> list[Finding]:
         worst = max(wrong.values(), key=lambda clock: abs(clock.own - clock.other))
         message = f"the engine's clock of {listed(wrong)} is up to {ahead_or_behind(*worst)} that of the log"
         findings.append(Finding(CLOCK, Health.WARNING, message, _SYNCHRONISE))
-    return findings
-
-
-async def _check_worker_clocks(context: CheckContext) -> list[Finding]:
-    """A worker compares its clock at each grant. If it is wrong, the worker's next commands say so."""
-    wrong, since = {}, context.clock() - _RECENT_GRANT
-    for record in await _sample_commands(context):
-        if (clock := WrongClock.read(record)) is not None and clock.other > since:
-            with suppress(NotJson):
-                match loads(record.value or b""):
-                    case {"worker_id": str(worker)}:
-                        wrong[worker] = (
-                            f"the clock of the worker {worker} is {ahead_or_behind(*clock)} its engine"
-                        )
-    return [Finding(CLOCK, Health.WARNING, message, _SYNCHRONISE) for message in sorted(wrong.values())]
-
-
-async def _sample_commands(context: CheckContext) -> list[Record]:
-    """The last commands of each partition. A search by time would miss workers whose clocks are behind."""
-    bounds = await bounds_of(context.log, await context.partitions_of(context.topics.commands))
-    begins = {tp: max(start, end - _SAMPLED_COMMANDS) for tp, (start, end) in bounds.items()}
-    records: list[Record] = []
-    reader = await context.log.reader(begins)
-    try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(LOG_TIMEOUT):
-                while any(reader.position(tp) < end for tp, (_, end) in bounds.items()):
-                    records += await reader.read(
-                        max_records=len(begins) * _SAMPLED_COMMANDS, timeout=_POLL_SECONDS
-                    )
-    finally:
-        await reader.close()
-    return records
+    workers = {
+        worker: f"the clock of the worker {worker} is {ahead_or_behind(*clock)} its engine"
+        for one in progress.values()
+        for worker, clock in one.worker_clocks.items()
+        if clock.other > context.clock() - WORKER_NAMED_FOR
+    }
+    findings += [Finding(CLOCK, Health.WARNING, text, _SYNCHRONISE) for text in sorted(workers.values())]
+    return findings if context.postgres is None else [*findings, judge_postgres_clock(context.postgres)]
 
 
 def judge_engine_clocks(times: Mapping[int, Instant], now: Instant) -> Finding:

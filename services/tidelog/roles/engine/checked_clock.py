@@ -11,20 +11,24 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import suppress
 from math import inf
 
-from tidelog.log.clock_headers import WrongClock
-from tidelog.log.port import Log, NewRecord, TopicPartition
+from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
+from tidelog.log.port import Log, NewRecord, Record, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock
 from tidelog.util.formatting import ahead_or_behind
 from tidelog_events.instants import SECOND, Instant
+from tidelog_events.jsontext import NotJson, loads
 
 logger = logging.getLogger("tidelog.engine")
 
 _LEAD_HEADER = "ahead-of-server"
 """By how much the partition is ahead of a server that it does not follow. The next owner keeps that."""
 _SEARCH_SECONDS = 10.0
+_MAX_WORKERS = 10
+_MAX_NAME = 200
 _MIN_JUMP = SECOND
 _MAX_FIRST_LEAD = 86_400 * SECOND
 """A new partition has no time that would show a jump. It risks this much, since the server may be behind."""
@@ -52,6 +56,7 @@ class CheckedClock:
         self._server_offset: int | None = None
         self._disagreement: WrongClock | None = None
         self._has_server_time = True
+        self._workers: dict[str, WrongClock] = {}
 
     def __call__(self) -> Instant:
         """The time."""
@@ -109,6 +114,14 @@ class CheckedClock:
         if abs(server - expected) < abs(host - expected):
             self._server_offset = server - monotonic
 
+    def note_worker(self, command: Record) -> None:
+        """If a worker says that its clock is wrong, the next positions pass that on to `tidelog doctor`."""
+        if (clock := WrongClock.read(command)) is not None:
+            with suppress(NotJson):
+                match loads(command.value or b""):
+                    case {"worker_id": str(worker)} if worker.isprintable():
+                        self._workers[worker[:_MAX_NAME]] = clock
+
     def stamp(self, position: NewRecord) -> NewRecord:
         """Prepare the record of the partition's position, which each transaction has.
 
@@ -120,4 +133,8 @@ class CheckedClock:
         if (clocks := self._disagreement) is not None:
             lead = clocks.own - clocks.other if self._server_offset is None else 0
             headers += (clocks.header(), (_LEAD_HEADER, b"%d" % lead))
+        if self._workers:
+            recent = [one for one in self._workers.items() if one[1].other > self._now - WORKER_NAMED_FOR]
+            self._workers = dict(recent[-_MAX_WORKERS:])
+            headers += tuple(clock.header(worker) for worker, clock in self._workers.items())
         return NewRecord(*position[:4], headers, self._highest // 1_000)

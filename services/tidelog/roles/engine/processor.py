@@ -287,6 +287,8 @@ class Processor:
         self, term: Term, pipeline: Pipeline, intake: Intake, record: Record, now: Instant, commands_end: int
     ) -> None:
         """Decide the message or the commands of a record. A large array takes several transactions."""
+        if record.headers:
+            self._checked_clock.note_worker(record)
         values, has_message = values_in(record.value), is_message(record)
         is_from_clients = record.topic == self._commands.topic  # `links` has messages and forwarded commands
         decided = term.positions.decided if is_from_clients else 0
