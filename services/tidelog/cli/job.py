@@ -151,8 +151,9 @@ def job_not_found(job_id: JobId) -> CommandFailed:
 async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
     """Explain why a job is not running. If it has started or ended, also where its time went."""
     from tidelog.client.building.checking import check_job_id
-    from tidelog.explain.why import ReasonCode, ask_timeline, ask_why
-    from tidelog.util.together import both, meanwhile
+    from tidelog.explain.why import ReasonCode
+    from tidelog.explain.why.asking import ask_why_and_timeline
+    from tidelog.util.together import meanwhile
 
     settings = read_settings()
     valid_id = check_job_id(job_id)
@@ -161,10 +162,7 @@ async def why(job_id: JobIdArgument, as_json: JsonOption = False) -> None:
         meanwhile(stack.enter_async_context(open_projection(settings))) as opening,
     ):
         log, projection = await stack.enter_async_context(open_log(settings)), await opening
-        answer, timeline = await both(
-            ask_why(log, settings.topics, projection, valid_id),
-            ask_timeline(log, settings.topics, projection, valid_id, only_past=True),
-        )
+        answer, timeline = await ask_why_and_timeline(log, settings.topics, projection, valid_id)
     exists = answer.state is not None or answer.has(ReasonCode.PURGED)
     if as_json:
         print_json({**answer.to_json(), "timeline": None if timeline is None else timeline.to_json()})

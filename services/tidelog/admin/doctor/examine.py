@@ -171,6 +171,8 @@ async def _run_checks(target: Target, only: Collection[str]) -> list[Finding]:
         log, log_finding = await _open_log(stack, target)
 
         async def check(log: Log, name: str) -> list[Finding]:
+            if name == outbox.OUTBOX:
+                await inspecting  # it may hold all the connections that the role is allowed
             context = CheckContext(
                 log=log,
                 topics=target.topics,

@@ -17,7 +17,7 @@ from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
 from tidelog.log.port import LogError, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
 from tidelog.util.together import both
-from tidelog_events.identity import JobId, Sequence, partition_of, queue_of
+from tidelog_events.identity import JobId, Partition, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read.queue_past import JobExtent, job_extent, queue_past
@@ -58,10 +58,37 @@ async def ask_why(
         LogUnavailable, UnknownTopic: the log does not answer, or has no topics.
         ProjectionUnavailable: Postgres does not answer.
     """
-    queue = queue_of(job_id)
-    behind = await wait_until_fresh(log, topics.transitions, projection, queue)
+    behind = await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
+    return await _explain(log, topics, projection, job_id, behind=behind, clock=clock, visible=visible)
+
+
+async def ask_why_and_timeline(
+    log: Log, topics: Topics, projection: Projection, job_id: JobId
+) -> tuple[Why, Timeline | None]:
+    """`ask_why`, and `ask_timeline` if the job has started or ended, on one connection to the tables."""
+    now = wall_clock()
+    behind = await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
+    extent = await projection.read(job_extent, job_id)
+    explaining = _explain(log, topics, projection, job_id, behind=behind)
+    if extent is None or not (extent.job.attempt or extent.job.state.is_terminal):
+        return await explaining, None
+    span = Span(extent.job, extent.due)
+    answer, first = await both(explaining, _fill_span(log, topics, extent, span))
+    return answer, await _timeline(projection, span, *first, now)
+
+
+async def _explain(
+    log: Log,
+    topics: Topics,
+    projection: HasDiagnostics,
+    job_id: JobId,
+    *,
+    behind: list[Partition],
+    clock: Clock = wall_clock,
+    visible: Callable[[JobDiagnostics], JobDiagnostics] = lambda found: found,
+) -> Why:
     count, found = await both(log.partitions(topics.transitions), projection.diagnose(job_id))
-    partition, diagnostics = partition_of(queue, count), visible(found)
+    partition, diagnostics = partition_of(queue_of(job_id), count), visible(found)
     job = diagnostics.job
     # An unknown id may be a job whose enqueue waits for an engine.
     needs_engine = diagnostics.archived is None if job is None else not job.state.is_terminal
@@ -101,17 +128,9 @@ async def _engine(log: Log, topics: Topics, commands: TopicPartition) -> EngineS
 
 
 async def ask_timeline(
-    log: Log,
-    topics: Topics,
-    projection: Projection,
-    job_id: JobId,
-    *,
-    clock: Clock = wall_clock,
-    only_past: bool = False,
+    log: Log, topics: Topics, projection: Projection, job_id: JobId, *, clock: Clock = wall_clock
 ) -> Timeline | None:
     """Where the time of a job went. None if there is no such job, not even in the archive.
-
-    With `only_past`, it is also None for a job that has neither started nor ended.
 
     Raises:
         LogUnavailable, UnknownTopic: the log does not answer, or has no topics.
@@ -120,21 +139,25 @@ async def ask_timeline(
     now = clock()
     await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
     extent = await projection.read(job_extent, job_id)
-    if extent is None or (only_past and not extent.job.attempt and not extent.job.state.is_terminal):
+    if extent is None:
         return None
-    job, span = extent.job, Span(extent.job, extent.due)
-    sequence, at = await _fill_span(log, TopicPartition(topics.transitions, job.partition), extent, span)
-    wanted = span.unknown_keys if job.concurrency_key else set()
+    span = Span(extent.job, extent.due)
+    return await _timeline(projection, span, *await _fill_span(log, topics, extent, span), now)
+
+
+async def _timeline(
+    projection: Projection, span: Span, sequence: Sequence, at: Instant, now: Instant
+) -> Timeline:
+    wanted = span.unknown_keys if span.job.concurrency_key else set()
     until = span.events[-1].at if span.events else at
-    past = await projection.read(queue_past, job, sequence, at, until, wanted)
+    past = await projection.read(queue_past, span.job, sequence, at, until, wanted)
     return await asyncio.to_thread(account, span, past, now)
 
 
-async def _fill_span(
-    log: Log, source: TopicPartition, extent: JobExtent, span: Span
-) -> tuple[Sequence, Instant]:
+async def _fill_span(log: Log, topics: Topics, extent: JobExtent, span: Span) -> tuple[Sequence, Instant]:
     """Fill the span, and set its gap. Returns the sequence and time of the first event that was read."""
     sequence, since = extent.job.enqueue_sequence, extent.due or extent.job.enqueued_at
+    source = TopicPartition(topics.transitions, extent.job.partition)
     first: Position | None = None
     try:
         async with asyncio.timeout(MAX_SECONDS):

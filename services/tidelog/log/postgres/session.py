@@ -45,6 +45,7 @@ STATEMENT_SECONDS: Final = 10.0
 _PREPARE_SECONDS: Final = 60.0
 _MAX_CONNECTIONS: Final = 8
 _IDLE_SECONDS: Final = 20.0
+_FULL_SECONDS: Final = 5.0
 _CLOSE_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 5.0
 """How often readers look even without a notification: one is lost if its sender dies after the commit."""
@@ -154,6 +155,8 @@ class Session:
         self._listener = listener
         self._listener_lock = asyncio.Lock()
         self._used_at = 0.0
+        self._full_until = 0.0
+        """Until then, statements wait for the listener, because Postgres has refused another connection."""
         self._repeats: dict[str, asyncio.TimerHandle] = {}
         self._claimed_address: str | None = None
         """Where the log has moved to, according to a notification that is not verified yet."""
@@ -323,6 +326,9 @@ class Session:
                     if listener is None:
                         self._put_back(connection)
         except ERRORS as error:
+            if not has_begun and isinstance(error, asyncpg.TooManyConnectionsError) and self._has_listener:
+                self._full_until = time.monotonic() + _FULL_SECONDS
+                return await self.run_once(work, timeout=timeout, is_short=is_short)
             if not has_begun or (_is_rolled_back(error) and is_transient(error)):
                 raise _unavailable(self.address, self._purpose, error, timeout) from error
             reason = _reason(error, timeout)
@@ -341,15 +347,19 @@ class Session:
         if self._is_closed:
             raise LogUnavailable("This connection to the log is closed. Open another one.")
 
+    @property
+    def _has_listener(self) -> bool:
+        return self._listener is not None and not self._listener.is_closed()
+
     def _choose_listener(self, *, is_short: bool) -> Connection | None:
         """The listener, if the next statement should run on it."""
         now = time.monotonic()
         is_quiet = now - self._used_at > _QUIET_SECONDS
         self._used_at = now
-        listener = self._listener
-        if listener is None or listener.is_closed() or self._listener_lock.locked():
+        may_wait = now < self._full_until and not self._free
+        if not self._has_listener or (self._listener_lock.locked() and not may_wait):
             return None
-        return listener if is_short or is_quiet or not self._free else None
+        return self._listener if is_short or is_quiet or not self._free else None
 
     async def _take_connection(self) -> Connection:
         """Take a connection that does not listen. asyncpg's pool takes longer than a short statement."""
