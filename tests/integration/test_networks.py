@@ -9,20 +9,25 @@ from base64 import b64encode
 from subprocess import PIPE
 from uuid import uuid4
 
+import asyncpg
 import pytest
 from tests.at_work import at_work
 from tests.providers.proxy import Proxy
 
 from tidelog import NewJob
+from tidelog.admin.doctor.engines import check_clocks
+from tidelog.admin.doctor.findings import CheckContext
 from tidelog.client.client import Client
-from tidelog.inspection.lag import wait_until_fresh
+from tidelog.inspection.lag import projection_lags, wait_until_fresh
 from tidelog.log.address import open_log
-from tidelog.log.port import NewRecord, OutcomeUnknown, TopicPartition
+from tidelog.log.port import LogUnavailable, NewRecord, OutcomeUnknown, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine
 from tidelog.roles.projector import Projector
+from tidelog.util.together import meanwhile
 from tidelog_projections.projection import Projection
+from tidelog_projections.tables.position import ProjectionPosition
 
 TWO_MBIT = 250_000
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the progress of a transfer")
@@ -61,6 +66,13 @@ async def assert_round_trips(proxy, most, count):
             return
         proxy.delay *= 1.5
     pytest.fail(f"It took {counts} round trips.")
+
+
+async def output_of(words, settings, folder):
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "tidelog", *words, env=os.environ | settings, cwd=folder, stdout=PIPE
+    )
+    return (await process.communicate())[0]
 
 
 def jobs(count, size=0):
@@ -112,6 +124,120 @@ async def test_an_enqueue_of_several_chunks_finishes_at_2_mbit(near, proxy):
         assert len(await client.enqueue_many(jobs(1_300, 7_500))) == 1_300
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("address", ["kafka"], indirect=True)
+@pytest.mark.parametrize("mbit", [4, 20])
+async def test_a_series_of_short_requests_may_outlast_the_timeout(near, proxy, mbit):
+    topic = (await new_topics(near, 1)).commands
+    async with await open_log(proxy.dsn) as far:
+        producer = await far.producer()
+        proxy.rate = mbit * 125_000
+        await producer.append([NewRecord(topic, 0, b"key", os.urandom(510_000))] * 2 * mbit, timeout=5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("address", ["postgres"], indirect=True)
+async def test_a_slow_server_gets_full_batches(near, proxy):
+    tp = TopicPartition((await new_topics(near, 1)).commands, 0)
+    records = [NewRecord(*tp, b"key", b"small")]
+    async with await open_log(proxy.dsn) as far:
+        writer, reader = await far.writer("writer"), await far.reader({tp: 0})
+        await writer.append(records, timeout=60)
+        reads, proxy.delay = far.traffic.reads.size, 1.6
+        assert await reader.read(max_records=1, timeout=60)
+        proxy.delay = 3.2
+        await writer.append(records, timeout=60)
+        proxy.delay = 0
+        assert far.traffic.transactions.size >= 4 * 1024 * 1024
+        assert far.traffic.reads.size >= reads
+
+
+@on_linux
+@pytest.mark.long
+@pytest.mark.parametrize("address", ["postgres"], indirect=True)
+async def test_a_silent_request_times_out_while_another_one_makes_progress(near, proxy, postgres_dsn):
+    topic = (await new_topics(near, 1)).commands
+    locker = await asyncpg.connect(postgres_dsn)
+    try:
+        async with await open_log(proxy.dsn) as far:
+            producer = await far.producer()
+            await locker.execute("BEGIN; LOCK tidelog_log.groups")
+            proxy.rate = TWO_MBIT
+            records = [NewRecord(topic, 0, b"key", os.urandom(900_000)) for _ in range(12)]
+            async with meanwhile(producer.append(records, timeout=10)) as upload:
+                with pytest.raises(LogUnavailable, match="no response within 10 s"):
+                    await far.groups("")
+                assert not upload.done()
+                proxy.rate = float("inf")
+                await upload
+    finally:
+        await locker.close()
+
+
+async def test_the_check_of_clocks_downloads_no_commands(near, proxy):
+    topics = await new_topics(near, 1)
+    async with Client.open(near, topics) as client, await open_log(proxy.dsn) as far:
+        await client.send_many(jobs(100, 7_500))
+        await check_clocks(CheckContext(far, topics, 1))
+    assert proxy.downloaded < 100_000
+
+
+async def test_lagging_partitions_share_their_requests(near, proxy):
+    topic = (await new_topics(near, 16)).transitions
+    records = [NewRecord(topic, number % 16, b"key", b"{}") for number in range(1_600)]
+    await (await near.producer()).append(records, timeout=60)
+    positions = {number: ProjectionPosition(number, next_offset=1) for number in range(16)}
+    async with await open_log(proxy.dsn) as far:
+        proxy.delay = 0.02
+
+        async def count():
+            before = proxy.connections
+            assert [lag.events for lag in await projection_lags(far, topic, positions, positions)] == [
+                99
+            ] * 16
+            assert proxy.connections - before < 16
+            return proxy.round_trips
+
+        await assert_round_trips(proxy, 40 if near.is_shared else 15, count)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("address", ["postgres"], indirect=True)
+async def test_doctor_and_why_work_with_few_connections(near, proxy, postgres_dsn, tmp_path):
+    topics, role = await new_topics(near, 4), f"role_{uuid4().hex}"
+    dsn = f"postgresql://{role}:secret@{proxy.dsn.partition('@')[2]}"
+    settings = {"TIDELOG_LOG": dsn, "TIDELOG_POSTGRES": dsn, "TIDELOG_PREFIX": topics.prefix}
+    admin = await asyncpg.connect(postgres_dsn)
+    await admin.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'secret' IN ROLE CURRENT_USER")
+    try:
+        async with (
+            await Projection.connect(postgres_dsn, migrate=True) as projection,
+            at_work(Engine(near, topics)),
+            at_work(Projector(near, topics, projection)),
+            Client.open(near, topics) as client,
+        ):
+            waiting, ended = await client.enqueue_many(jobs(2), timeout=120)
+            await client.cancel(ended)
+            while await wait_until_fresh(near, topics.transitions, projection, None):
+                pass
+            proxy.delay = 0.02
+            for limit, words, expected in [
+                (2, ["why", waiting], b"is Scheduled"),
+                (2, ["why", ended], b"ancelled"),
+                (3, ["doctor"], b"no pending commands"),
+                (9, ["doctor"], b"no pending commands"),
+            ]:
+                while await admin.fetch("SELECT FROM pg_stat_activity WHERE usename = $1", role):
+                    pass
+                await admin.execute(f"ALTER ROLE {role} CONNECTION LIMIT {limit}")
+                output = await output_of(words, settings, tmp_path)
+                assert expected in output
+                assert b"too many" not in b" ".join(output.split())
+    finally:
+        await admin.execute(f"DROP ROLE {role}")
+        await admin.close()
+
+
 async def test_the_first_enqueue_takes_few_round_trips(near, proxy):
     topics = await new_topics(near, 1)
     async with at_work(Engine(near, topics)), Client.open(near, topics) as client:
@@ -147,10 +273,7 @@ async def test_doctor_and_why_take_few_round_trips_with_many_partitions(near, pr
         }
 
         async def run(*words, expected):
-            process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "tidelog", *words, env=os.environ | settings, cwd=tmp_path, stdout=PIPE
-            )
-            assert expected in (await process.communicate())[0]
+            assert expected in await output_of(words, settings, tmp_path)
             return proxy.round_trips
 
         proxy.delay = 0.1

@@ -22,6 +22,7 @@ class Proxy:
         hides_end: whether clients do not notice that the server has closed a connection.
         delay: the seconds that it adds to each round trip. Connecting takes one, too.
         rate: the bytes per second in each direction, which all connections share.
+        downloaded: the bytes that the server has sent.
         round_trips: the length of the longest chain of requests, each sent after the response to the last.
     """
 
@@ -32,8 +33,14 @@ class Proxy:
         self.swallow: bytes | None = None
         self.hides_end = False
         self.delay, self.rate, self.round_trips = 0.0, inf, 0
+        self.downloaded = 0
         self._free_at = [0.0, 0.0]
         self._serving: list[Any] = []
+
+    @property
+    def connections(self) -> int:
+        """How many connections were opened so far."""
+        return len(self._serving)
 
     async def _throttle(self, size: int, *, is_request: bool) -> None:
         if self.rate < inf:
@@ -89,6 +96,7 @@ class Proxy:
                 await self._throttle(len(data), is_request=source is from_client)
                 if source is from_server:
                     responses.put_nowait((time.monotonic() + cost * self.delay, depth, self._advertise(data)))
+                    self.downloaded += len(data)
                     cost = 1
                     continue
                 depth = self.round_trips + cost

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.log.port import Record, TopicPartition
 from tidelog.log.scan import scan
+from tidelog.log.tail import read_spans
 from tidelog.util.clock import Clock, gather, wall_clock
 from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition, QueueName, WorkerId
@@ -30,7 +31,6 @@ CLAIM_SECONDS: Final = 20
 ACTIVE_SECONDS: Final = 60
 """A worker is active if it sent commands this recently: it renews leases every 20 seconds by default."""
 _MAX_COMMANDS: Final = 20_000
-_READ_RECORDS: Final = 1_000
 _MAX_OF_EACH: Final = 5_000
 """The most commands to read from each partition when all are read. That takes at most a second or two."""
 
@@ -154,7 +154,13 @@ class _Search:
         self._claiming: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
         self._running: defaultdict[QueueName, set[WorkerId]] = defaultdict(set)
 
-    def add(self, offset: int, command: Json) -> None:
+    def take(self, record: Record) -> None:
+        if b'"worker_id"' in (record.value or b""):  # parsing every command would be slow
+            for value in values_in(record.value):
+                with suppress(NotJson):
+                    self._add(record.offset, loads(value or b""))
+
+    def _add(self, offset: int, command: Json) -> None:
         match command:
             case {"worker_id": str(worker), "slots": int(number)}:
                 self._slots[WorkerId(worker)] = number
@@ -191,22 +197,11 @@ async def _find(
         return _Search(end, start, recent, most)
 
     searches = dict(zip(sources, await gather(map(begin, sources)), strict=True))
-    if left := {tp: search.first for tp, search in searches.items() if search.first < search.end}:
-        reader = await log.reader(left)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LOG_TIMEOUT):
-                    while left:
-                        records = await reader.read(max_records=_READ_RECORDS, timeout=1.0)
-                        for record, command in _worker_commands(records):
-                            if record.offset < (search := searches[TopicPartition(*record[:2])]).end:
-                                search.add(record.offset, command)
-                        for tp in [tp for tp in left if reader.position(tp) >= searches[tp].end]:
-                            del left[tp]
-                            reader.pause(tp)
-        finally:
-            await reader.close()
-    return [search.result(is_read=tp not in left) for tp, search in searches.items()]
+    spans = {tp: (search.first, search.end) for tp, search in searches.items()}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(LOG_TIMEOUT) as limit:
+            await read_spans(log, spans, lambda tp, record: searches[tp].take(record), timeout=inf)
+    return [search.result(is_read=not limit.expired()) for search in searches.values()]
 
 
 async def are_parked(log: Log, commands: TopicPartition, begin: int, end: int, now: Instant) -> bool:
@@ -231,14 +226,6 @@ def _wait_of(command: bytes | None) -> float:
             case {"type": "claim", "wait_seconds": int(wait) | float(wait)}:
                 return min(wait, ACTIVE_SECONDS)
     return 0
-
-
-def _worker_commands(records: Iterable[Record]) -> Iterator[tuple[Record, Json]]:
-    for record in records:
-        if b'"worker_id"' in (record.value or b""):  # parsing every command would be slow
-            for value in values_in(record.value):
-                with suppress(NotJson):
-                    yield record, loads(value or b"")
 
 
 def _is_long(wait_seconds: object) -> bool:

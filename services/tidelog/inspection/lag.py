@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidelog.log.port import Reader, Record, TopicPartition
-from tidelog.log.tail import newest_records
+from tidelog.log.tail import bounds_of, first_records, newest_records
 from tidelog.util.clock import gather
 from tidelog.util.together import both
 from tidelog_events.identity import Partition, QueueName, Sequence, partition_of
@@ -42,28 +42,27 @@ class PartitionLag:
     newest: Instant | None
 
 
-async def partition_lag(
-    log: Log, tp: TopicPartition, next_offset: int, newest: Record, *, timeout: float
-) -> PartitionLag:
-    """Count the events from an offset to the newest record. Offsets have gaps, so it compares sequences.
-
-    Args:
-        log: the log.
-        tp: the partition.
-        next_offset: where the reader continues; the log must hold it.
-        newest: the newest record of the partition, not before `next_offset`.
-        timeout: seconds for each read.
+async def partition_lags(
+    log: Log, next_offsets: Mapping[TopicPartition, int], newest: Mapping[TopicPartition, Record]
+) -> dict[TopicPartition, PartitionLag]:
+    """Count the events from each offset to the newest record. Partitions without any are left out.
 
     Raises:
         LogUnavailable: the log does not answer.
-        OffsetOutOfRange: the log does not hold that offset.
+        OffsetOutOfRange: the log does not hold such an offset.
     """
-    reader = await log.reader({tp: next_offset})
-    try:
-        first = await next_records(reader, tp, newest.offset + 1, 1, timeout=timeout)
-    finally:
-        await reader.close()
-    first_sequence, oldest = sequence_and_time(first[0] if first else None)
+    spans = {
+        tp: (offset, newest[tp].offset + 1)
+        for tp, offset in next_offsets.items()
+        if tp in newest and newest[tp].offset >= offset
+    }
+    first = await first_records(log, spans, timeout=LOG_TIMEOUT)
+    return {tp: _lag(tp, next_offsets[tp], first.get(tp), newest[tp]) for tp in spans}
+
+
+def _lag(tp: TopicPartition, next_offset: int, first: Record | None, newest: Record) -> PartitionLag:
+    """Offsets have gaps, so this compares sequences."""
+    first_sequence, oldest = sequence_and_time(first)
     last_sequence, newest_at = sequence_and_time(newest)
     if first_sequence is None or last_sequence is None:
         return PartitionLag(tp.partition, newest.offset + 1 - next_offset, oldest, newest_at)
@@ -80,21 +79,21 @@ async def next_records(
     return [record for record in records if record.offset < end]
 
 
-async def committed_lag(
-    log: Log, tp: TopicPartition, committed: int, newest: Record | None, *, timeout: float
-) -> PartitionLag | None:
-    """The lag of a consumer group, or None if the log no longer holds the group's next record.
+async def committed_lags(
+    log: Log, committed: Mapping[TopicPartition, int], newest: Mapping[TopicPartition, Record]
+) -> dict[TopicPartition, PartitionLag]:
+    """The lag of a consumer group in each partition that still holds the group's next record.
 
     Some consumers commit the offset after the last record. On Kafka this is the offset of the transaction's
     marker. After retention has deleted both, the log starts one offset later, and nothing was missed.
     """
-    start = await log.start_offset(tp)
-    next_offset = start if committed == start - 1 else committed
-    if not start <= next_offset <= await log.end_offset(tp):
-        return None
-    if newest is None or newest.offset < next_offset:
-        return PartitionLag(tp.partition, 0, None, None)
-    return await partition_lag(log, tp, next_offset, newest, timeout=timeout)
+    offsets = {
+        tp: max(start, committed[tp])
+        for tp, (start, end) in (await bounds_of(log, committed)).items()
+        if start - 1 <= committed[tp] <= end
+    }
+    lags = await partition_lags(log, offsets, newest)
+    return {tp: lags.get(tp, PartitionLag(tp.partition, 0, None, None)) for tp in offsets}
 
 
 def sequence_and_time(record: Record | None) -> tuple[Sequence | None, Instant | None]:
@@ -164,14 +163,15 @@ async def seconds_behind(
 async def projection_lags(
     log: Log, topic: str, positions: Mapping[Partition, ProjectionPosition], partitions: Iterable[Partition]
 ) -> list[PartitionLag]:
-    """The lag of each of these partitions in which Postgres lacks events. Raises as `partition_lag`."""
-    tps, lags = [TopicPartition(topic, partition) for partition in partitions], []
-    for tp, record in (await newest_records(log, tps, timeout=LOG_TIMEOUT)).items():
+    """The lag of each of these partitions in which Postgres lacks events. Raises as `partition_lags`."""
+    newest = await newest_records(
+        log, [TopicPartition(topic, one) for one in partitions], timeout=LOG_TIMEOUT
+    )
+    offsets = {}
+    for tp in newest:
         position = positions.get(Partition(tp.partition))
-        next_offset = await log.start_offset(tp) if position is None else position.next_offset
-        if record.offset >= next_offset:
-            lags.append(await partition_lag(log, tp, next_offset, record, timeout=LOG_TIMEOUT))
-    return lags
+        offsets[tp] = await log.start_offset(tp) if position is None else position.next_offset
+    return list((await partition_lags(log, offsets, newest)).values())
 
 
 async def _ends(log: Log, topic: str, queue: QueueName | None) -> dict[Partition, int]:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from enum import Enum
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from tidelog.log.port import Isolation, LogUnavailable, Record, TopicPartition
-from tidelog.log.tail import bounds_of
+from tidelog.log.port import Isolation, Record, TopicPartition
+from tidelog.log.tail import bounds_of, first_records
 from tidelog_projections.tables.position import Mark
 
 if TYPE_CHECKING:
-    from tidelog.log.port import Log, Reader
+    from tidelog.log.port import Log
     from tidelog.log.topics import Topics
     from tidelog_projections.projection import Projection
 
-_READ_TIMEOUT: Final = 1.0
 _DIGEST_BYTES: Final = 16
 _COMPARE_SECONDS: Final = 60.0
 
@@ -63,48 +62,19 @@ async def find_mismatches(
     Args:
         log: the log. One short read covers all partitions.
         marks: the mark of a committed record in each partition.
-        timeout: the limit for the whole search, in seconds.
+        timeout: the longest wait for progress, in seconds.
 
     Raises:
         LogUnavailable: the log does not answer in time.
         OffsetOutOfRange: retention has deleted a record just now.
         UnknownTopic: there is no such partition.
     """
-    found: dict[TopicPartition, Mismatch] = {}
-    sought: dict[TopicPartition, Mark] = {}
-    for tp, (start, end) in (await bounds_of(log, marks)).items():
-        if (mark := marks[tp]).offset >= end:
-            found[tp] = Mismatch.NO_RECORD
-        elif mark.offset >= start:
-            sought[tp] = mark
-    if sought:
-        reader = await log.reader({tp: mark.offset for tp, mark in sought.items()})
-        try:
-            records = await _first_records(reader, sought, log.traffic.countdown(timeout))
-        finally:
-            await reader.close()
-        for tp, mark in sought.items():
-            record = records.get(tp)
-            if record is None or record.offset != mark.offset:
-                found[tp] = Mismatch.NO_RECORD
-            elif mark_of(record) != mark:
-                found[tp] = Mismatch.OTHER_RECORD
-    return found
-
-
-async def _first_records(
-    reader: Reader, marks: Mapping[TopicPartition, Mark], seconds_left: Callable[[], float]
-) -> dict[TopicPartition, Record]:
-    """The first record of each partition, read up to the marked offset."""
-    found: dict[TopicPartition, Record] = {}
-    left = dict(marks)
-    while left:
-        seconds = seconds_left()
-        if seconds <= 0:
-            raise LogUnavailable(f"The log did not return records of {len(left)} partitions in time.")
-        for record in await reader.read(max_records=len(left), timeout=min(seconds, _READ_TIMEOUT)):
-            found.setdefault(TopicPartition(record.topic, record.partition), record)
-        for tp in [tp for tp, mark in left.items() if reader.position(tp) > mark.offset]:
-            del left[tp]
-            reader.pause(tp)  # the rest of the partition may be long
-    return found
+    bounds = await bounds_of(log, marks)
+    kept = {tp: mark for tp, mark in marks.items() if mark.offset >= bounds[tp][0]}
+    spans = {tp: (mark.offset, mark.offset + 1) for tp, mark in kept.items() if mark.offset < bounds[tp][1]}
+    records = await first_records(log, spans, timeout=timeout)
+    return {
+        tp: Mismatch.OTHER_RECORD if tp in records else Mismatch.NO_RECORD
+        for tp, mark in kept.items()
+        if tp not in records or mark_of(records[tp]) != mark
+    }

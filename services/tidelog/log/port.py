@@ -19,11 +19,11 @@ These rules hold for every method:
 
 from __future__ import annotations
 
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from math import inf
 from types import MappingProxyType
 from typing import Final, NamedTuple, Self, TypeAlias
 
@@ -390,6 +390,10 @@ class Reader(ABC):
             LogUnavailable: the log does not respond.
         """
 
+    def progressed_at(self) -> float:
+        """The monotonic time at which a part of a slow response last arrived in the background."""
+        return -inf
+
     @abstractmethod
     def position(self, tp: TopicPartition) -> int:
         """The next offset to read. It advances past gaps, so that it reaches the partition's end offset."""
@@ -485,7 +489,7 @@ class Log(ABC):
     """
 
     is_shared = False
-    traffic = Traffic(sys.maxsize)
+    traffic = Traffic()
 
     @property
     @abstractmethod
@@ -505,6 +509,10 @@ class Log(ABC):
     @abstractmethod
     async def partitions(self, topic: str) -> int:
         """The partition count of a topic. Raises `UnknownTopic`, and must not create it."""
+
+    async def look_up(self, tp: TopicPartition, offset: int) -> Record | None:  # noqa: ARG002
+        """The committed record at an offset, if the log finds it without a reader. This is a shortcut."""
+        return None
 
     async def server_time(self) -> Instant | None:
         """A reading of the server's clock during this call. None if the log does not tell."""

@@ -49,7 +49,7 @@ async def scan(
                 yield records, min(reader.position(source), end)
             if reader.position(source) > before:
                 progress = time.monotonic()
-            elif log.traffic.silent_seconds(progress) > _NO_PROGRESS_SECONDS:
+            elif log.traffic.seconds_left(_NO_PROGRESS_SECONDS, max(progress, reader.progressed_at())) < 0:
                 raise LogUnavailable(
                     f"Reading {source.topic}[{source.partition}] at {log.address} has stopped at offset"
                     f" {before}, before its end at {end}, for {_NO_PROGRESS_SECONDS:.0f} s. An open"

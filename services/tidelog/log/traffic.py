@@ -1,7 +1,7 @@
 """Keeps a slow network from looking like a silent server.
 
 A fixed size under a fixed timeout fails on a slow network, and so does each retry. So the timeouts of a log
-start again while one of its requests still transfers data, and batches are as large as the network allows.
+start again while their request still transfers data, and batches are as large as the network allows.
 """
 
 from __future__ import annotations
@@ -25,30 +25,50 @@ _TCP_INFO: Final = struct.Struct("120xQQ")
 _FIRST_BYTES: Final = 256 * 1024
 _LEAST_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16
+_SLOWEST_RATE: Final = 125_000
 
 T = TypeVar("T")
 
 
 class BatchLimit:
-    """The `size` that a transfer may have in order to take about `seconds`. By default it counts bytes."""
+    """The `size` that a transfer may have. By default it counts bytes.
 
-    def __init__(self, size: int = _FIRST_BYTES, *, least: int = _LEAST_BYTES, seconds: float = 1.0) -> None:
-        self.size, self._least, self._seconds = size, least, seconds
+    It shrinks only after a timeout, or while the network `is_slow`: a smaller batch does not help with a
+    server that is slow or far. It aims at transfers of `seconds`, about a third of their timeout.
+    """
+
+    def __init__(
+        self,
+        size: int,
+        is_slow: Callable[[], bool] = lambda: False,
+        *,
+        least: int = _LEAST_BYTES,
+        seconds: float = 3.0,
+    ) -> None:
+        self._size, self._is_slow, self._least, self._seconds = size, is_slow, least, seconds
+
+    @property
+    def size(self) -> int:
+        """The limit for the next transfer."""
+        if self._size == sys.maxsize and self._is_slow():
+            self._size = _FIRST_BYTES
+        return self._size
 
     async def measure(self, transfer: Awaitable[T], size: int | Callable[[T], int]) -> T:
         """Return the result of a transfer, and learn from its duration. A timeout leaves the least size."""
-        began, transferred = time.monotonic(), 0
+        began = time.monotonic()
         try:
             result = await transfer
-            transferred = size(result) if callable(size) else size
-            return result
-        finally:
-            self._adjust(began, transferred)
-
-    def _adjust(self, began: float, transferred: int) -> None:
-        share = (time.monotonic() - began) / self._seconds
-        fitting = int(transferred / max(share, 1 / _GROWTH))
-        self.size = max(self._least, min(self.size, fitting)) if share > 1 else max(self.size, fitting)
+        except BaseException:
+            if time.monotonic() - began > self._seconds:
+                self._size = self._least
+            raise
+        share = max((time.monotonic() - began) / self._seconds, 1 / _GROWTH)
+        if not self._is_slow():
+            share = min(share, 0.5)  # a full batch at least doubles the limit
+        fitting = int((size(result) if callable(size) else size) / share)
+        self._size = max(self._least, min(self.size, fitting)) if share > 1 else max(self.size, fitting)
+        return result
 
 
 class Traffic:
@@ -56,53 +76,59 @@ class Traffic:
 
     Attributes:
         progressed_at: the monotonic time at which a slow request last transferred data. Only Linux tells.
-        reads: the limit for a read from Postgres, which occupies one of a few connections.
+        reads: the limit for a read from Postgres. It starts low, as a read occupies one of a few connections.
         transactions: the limit for an append of a `Writer`. Kafka aborts a slow one despite its progress.
     """
 
-    def __init__(self, first_bytes: int = _FIRST_BYTES) -> None:
+    def __init__(self) -> None:
         self.progressed_at = -inf
-        self.reads, self.transactions = BatchLimit(first_bytes), BatchLimit(first_bytes)
+        self.reads = BatchLimit(_FIRST_BYTES, lambda: self.is_slow)
+        self.transactions = BatchLimit(sys.maxsize, lambda: self.is_slow)
 
     @property
     def is_slow(self) -> bool:
         """Whether a slow transfer is running, or has just ended."""
-        return self.silent_seconds() < _RECENT_SECONDS
+        return time.monotonic() - self.progressed_at < _RECENT_SECONDS
 
-    def silent_seconds(self, since: float = -inf) -> float:
-        """The seconds since a monotonic time, or since the last progress if that came later."""
-        return time.monotonic() - max(since, self.progressed_at)
+    def seconds_left(self, seconds: float, since: float, size: int = 0) -> float:
+        """What is left of a timeout that began at a monotonic time.
 
-    def countdown(self, seconds: float) -> Callable[[], float]:
-        """A function that returns how many of these seconds are left. Progress starts them again."""
-        began = time.monotonic()
-        return lambda: seconds - self.silent_seconds(began)
+        Slow transfers extend it, by at most its own length and the time for `size` bytes at 1 Mbit/s.
+        """
+        excused = min(max(self.progressed_at - since, 0), seconds + size / _SLOWEST_RATE)
+        return since + excused + seconds - time.monotonic()
 
 
 class SilenceTimeout:
-    """Like `asyncio.timeout`, but it counts `Traffic.silent_seconds`.
+    """Like `asyncio.timeout`, but it goes by `Traffic.seconds_left`, and its own progress starts it again.
 
     Attributes:
         transport: the connection that the block waits for, if any. Its progress is reported to the traffic.
+        on_progress: called with the monotonic time whenever that connection makes progress.
     """
 
     def __init__(
-        self, traffic: Traffic, seconds: float, transport: asyncio.BaseTransport | None = None
+        self, traffic: Traffic, seconds: float, transport: asyncio.BaseTransport | None = None, size: int = 0
     ) -> None:
         self.transport = transport
-        self._traffic, self._seconds = traffic, seconds
+        self.on_progress: Callable[[float], None] | None = None
+        self._traffic, self._seconds, self._size = traffic, seconds, size
         self._timeout = asyncio.timeout(None)
-        self._began = time.monotonic()
+        self._began = self._since = time.monotonic()
         self._bytes = 0
 
     async def __aenter__(self) -> Self:
         await self._timeout.__aenter__()
-        self._look_within(self._seconds)
+        self._look_within(min(self._seconds, _LOOK_SECONDS / 2))
         return self
 
     async def __aexit__(self, *error: Any) -> None:
         self._timer.cancel()
         await self._timeout.__aexit__(*error)
+
+    def restart(self, *_: object) -> None:
+        """Note that a part of the work is done."""
+        self._since = time.monotonic()
 
     def _look_within(self, seconds: float) -> None:
         self._timer = asyncio.get_running_loop().call_later(min(seconds, _LOOK_SECONDS), self._look)
@@ -111,11 +137,14 @@ class SilenceTimeout:
             self._timeout.reschedule(0)
 
     def _look(self) -> None:
-        total = _transferred(self.transport)
+        total, now = _transferred(self.transport), time.monotonic()
         self._bytes = self._bytes or total
         if total >= self._bytes + _PROGRESS_BYTES:
-            self._bytes, self._traffic.progressed_at = total, time.monotonic()
-        self._look_within(self._seconds - self._traffic.silent_seconds(self._began))
+            self._bytes, self._since, self._traffic.progressed_at = total, now, now
+            if self.on_progress is not None:
+                self.on_progress(now)
+        left = self._traffic.seconds_left(self._seconds, self._since, self._size)
+        self._look_within(min(left, now - self._began))
 
 
 def _transferred(transport: asyncio.BaseTransport | None) -> int:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from tidelog.inspection.lag import committed_lag
-from tidelog.log.port import GroupDescription, Isolation, Log, LogError, Record, TopicPartition, UnknownTopic
+from tidelog.inspection.lag import PartitionLag, committed_lags
+from tidelog.log.port import GroupDescription, Isolation, Log, LogError, TopicPartition, UnknownTopic
 from tidelog.log.scan import scan
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
@@ -16,9 +17,12 @@ from tidelog.observer.errors import ObserverRunning, UnknownObserver
 from tidelog.topics.groups import SINK, SOURCE, FollowedTopic, Halt, followed_topics, source_topic
 from tidelog.util.clock import gather, wall_clock
 from tidelog.util.formatting import plural
+from tidelog.util.together import both
 from tidelog_events.instants import SECOND, Instant
 
 _READ_SECONDS: Final = 10.0
+_AT_ONCE: Final = 4
+"""How many observers are asked about at the same time. Each one may need a reader."""
 _FEW_LETTERS: Final = 1_000
 """How many records of the dead letters' topic to search for a source that has no consumer group yet.
 
@@ -149,24 +153,29 @@ async def observer_statuses(log: Log, topics: Topics) -> list[ObserverStatus]:
     if not groups:
         return []
     observers = [name for name in groups if not name.startswith((SOURCE, SINK))]
-    letters = await open_letters(log, topics, observers)
     count = await log.partitions(topics.transitions)
     tps = [TopicPartition(topics.transitions, partition) for partition in range(count)]
-    newest = await newest_records(log, tps, timeout=_READ_SECONDS)
-    statuses: list[ObserverStatus] = []
-    for observer_id, group in sorted(groups.items()):
+    letters, newest = await both(
+        open_letters(log, topics, observers), newest_records(log, tps, timeout=_READ_SECONDS)
+    )
+    places, one_source = asyncio.Semaphore(_AT_ONCE), asyncio.Lock()
+
+    async def status(observer_id: str, group: GroupDescription) -> ObserverStatus:
         if observer_id.startswith(SOURCE):
-            statuses.append(await _source_status(log, observer_id, group, followed.get(observer_id)))
-            continue
-        positions = tuple(await gather(_position(log, group, tp, newest.get(tp)) for tp in tps))
+            async with one_source:  # it opens a reader for each partition
+                return await _source_status(log, observer_id, group, followed.get(observer_id))
+        async with places:
+            committed = {tp: group.committed[tp] for tp in tps if tp in group.committed}
+            lags = await committed_lags(log, committed, newest)
+        positions = tuple(_position(group, tp, lags.get(tp)) for tp in tps)
         if observer_id.startswith(SINK):
             note = next(iter(group.notes.values()), None)
-            statuses.append(ObserverStatus(observer_id, len(group.members), positions, 0, note, note))
-        else:
-            own = letters[observer_id]
-            last_error = own[-1][1].error if own else None
-            statuses.append(ObserverStatus(observer_id, len(group.members), positions, len(own), last_error))
-    return statuses
+            return ObserverStatus(observer_id, len(group.members), positions, 0, note, note)
+        own = letters[observer_id]
+        last_error = own[-1][1].error if own else None
+        return ObserverStatus(observer_id, len(group.members), positions, len(own), last_error)
+
+    return await gather(status(*each) for each in sorted(groups.items()))
 
 
 async def _source_status(
@@ -212,13 +221,10 @@ async def _source_position(log: Log, tp: TopicPartition, committed: int | None) 
     return PartitionPosition(tp.partition, committed, end - offset, oldest)
 
 
-async def _position(
-    log: Log, group: GroupDescription, tp: TopicPartition, newest: Record | None
-) -> PartitionPosition:
+def _position(group: GroupDescription, tp: TopicPartition, left: PartitionLag | None) -> PartitionPosition:
     committed = group.committed.get(tp)
     if committed is None:
         return PartitionPosition(tp.partition, None, 0, None)
-    left = await committed_lag(log, tp, committed, newest, timeout=_READ_SECONDS)
     if left is None:
         return PartitionPosition(tp.partition, committed, 0, None, is_in_log=False)
     failing = group.notes.get(tp) if left.events else None

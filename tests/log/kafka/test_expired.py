@@ -14,7 +14,7 @@ from tests.log.conformance.cluster import SECONDS, KafkaCluster, append, record
 from tests.projections.story import Story, records_of
 
 from tidelog.core.state.retention import Retention
-from tidelog.inspection.lag import committed_lag
+from tidelog.inspection.lag import committed_lags
 from tidelog.log.port import Isolation, Log, TopicPartition
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics
@@ -104,7 +104,7 @@ async def test_a_group_that_committed_before_the_last_marker_has_no_lag(
     await writer.append([record(topic, "a")], timeout=SECONDS)
     await cluster.expire(topic)
     assert await log.start_offset(tp) == 2
-    left = await committed_lag(log, tp, 1, None, timeout=SECONDS)
+    left = (await committed_lags(log, {tp: 1}, {})).get(tp)
     assert left is not None
     assert left.events == 0
-    assert await committed_lag(log, tp, 0, None, timeout=SECONDS) is None
+    assert await committed_lags(log, {tp: 0}, {}) == {}

@@ -8,7 +8,13 @@ from typing import Final
 
 from tidelog.admin.doctor.engines import check_engine_lag, group_roles
 from tidelog.admin.doctor.findings import TOPICS_RUNBOOK, CheckContext, Finding, Health, Remedy
-from tidelog.inspection.lag import LOG_TIMEOUT, PartitionLag, committed_lag, partition_lag, sequence_and_time
+from tidelog.inspection.lag import (
+    LOG_TIMEOUT,
+    PartitionLag,
+    committed_lags,
+    partition_lags,
+    sequence_and_time,
+)
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import GroupDescription, Record, TopicPartition
 from tidelog.log.tail import bounds_of, newest_records
@@ -83,20 +89,10 @@ async def _other_groups(context: CheckContext) -> list[tuple[GroupDescription, M
 async def _lag(
     context: CheckContext, committed: Mapping[TopicPartition, int], newest: Mapping[TopicPartition, Record]
 ) -> GroupLag:
-    records = 0
-    oldest: list[Instant] = []
-    lost: list[int] = []
-    lags = await gather(
-        committed_lag(context.log, tp, offset, newest.get(tp), timeout=LOG_TIMEOUT)
-        for tp, offset in committed.items()
-    )
-    for tp, lag in zip(committed, lags, strict=True):
-        if lag is None:
-            lost.append(tp.partition)
-        else:
-            records += lag.events
-            oldest += [] if lag.oldest is None else [lag.oldest]
-    return GroupLag(records, min(oldest, default=None), lost)
+    lags = await committed_lags(context.log, committed, newest)
+    oldest = min((lag.oldest for lag in lags.values() if lag.oldest is not None), default=None)
+    lost = [tp.partition for tp in committed if tp not in lags]
+    return GroupLag(sum(lag.events for lag in lags.values()), oldest, lost)
 
 
 def judge_group(group: GroupDescription, lag: GroupLag, now: Instant) -> Finding:
@@ -135,16 +131,16 @@ async def check_projection(context: CheckContext) -> list[Finding]:
     newest, mismatches = await both(
         newest_records(log, tps, timeout=LOG_TIMEOUT), find_mismatches(log, marks, timeout=LOG_TIMEOUT)
     )
-    behind: dict[TopicPartition, int] = {}
+    offsets: dict[TopicPartition, int] = {}
     outside: list[int] = []
     for tp, (start, end) in (await bounds_of(log, tps)).items():
         position = positions[tp] or ProjectionPosition(Partition(tp.partition), next_offset=start)
         record = newest.get(tp)
         if is_outside_log(position, start, end, record):
             outside.append(tp.partition)
-        elif record is not None and record.offset >= position.next_offset:
-            behind[tp] = position.next_offset
-    lags = await gather(partition_lag(log, tp, behind[tp], newest[tp], timeout=LOG_TIMEOUT) for tp in behind)
+        else:
+            offsets[tp] = position.next_offset
+    lags = (await partition_lags(log, offsets, newest)).values()
     mismatched = sorted(tp.partition for tp in mismatches if tp.partition not in outside)
     return judge_projection(
         [lag for lag in lags if lag.partition not in mismatched], outside, mismatched, context.clock()

@@ -125,6 +125,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """Add the attributes that aiokafka's client lacks."""
         self.is_closed = False
         self.traffic = Traffic()
+        self.progress: dict[_Key, float] = {}
+        """When each connection last transferred a part of a slow request."""
         self.known_brokers = KnownBrokers()
         self.has_unanswered_commit = False
         self.mends_headers = False
@@ -289,7 +291,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             raise NodeNotReadyError(f"there is no connection to broker {node_id}")
         connection = self._conns[key]
         try:
-            async with self._timeout(connection.transport):
+            async with self._timeout(connection.transport) as limit:
+                limit.on_progress = partial(self.progress.__setitem__, key)
                 response = await connection.send(request)
         except BaseException as error:
             self.has_unanswered_commit |= isinstance(request, EndTxnRequest)
@@ -422,8 +425,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             if self._slow_brokers:
                 self.force_metadata_update()
             for (key, _), count in rounds.items():
-                silent = min((count - 1) * _WATCH_SECONDS, self.traffic.silent_seconds())
-                is_overdue = silent * 1_000 > self._request_timeout_ms
+                since = max(time.monotonic() - (count - 1) * _WATCH_SECONDS, self.progress.get(key, -inf))
+                is_overdue = self.traffic.seconds_left(self._request_timeout_ms / 1_000, since) < 0
                 if is_overdue or (count > 1 and self.cluster.broker_metadata(key[0]) is None):
                     _logger.warning("Broker %d does not respond. Closing the connection to it.", key[0])
                     if key in self._connecting:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeAlias
 
@@ -20,7 +20,7 @@ from aiokafka.errors import (
 from aiokafka.producer.message_accumulator import BatchBuilder
 from aiokafka.structs import RecordMetadata
 
-from tidelog.log.adapter import check_sizes
+from tidelog.log.adapter import check_sizes, value_bytes
 from tidelog.log.kafka.admin import KafkaAdmin
 from tidelog.log.kafka.client import GzipBatchBuilder, end_transactions, last_refusal
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
@@ -92,12 +92,18 @@ class KafkaProducer(Producer):
         check_sizes(records)
         client: AIOKafkaProducer | None = None
         try:
-            async with SilenceTimeout(self._connection.traffic, timeout):
+            async with SilenceTimeout(self._connection.traffic, timeout, size=value_bytes(records)) as limit:
                 await self._admin.check_records(records)
                 async with self._turn:
                     self._check_open()
                     client = await self._connect()
-                    sent = await send(client, records, self._connection.compression, is_transactional=False)
+                    sent = await send(
+                        client,
+                        records,
+                        self._connection.compression,
+                        is_transactional=False,
+                        on_done=limit.restart,
+                    )
                 await confirm(sent)
         except (TimeoutError, KafkaError) as error:
             if client is None:
@@ -157,6 +163,7 @@ async def send(
     compression: Compression,
     *,
     is_transactional: bool,
+    on_done: Callable[[object], None] | None = None,
 ) -> Batches:
     """Hand records to a producer in batches, which is 2.5 times faster than one by one. `confirm` them."""
     by_partition: defaultdict[tuple[str, int], list[NewRecord]] = defaultdict(list)
@@ -167,6 +174,12 @@ async def send(
         if highest not in await producer.partitions_for(topic):  # the topic of a sink may have grown
             await producer.client.force_metadata_update()
     batches: Batches = []
+
+    async def hand_over(builder: BatchBuilder, topic: str, partition: int) -> None:
+        batches.append(await producer.send_batch(builder, topic, partition=partition))
+        if on_done is not None:
+            batches[-1].add_done_callback(on_done)
+
     try:
         for (topic, partition), of_partition in by_partition.items():
             is_small = sum(len(record.value or b"") for record in of_partition) < _COMPRESSED_BYTES
@@ -174,11 +187,11 @@ async def send(
             builder = new_batch()
             for record in of_partition:
                 if not _append(builder, record):
-                    batches.append(await producer.send_batch(builder, topic, partition=partition))
+                    await hand_over(builder, topic, partition)
                     builder = new_batch()
                     _append(builder, record)
             builder.close()
-            batches.append(await producer.send_batch(builder, topic, partition=partition))
+            await hand_over(builder, topic, partition)
     except KafkaError:
         # This error only says that the producer has failed. An earlier batch may have the cause.
         await confirm(batches)

@@ -216,6 +216,9 @@ class KafkaReader(Reader):
             for r in found
         ]
 
+    def progressed_at(self) -> float:
+        return max(broker_client(self._client).progress.values(), default=-math.inf)
+
     def position(self, tp: TopicPartition) -> int:
         self._check(tp)
         return self._positions[tp]
@@ -325,7 +328,12 @@ class KafkaReader(Reader):
         if has_advanced or last_fetch != self._last_fetch or len(self._paused) == len(self._partitions):
             self._last_fetch = last_fetch
             self._responded_at = now
-        elif self._connection.traffic.silent_seconds(self._responded_at) > _SILENT_SECONDS:
+        elif (
+            self._connection.traffic.seconds_left(
+                _SILENT_SECONDS, max(self._responded_at, self.progressed_at())
+            )
+            < 0
+        ):
             raise self._connection.unavailable("reading records")
 
     async def _out_of_range(self, error: OffsetOutOfRangeError) -> LogError:

@@ -113,7 +113,7 @@ class KafkaWriter(Writer):
         except TimeoutError:
             answer = last_refusal(self._client) or self._connection.sign_ins.failure
             if answer is None and traffic.is_slow:
-                answer = f"The network is too slow for its {byte_size(value_bytes(records))}."
+                answer = f"The network is slow, maybe too slow for {byte_size(value_bytes(records))}."
             what = "did not respond to" if answer is None else "did not confirm the records of"
             raise self._fail(
                 OutcomeUnknown(

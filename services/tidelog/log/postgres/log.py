@@ -23,6 +23,7 @@ from tidelog.log.port import (
     Member,
     Producer,
     Reader,
+    Record,
     TopicDescription,
     TopicPartition,
     TopicSpec,
@@ -233,6 +234,14 @@ class PostgresLog(Log):
                     return min(offset, end)
             low = offsets[-1] + 1 if offsets else end
         return end
+
+    async def look_up(self, tp: TopicPartition, offset: int) -> Record | None:
+        offsets, _, contents = await read_stored(
+            self._session, await self._topics.partition_id(tp), offset, 1
+        )
+        if offset not in offsets:
+            return None
+        return Record(tp.topic, tp.partition, offset, *contents[offsets.index(offset)])
 
     async def producer(self) -> Producer:
         return self._adopted(PostgresProducer(self._session, self._topics))

@@ -224,7 +224,7 @@ class Engine:
             processor = served.processor
             if processor is None or not processor.serving or served.task.cancelling():
                 continue  # a cancelled one may need a few seconds to close its connections
-            if self.log.traffic.silent_seconds(processor.last_progress) > self.settings.stalled:
+            if self.log.traffic.seconds_left(self.settings.stalled, processor.last_progress) < 0:
                 self.counters.stalled += 1
                 logger.error(
                     "Partition %d made no progress for %.0f s. Taking it over again.",

@@ -57,7 +57,7 @@ A batch takes 3 ms of CPU time, however small it is.
 """
 _PAUSE_SECONDS: Final = 0.25
 _WRITE_SECONDS: Final = 10.0
-"""After a slower write, batches get fewer records. Otherwise one that has timed out would do so again."""
+"""After a write that fails later than this, batches get fewer records. Otherwise it would time out again."""
 _FIND_SECONDS: Final = 20.0
 _DELETE_OLD_SECONDS: Final = 3_600.0
 _RETRY_DELETING_SECONDS: Final = 60.0
