@@ -143,13 +143,13 @@ async def test_a_slow_server_gets_full_batches(near, proxy):
     async with await open_log(proxy.dsn) as far:
         writer, reader = await far.writer("writer"), await far.reader({tp: 0})
         await writer.append(records, timeout=60)
-        reads, proxy.delay = far.traffic.reads.size, 1.6
+        proxy.delay = 1.6
         assert await reader.read(max_records=1, timeout=60)
         proxy.delay = 3.2
         await writer.append(records, timeout=60)
         proxy.delay = 0
         assert far.traffic.transactions.size >= 4 * 1024 * 1024
-        assert far.traffic.reads.size >= reads
+        assert far.traffic.reads.size >= 8 * 1024 * 1024
 
 
 @on_linux

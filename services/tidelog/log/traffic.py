@@ -23,6 +23,7 @@ _PROGRESS_BYTES: Final = 4_096
 _TCP_INFO: Final = struct.Struct("120xQQ")
 """`tcpi_bytes_acked` and `tcpi_bytes_received` in Linux's `tcp_info`."""
 _FIRST_BYTES: Final = 256 * 1024
+"""The limit when a network has just turned out to be slow."""
 _LEAST_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16
 _SLOWEST_RATE: Final = 125_000
@@ -76,13 +77,13 @@ class Traffic:
 
     Attributes:
         progressed_at: the monotonic time at which a slow request last transferred data. Only Linux tells.
-        reads: the limit for a read from Postgres. It starts low, as a read occupies one of a few connections.
+        reads: the limit for a read from Postgres, which occupies one of a few connections.
         transactions: the limit for an append of a `Writer`. Kafka aborts a slow one despite its progress.
     """
 
     def __init__(self) -> None:
         self.progressed_at = -inf
-        self.reads = BatchLimit(_FIRST_BYTES, lambda: self.is_slow)
+        self.reads = BatchLimit(sys.maxsize, lambda: self.is_slow)
         self.transactions = BatchLimit(sys.maxsize, lambda: self.is_slow)
 
     @property
