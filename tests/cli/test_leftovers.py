@@ -9,7 +9,7 @@ from tidelog.cli.exits import ExitCode
 
 long = pytest.mark.long
 APP = """
-import atexit, os, threading
+import atexit, multiprocessing, os, threading
 from pathlib import Path
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from tidelog import Retry
@@ -43,13 +43,14 @@ def start(installation, code, role, *options):
 
 def test_a_retired_worker_names_its_threads_ends_its_children_and_runs_its_exit_handlers(installation):
     code = """
-@app.job("crunch", queue="web", timeout=2, retry=Retry(1))
+@app.job("crunch", queue="web", retry=Retry(1))
 async def crunch() -> None:
     atexit.register(print, (pool := ProcessPoolExecutor(1)).submit(os.getpid).result())
     pool.submit(time.sleep, 3600)
-    await asyncio.to_thread(call_bank)
+    app.idle = multiprocessing.Pool(1)
+    asyncio.get_running_loop().run_in_executor(None, call_bank)
 """
-    options = "--queues=web", "--max-jobs=1", "--grace-seconds=3600"
+    options = "--queues=web", "--max-jobs=1"
     with installation.start("engine"), start(installation, code, "worker", *options) as worker:
         installation.enqueue("crunch", "web/k")
         assert " in call_bank (" in worker.expect("Exiting although these threads still run")
@@ -81,10 +82,11 @@ def test_a_role_that_fails_says_why_and_ends_with_its_code(installation):
 @long
 def test_threads_and_exit_handlers_still_finish_their_work(installation):
     code = (
-        "threading.Thread(target=lambda: threading.main_thread().join() or call_bank(1)).start()\n"
-        "atexit.register(lambda: time.sleep(11) or print(Path('calls').exists()))"
+        "threading.Thread(target=lambda: threading.main_thread().join() or time.sleep(12) or call_bank(0))"
+        ".start()\n"
+        "atexit.register(lambda: time.sleep(5) or print(Path('calls').exists()))"
     )
-    with start(installation, code, "worker") as worker:
+    with start(installation, code, "worker", "--grace-seconds=25") as worker:
         worker.expect("serves the queues")
         worker.stop()
         assert worker.output() == "True\n"
@@ -111,12 +113,12 @@ def test_a_worker_ends_once_the_threads_of_timeouts_fill_its_pool(installation):
 
 @long
 def test_up_goes_on_with_a_new_pool(installation):
-    code = SMALL_POOL + "\nimport tidelog.roles.worker.pool_watch as watch; watch._HANGING_SECONDS = 0"
+    code = SMALL_POOL + "\nimport tidelog.roles.worker.pool_watch as watch; watch._HANGING_SECONDS = 5"
     with start(installation, code, "up") as up:
         up.expect("Tidelog is up")
         for key in "ab":
             installation.enqueue("fetch", f"web/{key}", {"seconds": 3600})
-        up.expect("Other jobs get a new pool")
+        up.expect("Later calls get a new pool")
         installation.enqueue("fetch", "web/healthy", {"seconds": 0})
         assert installation.ended("web/healthy")["state"] == "Succeeded"
         up.signal(signal.SIGTERM)

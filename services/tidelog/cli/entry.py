@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from functools import wraps
 from inspect import cleandoc
-from typing import Final, ParamSpec
+from typing import Final, ParamSpec, cast
 
 import typer
 
@@ -53,7 +53,7 @@ def command(function: Callable[P, Coroutine[None, None, None] | None]) -> Callab
                 if owns_process.is_set() and "lifeline" in kwargs:  # every role has this option
                     from tidelog.runtime.exiting import limit_exit
 
-                    limit_exit(code)
+                    limit_exit(code, cast("float", kwargs.get("grace_seconds", 0)))
 
     def call(closing: ExitStack, /, *args: P.args, **kwargs: P.kwargs) -> None:
         try:

@@ -8,10 +8,12 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import cache
-from typing import Final
+from math import inf
+from typing import ClassVar, Final
 
 logger = logging.getLogger("tidelog.cli")
 
@@ -22,6 +24,9 @@ _forking: Final = threading.local()
 
 class StopRequest(asyncio.Event):
     """Set when the process must stop. Its listeners are called even while the event loop is blocked."""
+
+    signalled_at: ClassVar[float] = inf
+    """When this process got its first stop signal, on the monotonic clock."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,6 +42,7 @@ class StopRequest(asyncio.Event):
         while self._listeners:
             self._listeners.pop()()
         self.was_signalled = True
+        StopRequest.signalled_at = min(self.signalled_at, time.monotonic())
 
 
 @asynccontextmanager

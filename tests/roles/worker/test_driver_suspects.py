@@ -20,6 +20,7 @@ def suspect(sim, key, due=NOW):
 def test_a_suspect_starts_once_the_engine_has_the_others_back():
     sim = Simulation()
     first, second, old, healthy = suspect(sim, "a"), suspect(sim, "b"), suspect(sim, "c", 0), sim.job("d")
+    second.deadline = Instant(NOW + 120 * SECOND)
     sim.grant(sim.claim(), first, second, old, healthy, more_due=True)
     assert (sim.started, sim.claims) == ([healthy], [])
     assert sim.reported == [("q/b", "Returned"), ("q/c", "Returned")]
@@ -91,7 +92,7 @@ def test_claims_do_not_pause_for_suspects_that_have_attempts_left():
     assert (sim.started, sim.claim().wait_seconds) == ([job], 0)
 
 
-@pytest.mark.parametrize(("field", "value"), [("deadline", NOW + 80 * SECOND), ("returned", 120)])
+@pytest.mark.parametrize(("field", "value"), [("deadline", NOW + 20 * SECOND), ("returned", 120)])
 def test_a_job_that_cannot_wait_any_longer_starts(field, value):
     sim = Simulation()
     setattr(urgent := suspect(sim, "b"), field, value)

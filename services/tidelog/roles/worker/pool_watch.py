@@ -14,13 +14,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tidelog.handler.context import JobContext, running_job
-from tidelog.roles.worker.attempts import CANCEL_SECONDS
 from tidelog.roles.worker.driver_port import StopReason
 from tidelog.roles.worker.outcomes import logger
 from tidelog.util.formatting import first_few
 
 _CHECK_SECONDS: Final = 1.0
-_HANGING_SECONDS: Final = 30.0
+_HANGING_SECONDS: Final = 20.0
 """Threads that end within this time after they have filled the pool were only slow."""
 
 
@@ -30,16 +29,15 @@ class _PoolCall:
     future: asyncio.Future[object] = field(init=False)
 
     @property
-    def has_timed_out(self) -> bool:
-        """By the job's timeout, or by one of its handler."""
-        return self.future.cancelled() and self.job._stop_reason in (None, StopReason.TIMED_OUT)  # noqa: SLF001
+    def stop_reason(self) -> int | None:
+        return self.job._stop_reason  # noqa: SLF001
 
 
 async def watch_pool(restart: Callable[[str], None], tolerated: int) -> None:
     """Watch this event loop's default executor until cancelled.
 
     The application may have set its own executor, of any size. So a call of our own tests whether it is full.
-    A full one is replaced. `restart` is called if its threads still hang later, and exceed `tolerated`.
+    A full one is replaced. `restart` is then called, if more than `tolerated` threads hang.
     """
     loop: Any = asyncio.get_running_loop()
     run_in_executor, running = loop.run_in_executor, set[_PoolCall]()
@@ -58,25 +56,24 @@ async def watch_pool(restart: Callable[[str], None], tolerated: int) -> None:
         call.future = run_in_executor(None, run_for, call, func, *args)
         return call.future
 
-    def restart_if_hanging(calls: set[_PoolCall], reason: str) -> None:
-        if calls <= running and len(calls) > tolerated:
-            restart(reason)
-
     loop.run_in_executor = tracking
     try:
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
             calls = running.copy()
-            if not (all(each.future.done() for each in calls) and any(each.has_timed_out for each in calls)):
+            are_given_up = all(each.stop_reason or each.future.done() for each in calls)
+            if not (are_given_up and any(each.stop_reason is StopReason.TIMED_OUT for each in calls)):
                 continue
             has_run = threading.Event()
-            await asyncio.wait([run_in_executor(None, has_run.set)], timeout=CANCEL_SECONDS)
+            await asyncio.wait([run_in_executor(None, has_run.set)], timeout=_HANGING_SECONDS)
             if not has_run.is_set() and calls == running:
                 _replace_pool(loop)
                 names = first_few(sorted(f"{each.job.job_id} ({each.job.wire_name})" for each in calls))
                 reason = f"Threads of attempts that timed out have filled asyncio's pool: {names}"
-                logger.error("%s. Other jobs get a new pool. Give the calls in them a timeout.", reason)
-                loop.call_later(_HANGING_SECONDS, restart_if_hanging, calls, reason)
+                if len(calls) > tolerated:
+                    restart(reason)
+                else:
+                    logger.critical("%s. Later calls get a new pool. The threads may hang for ever.", reason)
     finally:
         loop.run_in_executor = run_in_executor
         if running:  # the lifespan and the connections may need a thread to close

@@ -29,6 +29,8 @@ from tidelog_events.replies import Grant
 _QUIET_SECONDS: Final = 5.0
 """Most crashes come soon. A longer pause of the claims would let one long job block its process."""
 _PROBATION_SECONDS: Final = 600.0
+_SPARE_SECONDS: Final = 30.0
+"""A job is returned only if it then has this long to get a slot before its deadline."""
 MAX_SUSPECT_RETURNS: Final = 120
 """They take up to two hours. Most suspects are healthy, and many long ones would otherwise wait for days."""
 _REASON: Final = "it has lost two leases in a row, and its worker already runs such a job"
@@ -53,11 +55,10 @@ class Suspects:
 
     def includes(self, grant: Grant, now: float) -> bool:
         """Whether a job with lost leases must wait for its turn. An outage would explain its losses."""
-        return (
-            now > self._attempts.outlived_at + SUSPECT_SECONDS
-            and (grant.deadline or inf) > grant.lease_expiry + from_seconds(_PROBATION_SECONDS)
-            and outcomes.returns_of(grant) < MAX_SUSPECT_RETURNS
-        )
+        returns = outcomes.returns_of(grant)
+        back_by = self._granted_at(grant) + from_seconds(2 * outcomes.average_delay(returns) + _SPARE_SECONDS)
+        can_wait = returns < MAX_SUSPECT_RETURNS and back_by < (grant.deadline or inf)
+        return (can_wait or self.chosen is None) and now > self._attempts.outlived_at + SUSPECT_SECONDS
 
     def add(self, grant: Grant, sent_at: float, now: float) -> None:
         """Choose a granted suspect, or return it if there is one already."""
@@ -112,10 +113,12 @@ class Suspects:
     def _cleared_at(self) -> float:
         return self._starts_at + _PROBATION_SECONDS
 
+    def _granted_at(self, grant: Grant) -> Instant:
+        return Instant(grant.lease_expiry - from_seconds(self._lease_seconds))
+
     def _next_due(self, grant: Grant) -> Instant:
         """Move a job back, so that the next claim gets others. In a backlog, it stays near the front."""
-        granted_at = Instant(grant.lease_expiry - from_seconds(self._lease_seconds))
-        delay = outcomes.return_delay(grant)
+        granted_at, delay = self._granted_at(grant), outcomes.return_delay(grant)
         return min(later(granted_at, from_seconds(delay)), later(grant.due_time, from_seconds(10 * delay)))
 
 
