@@ -20,6 +20,7 @@ from tidelog.util.together import both
 from tidelog_events.identity import JobId, Partition, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
+from tidelog_projections.read import queries
 from tidelog_projections.read.queue_past import JobExtent, job_extent, queue_past
 
 if TYPE_CHECKING:
@@ -68,9 +69,12 @@ async def ask_why_and_timeline(
     """`ask_why`, and `ask_timeline` if the job has started or ended, on one connection to the tables."""
     now = wall_clock()
     behind = await wait_until_fresh(log, topics.transitions, projection, queue_of(job_id))
-    extent = await projection.read(job_extent, job_id)
-    explaining = _explain(log, topics, projection, job_id, behind=behind)
-    if extent is None or not (extent.job.attempt or extent.job.state.is_terminal):
+    job = await projection.read(queries.job, job_id)
+    has_past = job is None or job.attempt or job.state.is_terminal  # the archive may have it
+    extent = await projection.read(job_extent, job_id) if has_past else None
+    was_scheduled = job is not None and job.state is JobState.SCHEDULED
+    explaining = _explain(log, topics, projection, job_id, behind=behind, was_scheduled=was_scheduled)
+    if extent is None:
         return await explaining, None
     span = Span(extent.job, extent.due)
     answer, first = await both(explaining, _fill_span(log, topics, extent, span))
@@ -84,31 +88,33 @@ async def _explain(
     job_id: JobId,
     *,
     behind: list[Partition],
+    was_scheduled: bool = False,
     clock: Clock = wall_clock,
     visible: Callable[[JobDiagnostics], JobDiagnostics] = lambda found: found,
 ) -> Why:
-    count, found = await both(log.partitions(topics.transitions), projection.diagnose(job_id))
-    partition, diagnostics = partition_of(queue_of(job_id), count), visible(found)
+    """If the job `was_scheduled` a moment ago, the search for its workers does not wait for the tables."""
+    partition = partition_of(queue_of(job_id), await log.partitions(topics.transitions))
+    commands = TopicPartition(topics.commands, partition)
+    found, workers = await both(
+        projection.diagnose(job_id),
+        active_workers(log, commands, clock=clock) if was_scheduled else asyncio.sleep(0),
+    )
+    diagnostics = visible(found)
     job = diagnostics.job
     # An unknown id may be a job whose enqueue waits for an engine.
     needs_engine = diagnostics.archived is None if job is None else not job.state.is_terminal
-    commands = TopicPartition(topics.commands, partition)
     lags = (
         await projection_lags(log, topics.transitions, await projection.positions(), behind) if behind else []
     )
-    now, is_scheduled = clock(), job is not None and job.state is JobState.SCHEDULED
-    engine, workers = await both(
-        _engine(log, topics, commands) if needs_engine else asyncio.sleep(0, EngineState.UNKNOWN),
-        active_workers(log, commands, clock=clock) if is_scheduled else asyncio.sleep(0),
-    )
+    is_scheduled = job is not None and job.state is JobState.SCHEDULED
     snapshot = Evidence(
-        now=now,
+        now=clock(),
         job_id=job_id,
         partition=partition,
         diagnostics=diagnostics,
         lag=lags[0] if lags else None,
-        engine=engine,
-        workers=workers,
+        engine=await _engine(log, topics, commands) if needs_engine else EngineState.UNKNOWN,
+        workers=(workers or await active_workers(log, commands, clock=clock)) if is_scheduled else None,
     )
     return Why(job_id, None if job is None else job.state, snapshot.now, tuple(explain(snapshot)))
 
