@@ -333,3 +333,9 @@ def test_each_private_name_has_a_bound_or_a_test_and_each_tested_name_is_still_u
     assert set(filter(_PRIVATE.fullmatch, COVERED)) == foreign.keys()
     assert set(re.findall(r"\w+", "".join(sources.values()))) >= COVERED
     assert sources.keys() >= set(TESTED_ELSEWHERE)
+
+
+@covers("_run_exitfuncs")
+def test_exit_handlers_can_be_run_before_a_forced_exit():
+    code = "import atexit, os; atexit.register(os.write, 1, b'ran'); atexit._run_exitfuncs(); os._exit(0)"
+    assert subprocess.check_output([sys.executable, "-c", code], timeout=60) == b"ran"

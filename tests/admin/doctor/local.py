@@ -114,10 +114,12 @@ class LocalInstallation:
             async with at_work(projector):
                 yield projector
 
-    async def enqueue(self, jobs: int = 1) -> None:
+    async def enqueue(self, jobs: int = 1, **options) -> None:
         """Enqueue this number of jobs in each partition. Needs an engine."""
         async with await self.connect() as log, Client.open(log, self.topics) as client:
-            await client.enqueue_many([NewJob("wire", queue=queue) for queue in QUEUES for _ in range(jobs)])
+            await client.enqueue_many(
+                [NewJob("wire", queue=queue, **options) for queue in QUEUES for _ in range(jobs)]
+            )
 
 
 def of(findings: Collection[Finding], check: str) -> list[Finding]:

@@ -40,7 +40,7 @@ def later(local: LocalInstallation, seconds: float) -> LocalInstallation:
 async def test_a_healthy_installation(on_kafka: LocalInstallation) -> None:
     await on_kafka.initialise()
     async with on_kafka.engine(), on_kafka.projector() as projector:
-        await on_kafka.enqueue(2)
+        await on_kafka.enqueue(2, delay=3_600)  # a due job without a worker is soon a problem
         await eventually(lambda: projector.counters.records >= 2 * PARTITIONS)
         findings = await on_kafka.examine()
     assert problems(findings) == []
