@@ -198,10 +198,13 @@ async def _find(
 
     searches = dict(zip(sources, await gather(map(begin, sources)), strict=True))
     spans = {tp: (search.first, search.end) for tp, search in searches.items()}
+    unread = {tp for tp, (first, end) in spans.items() if first < end}
     with suppress(TimeoutError):
-        async with asyncio.timeout(LOG_TIMEOUT) as limit:
-            await read_spans(log, spans, lambda tp, record: searches[tp].take(record), timeout=inf)
-    return [search.result(is_read=not limit.expired()) for search in searches.values()]
+        async with asyncio.timeout(LOG_TIMEOUT):
+            await read_spans(
+                log, spans, lambda tp, record: searches[tp].take(record), timeout=inf, on_end=unread.remove
+            )
+    return [search.result(is_read=tp not in unread) for tp, search in searches.items()]
 
 
 async def are_parked(log: Log, commands: TopicPartition, begin: int, end: int, now: Instant) -> bool:

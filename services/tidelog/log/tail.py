@@ -88,6 +88,7 @@ async def read_spans(
     timeout: float,
     done: Collection[TopicPartition] = (),
     max_records: int = _READ_RECORDS,
+    on_end: Callable[[TopicPartition], None] = lambda _: None,
 ) -> None:
     """Pass the records of all spans to `take`, with one reader. A span ends early once it is in `done`.
 
@@ -110,6 +111,7 @@ async def read_spans(
                 left[tp], since = reader.position(tp), time.monotonic()
                 if tp in done or left[tp] >= spans[tp][1]:
                     del left[tp]
+                    on_end(tp)
                     reader.pause(tp)  # the rest of the partition may be long
     finally:
         await reader.close()

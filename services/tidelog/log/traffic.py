@@ -66,7 +66,7 @@ class BatchLimit:
             raise
         share = max((time.monotonic() - began) / self._seconds, 1 / _GROWTH)
         if not self._is_slow():
-            share = min(share, 0.5)  # a full batch at least doubles the limit
+            share = min(share, 0.5) if share <= 1 else 1  # a full batch in time at least doubles the limit
         fitting = int((size(result) if callable(size) else size) / share)
         self._size = max(self._least, min(self.size, fitting)) if share > 1 else max(self.size, fitting)
         return result

@@ -310,6 +310,8 @@ class Session:
                 self._places if listener is None else self._listener_lock,
             ):
                 connection = listener or await self._take_connection()
+                if listener is not None and listener.is_closed():  # the statement before has abandoned it
+                    raise ConnectionResetError("the connection was lost")
                 has_begun, limit.transport = True, transport_of(connection)
                 try:
                     with self._connector.watching():
