@@ -94,7 +94,9 @@ class App:
             redaction off.
         encryption: encrypts the values of jobs. Clients, workers and observers of the application use it.
         stop_on_doubt: dead-letter a job whose strict handler has probably made a mistake, such as a missing
-            `await`, instead of logging a warning. Later releases may recognize more such mistakes.
+            `await`, instead of logging a warning. Edition 2 includes this.
+        edition: the rules of the application. Choose 2 for a new one: it stops a job at a likely mistake,
+            where edition 1 only warns. An edition never changes, so an upgrade makes no program stricter.
 
     Attributes:
         name: the name, or None.
@@ -119,8 +121,11 @@ class App:
         redact: Callable[[str], str] | None = DEFAULT_REDACTOR,
         encryption: Encryption | None = None,
         stop_on_doubt: bool = False,
+        edition: int = 1,
     ) -> None:
         _check_settings(settings)
+        if type(edition) is not int or edition not in (1, 2):
+            raise DefinitionError(f"edition is {edition!r}, but this release knows only 1 and 2.")
         if not callable(lifespan or _without_lifespan):
             raise DefinitionError("lifespan must be a function with @contextlib.asynccontextmanager.")
         if not isinstance(encryption, Encryption | None):
@@ -145,7 +150,7 @@ class App:
             middleware=_check_middleware(middleware),
             thread_hooks=check_hooks(thread_hooks),
             redact=str if redact is None else redact,
-            stop_on_doubt=stop_on_doubt,
+            stop_on_doubt=stop_on_doubt or edition > 1,
         )
         self.observers = ObserverRegistry()
         self.schedules = ScheduleRegistry()
