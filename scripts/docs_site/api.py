@@ -6,6 +6,7 @@ object; `::: tidelog.NewJob without command` leaves members out, and `only` all 
 
 from __future__ import annotations
 
+import ast
 import enum
 import inspect
 import re
@@ -13,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import is_dataclass
 from functools import cached_property
 from importlib import import_module
+from itertools import pairwise
 from pathlib import Path
 from pkgutil import resolve_name
 from textwrap import dedent
@@ -79,7 +81,7 @@ def _class(cls: type, name: str, level: int, hidden: set[str]) -> Iterator[str]:
     docstring = inspect.getdoc(cls) or ""
     if issubclass(cls, enum.Enum):
         yield _docstring(cls)
-        yield "Values: " + ", ".join(f"`{member.value}`" for member in cls) + ".\n"
+        yield _values(cls)
         return
     is_data = hasattr(cls, "__struct_fields__") or (is_dataclass(cls) and not issubclass(cls, BaseException))
     if is_data or "\nArgs:\n" in docstring:
@@ -97,6 +99,19 @@ def _class(cls: type, name: str, level: int, hidden: set[str]) -> Iterator[str]:
             if callable(member):
                 yield _signature(member, member_name)
             yield _docstring(member)
+
+
+def _values(cls: type[enum.Enum]) -> str:
+    """The values of an enum, as a table if each of them has a docstring."""
+    meanings = {}
+    for statements in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(cls)).body[0])):
+        match statements:
+            case ast.Assign(targets=[ast.Name(id=name)]), ast.Expr(value=ast.Constant(value=str(text))):
+                meanings[cls[name].value] = " ".join(text.split())
+    if len(meanings) < len(cls):
+        return "Values: " + ", ".join(f"`{member.value}`" for member in cls) + ".\n"
+    rows = (f"| `{value}` | {meaning} |\n" for value, meaning in meanings.items())
+    return "| value | meaning |\n|---|---|\n" + "".join(rows)
 
 
 def _members(cls: type) -> Iterator[tuple[str, Any]]:

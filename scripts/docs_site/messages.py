@@ -17,6 +17,15 @@ _SECTIONS: Final = {
     "replies": "Replies",
     "job-record": "The job record",
 }
+_BOUNDS: Final = {
+    "minimum": "≥ {:,}",
+    "exclusiveMinimum": "> {:,}",
+    "maximum": "≤ {:,}",
+    "minLength": "length ≥ {:,}",
+    "maxLength": "length ≤ {:,}",
+    "minItems": "items ≥ {:,}",
+    "maxItems": "items ≤ {:,}",
+}
 _INTRODUCTION: Final = """\
 # Messages
 
@@ -39,7 +48,8 @@ def _shape(name: str, definition: Schema) -> str:
     head = f"### {_title(name, definition)}\n\n{definition.get('description', '')}\n"
     if "enum" in definition:
         return head + f"\n{_type(definition)}\n"
-    return head + "\n| field | always present | type |\n|---|---|---|\n" + "\n".join(_rows(definition)) + "\n"
+    columns = "\n| field | always present | type | default and notes |\n|---|---|---|---|\n"
+    return head + columns + "\n".join(_rows(definition)) + "\n"
 
 
 def _title(name: str, definition: Schema) -> str:
@@ -58,11 +68,18 @@ def _rows(definition: Schema) -> Iterator[str]:
     always = required if isinstance(required, list) else []
     for field, value in properties.items():
         if isinstance(value, dict):
-            yield f"| `{field}` | {'•' if field in always else ''} | {_type(value)} |"
+            default = f"`{json.dumps(value['default'])}`" if "default" in value else ""
+            notes = ". ".join(filter(None, [default, str(value.get("description", ""))]))
+            yield f"| `{field}` | {'•' if field in always else ''} | {_type(value)} | {notes} |"
 
 
 def _type(schema: Schema) -> str:
-    """Describe a type in a few words."""
+    """Describe a type in a few words, with its bounds."""
+    bounds = ", ".join(text.format(schema[keyword]) for keyword, text in _BOUNDS.items() if keyword in schema)
+    return f"{_kind(schema)} ({bounds})" if bounds else _kind(schema)
+
+
+def _kind(schema: Schema) -> str:
     match schema:
         case {"const": value}:
             return f"`{json.dumps(value)}`"

@@ -81,7 +81,7 @@ def public(cls: type) -> set[str]:
 @pytest.mark.parametrize(
     ("names", "pages"),
     [
-        ({f"| `{code.value}` |" for code in ReasonCode}, ["../reference/answers.md"]),
+        ({f"| `{code.value}` |" for code in ReasonCode}, ["../reference/python.md"]),
         ({f"`{kind.value}`" for kind in TimeKind}, ["../reference/answers.md"]),
         (public(Harness) - public(Client) - SHORT_NAMES, ["testing.md"]),
         ({f"`Harness.{name}`" for name in public(Harness)}, ["../reference/testing.md"]),
