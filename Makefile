@@ -130,7 +130,7 @@ release: $(READY) ## Record a release for the tests of compatibility; VERSION=0.
 
 docs: $(READY) ## Build the documentation site into build/site
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict
-	@echo "build/site/index.html"
+	@echo "The site is in build/site. Its search needs a server. Run '$(BIN)/python -m mkdocs serve', and open http://127.0.0.1:8000"
 
 pictures: $(READY) ## Take the pictures of the dashboard for the documentation
 	@$(BIN)/python -m scripts.pictures

@@ -52,7 +52,7 @@ markdown_extensions:
 
 nav:
   - Start:
-      - index.md
+      - Tidelog: index.md
       - choosing.md
       - quick-start.md
       - kafka.md

@@ -1,4 +1,4 @@
-"""Fits what lies outside of `docs` into the site that `mkdocs` builds: the changelog, and links to tests."""
+"""Fits what lies outside of `docs` into the site: the README, the changelog and the tests."""
 
 from __future__ import annotations
 
@@ -7,17 +7,27 @@ from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
 
-_CHANGELOG = Path(__file__).parents[2] / "CHANGELOG.md"
+_ROOT = Path(__file__).parents[2]
 _LINK_TO_TEST = re.compile(r"\[`(?P<name>\w+)`\]\(\.\./(?P<file>tests/[\w/]+\.py)\)")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Called by mkdocs when it has collected the files of the site."""
-    files.append(File.generated(config, "changelog.md", content=_CHANGELOG.read_text(encoding="utf-8")))
+    changelog = (_ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    files.append(File.generated(config, "changelog.md", content=changelog))
     return files
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Called by mkdocs for each page. The site has no source files, so it names a test as pytest does."""
-    return _LINK_TO_TEST.sub(r"`\g<file>::\g<name>`", markdown)
+    if page.file.src_uri == "index.md":
+        markdown = f"{_opening()}\n#{markdown}"  # The page's own title becomes that of a section.
+    return _LINK_TO_TEST.sub(r"`\g<file>::\g<name>`", markdown).replace("../CHANGELOG.md", "changelog.md")
+
+
+def _opening() -> str:
+    """The README up to its first section, with links that start in `docs`."""
+    readme = (_ROOT / "README.md").read_text(encoding="utf-8")
+    return readme.partition("\n## ")[0].replace("](docs/", "](")

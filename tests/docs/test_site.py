@@ -107,5 +107,6 @@ def test_site_is_built_and_loads_nothing_from_other_hosts(tmp_path: Path) -> Non
         page: page.read_text(encoding="utf-8")
         for page in [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]
     }
+    assert all(part in texts[tmp_path / "index.html"] for part in ("StrictContext", "images/steps.webp"))
     found = {page.name: FETCHED.findall(text) for page, text in texts.items()}
     assert {name: links for name, links in found.items() if links} == {}
