@@ -145,6 +145,7 @@ nav:
           - contract/handlers.md
           - contract/strict.md
           - contract/lenient.md
+          - contract/editions.md
           - contract/django.md
           - contract/observers.md
           - contract/sources-and-sinks.md

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import timedelta
-from functools import wraps
+from functools import cache, wraps
 from pathlib import PurePath
 from typing import Any, NoReturn, TypeVar, cast
 
@@ -19,6 +19,7 @@ from tidelog.client.client import Client
 from tidelog.client.errors import InvalidCommand, shown
 from tidelog.client.sending.exchange import Exchange
 from tidelog.client.sync import SyncClient
+from tidelog.editions import edition_problem
 from tidelog.encryption import Encryption
 from tidelog.handler.definitions import JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
@@ -38,7 +39,7 @@ from tidelog.observer.definition import (
 from tidelog.observer.errors import BadObserver
 from tidelog.retry import Retry, policy_of
 from tidelog.roles.worker.registry import JobRegistry, Middleware
-from tidelog.settings import Settings, current_project, settings_with_store
+from tidelog.settings import Settings, current_project, edition_in_force, settings_with_store, with_edition
 from tidelog.util.annotations import signature_of
 from tidelog.util.compat import warn_renamed
 from tidelog.util.redaction import DEFAULT_REDACTOR
@@ -63,7 +64,7 @@ class App:
 
     Example:
         ```python
-        app = App(name="shop")
+        app = App(name="shop", edition=2)
 
         @app.job("greet")
         async def greet(name: str) -> str:
@@ -124,8 +125,8 @@ class App:
         edition: int = 1,
     ) -> None:
         _check_settings(settings)
-        if type(edition) is not int or edition not in (1, 2):
-            raise DefinitionError(f"edition is {edition!r}, but this release knows only 1 and 2.")
+        if problem := edition_problem(edition):
+            raise DefinitionError(f"edition {problem}")
         if not callable(lifespan or _without_lifespan):
             raise DefinitionError("lifespan must be a function with @contextlib.asynccontextmanager.")
         if not isinstance(encryption, Encryption | None):
@@ -135,7 +136,7 @@ class App:
                 f"redact must be a function from str to str, or None, not {type(redact).__name__}. To add "
                 "names or patterns, use Redactor(names=[...], patterns=[...])."
             )
-        self._settings = settings
+        self._settings, self._edition = settings, edition
         self._client_override: Client | None = None
         self._client_thread = ClientThread(self.client)
         self.encryption = encryption
@@ -150,7 +151,8 @@ class App:
             middleware=_check_middleware(middleware),
             thread_hooks=check_hooks(thread_hooks),
             redact=str if redact is None else redact,
-            stop_on_doubt=stop_on_doubt or edition > 1,
+            stop_on_doubt=stop_on_doubt,
+            edition=cache(lambda: edition_in_force(edition)),
         )
         self.observers = ObserverRegistry()
         self.schedules = ScheduleRegistry()
@@ -158,8 +160,7 @@ class App:
     @property
     def settings(self) -> Settings:
         """The settings. Reading them for the first time may raise `SettingsError`."""
-        if self._settings is None:
-            self._settings = Settings()
+        self._settings = with_edition(Settings() if self._settings is None else self._settings, self._edition)
         return self._settings
 
     def job(
@@ -218,7 +219,7 @@ class App:
             source=topic_option(Source, source),
             sink=topic_option(Sink, sink),
             encryption=self.encryption,
-            store_settings=lambda: settings_with_store(self._settings),
+            store_settings=lambda: store_settings(self),
             record_failures=record_failures,
             version=version,
             removed_steps=removed_steps,
@@ -480,6 +481,12 @@ class _UnopenedClient:
 def known_settings(app: App) -> Settings | None:
     """The settings that an application was given or has read. Unlike `App.settings`, this reads none."""
     return app._settings  # noqa: SLF001
+
+
+def store_settings(app: App) -> Settings | None:
+    """The settings of an application if they name a store of large values. See `settings_with_store`."""
+    settings = settings_with_store(known_settings(app))
+    return settings and with_edition(settings, app._edition)  # noqa: SLF001
 
 
 def _check_settings(settings: object) -> None:

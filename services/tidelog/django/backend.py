@@ -18,7 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.utils import timezone
 
 from tidelog import outbox
-from tidelog.app import known_settings
+from tidelog.app import store_settings
 from tidelog.client.building.checking import check_data_key
 from tidelog.client.building.enqueue_hooks import instead_of_hooks, tags_from
 from tidelog.client.building.ids import now
@@ -43,7 +43,6 @@ from tidelog.django.task_results import ResultId, abbreviate, digest, new_result
 from tidelog.handler.definitions import declare
 from tidelog.handler.signature import DefinitionError
 from tidelog.retry import Retry
-from tidelog.settings import settings_with_store
 from tidelog.util.transactions import Transaction, TransactionState, atomic_blocks, follow
 from tidelog.values.rows import raise_error
 from tidelog_events.identity import DEFAULT_QUEUE
@@ -54,7 +53,6 @@ from tidelog_projections.projection import Projection
 from tidelog_projections.read import queues
 from tidelog_projections.read.queries import TransitionRow
 
-_ONCE: Final = Retry(max_attempts=1)
 _OPTIONS: Final = ("retry", "timeout")
 _SECOND_LEVEL: Final = 10
 """From this Django priority on, a job is `critical` instead of `high`. Negative priorities mirror that."""
@@ -88,7 +86,7 @@ class Backend(BaseTaskBackend):
     """Runs the tasks of `django.tasks` as jobs: `TASKS = {"default": {"BACKEND": "tidelog.django.Backend"}}`.
 
     Its `OPTIONS` are `RETRY`, a `Retry`, and `TIMEOUT`, in seconds.
-    The default is one attempt without a limit. With `Retry(1, max_expiries=3)`, a task survives its worker.
+    The default is one attempt without a limit. In edition 2, a task runs again if its worker dies.
     """
 
     task_class = TidelogTask
@@ -103,7 +101,11 @@ class Backend(BaseTaskBackend):
 
     def retry_of(self, task: object) -> Retry:
         """The retry policy of a task."""
-        return getattr(task, "retry", None) or self._options.get("retry") or _ONCE
+        return self._own_retry(task) or Retry(1, max_expiries=project_app().registry.edition.task_expiries)
+
+    def _own_retry(self, task: object) -> Retry | None:
+        """It needs no `App`, which cannot be looked for while the modules with tasks are being imported."""
+        return getattr(task, "retry", None) or self._options.get("retry") or None
 
     def timeout_of(self, task: object) -> float | None:
         """The seconds that an attempt of a task may take."""
@@ -124,7 +126,7 @@ class Backend(BaseTaskBackend):
 
     def _problem(self, path: str, queue: str, task: object) -> str | None:
         try:
-            timeout, retry = self.timeout_of(task), self.retry_of(task)
+            timeout, retry = self.timeout_of(task), self._own_retry(task)
             declare(path, queue=queue, retry=retry, timeout=timeout, register=lambda _: None)
         except DefinitionError as error:
             return str(error)
@@ -170,9 +172,7 @@ class Backend(BaseTaskBackend):
         if due is not None and timezone.is_naive(due):
             due = timezone.make_aware(due, timezone.get_default_timezone())
         job = NewJob(
-            request_with_store(
-                task.module_path, payload, lambda: settings_with_store(known_settings(project_app()))
-            ),
+            request_with_store(task.module_path, payload, lambda: store_settings(project_app())),
             queue=task.queue_name,
             due=due,
             data_key=data_key,

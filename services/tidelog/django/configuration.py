@@ -14,12 +14,13 @@ from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from tidelog.editions import edition_problem
 from tidelog.settings import Project, Settings, SettingsError
 from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog_projections.errors import InvalidAddress
 from tidelog_projections.postgres.address import PostgresAddress, is_postgres, provide
 
-OWN_KEYS: Final = ("app", "databases", "exclude_apps")
+OWN_KEYS: Final = ("app", "databases", "edition", "exclude_apps")
 """The keys of `TIDELOG` that are not fields of `Settings`."""
 _DRIVER_OPTIONS: Final = frozenset(
     """assume_role autocommit connection_factory context cursor_factory isolation_level pool row_factory
@@ -41,7 +42,13 @@ class DjangoProject(Project):
 
     place = "Django's TIDELOG or DATABASES"
 
+    def edition(self) -> int:
+        if problem := edition_problem(number := configured().get("edition", 1)):
+            raise SettingsError(f'TIDELOG["EDITION"] {problem}')
+        return int(number)
+
     def given(self) -> dict[str, object]:
+        self.edition()  # a wrong one must stop a process at its start, and not fail its jobs
         return {name: value for name, value in configured().items() if name not in OWN_KEYS}
 
     def defaults(self) -> dict[str, object]:

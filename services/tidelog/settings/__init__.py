@@ -4,9 +4,9 @@ Start at: `definitions.py`.
 """
 
 from tidelog.log.topics import DEFAULT_PARTITIONS
-from tidelog.settings.definitions import Settings, settings_with_store
+from tidelog.settings.definitions import Settings, settings_with_store, with_edition
 from tidelog.settings.errors import SettingsError
-from tidelog.settings.project import Project, current_project, use_project
+from tidelog.settings.project import Project, current_project, edition_in_force, use_project
 from tidelog.settings.sources import PREFIX, SETTINGS_FILE
 from tidelog.settings.value_types import Duration, offline, read_log_retention
 
@@ -19,8 +19,10 @@ __all__ = [
     "Settings",
     "SettingsError",
     "current_project",
+    "edition_in_force",
     "offline",
     "read_log_retention",
     "settings_with_store",
     "use_project",
+    "with_edition",
 ]

@@ -5,6 +5,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
+from tidelog.editions import EDITIONS, Edition
+
 
 class Project(ABC):
     """The settings of a web framework, as a further source. `tidelog.django` has one.
@@ -14,6 +16,10 @@ class Project(ABC):
     """
 
     place: str
+
+    @abstractmethod
+    def edition(self) -> int:
+        """The lowest edition of the project's applications."""
 
     @abstractmethod
     def given(self) -> dict[str, object]:
@@ -52,3 +58,9 @@ def use_project(find: Callable[[], Project | None]) -> None:
 def current_project() -> Project | None:
     """The project of this process, if it has one."""
     return _find_project()
+
+
+def edition_in_force(own: int) -> Edition:
+    """The rules of an application. Do not ask at import, when the project may not be set up yet."""
+    project = current_project()
+    return EDITIONS[own if project is None else max(own, project.edition())]

@@ -89,11 +89,11 @@ class FileValues:
 
     A write need not be atomic, because nothing refers to a file before it is complete. A writer refuses a
     path that does not exist, which would end up on a container's own disk. It cannot tell an empty mount
-    point from a new store, so there it only warns.
+    point from a new store, so with `creates_folder` it only warns there.
     """
 
-    def __init__(self, url: str, prefix: str) -> None:
-        self._url, self._prefix = url, prefix
+    def __init__(self, url: str, prefix: str, creates_folder: bool = True) -> None:
+        self._url, self._prefix, self.creates_folder = url, prefix, creates_folder
         self._opened: tuple[Any, str] | None = None
         self._has_written = False
 
@@ -102,7 +102,7 @@ class FileValues:
             # A volume can go away, but a bucket hardly does.
             if not (self._has_written and files.async_impl) and _is_missing(files, root):
                 is_unmounted = "local" in files.protocol and not files.isdir(root.rpartition("/")[0])
-                if self._has_written or is_unmounted:
+                if self._has_written or is_unmounted or not self.creates_folder:
                     raise FileNotFoundError(NO_FOLDER)
                 _logger.warning("%s This process creates it, and stores its values there.", NO_FOLDER)
             try:

@@ -165,8 +165,8 @@ class World:
         asked: the names that the newest run of the code has reached.
     """
 
-    def __init__(self, program, *, replay, shares_results=True, **options):
-        self.effects, self.is_repaired, app = [], False, App()
+    def __init__(self, program, *, replay, shares_results=True, edition=1, **options):
+        self.effects, self.is_repaired, app = [], False, App(edition=edition)
         self.program, self.shares_results, self.asked = program, shares_results, set()
 
         @app.job("work", retry=Retry(1, max_expiries=1_000))

@@ -17,10 +17,10 @@ from tidelog.encryption import Encryption, Keys
 never_awaited = pytest.mark.filterwarnings(r"ignore:coroutine 'ctx\..* was never awaited")
 
 
-@pytest.fixture(params=[False, True], ids=["warns", "stops"])
+@pytest.fixture(params=[{}, {"stop_on_doubt": True}, {"edition": 2}], ids=["warns", "stops", "edition"])
 def shop(request, new_shop):
-    shop = new_shop(stop_on_doubt=request.param)
-    shop.stops = request.param
+    shop = new_shop(**request.param)
+    shop.stops = bool(request.param)
     return shop
 
 

@@ -15,6 +15,7 @@ from msgspec import UNSET
 from tidelog.admin.check.decoding import Misfit
 from tidelog.admin.check.step_types import step_calls
 from tidelog.client.client import Client
+from tidelog.editions import Doubt
 from tidelog.handler.durable.errors import InvalidStep, StepChanged
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.steps import StrictSteps
@@ -32,7 +33,7 @@ from tidelog_events.wire import derive
 from tidelog_projections.read.payloads_in_use import JobPast
 
 _QUOTED: Final = re.compile(r"""(?<!\w)(['"])((?:\\.|(?!\1).)*)\1""")
-_REMOVED: Final = "If it was removed, add it to the `removed_steps` of the job type"
+_REMOVED: Final = "If it was removed, and has undone no work, add it to the `removed_steps` of the job type"
 
 
 class ReplayRunner(Runner):
@@ -136,12 +137,14 @@ def _problem(
         is_open = (wait := job.record.wait) is not None and wait.name not in (None, *names)
         if (new := begun - {*names, *waits}) and (skipped or is_open or names[-1] not in past.met):
             return Misfit(
-                f"the handler begins {min(new)!r} before it has reached {goal!r}. Add a new step in a new "
-                "`version`, and skip it with `ctx.first_version`. Name a removed one in `removed_steps`",
+                f"the handler begins {min(new)!r} before it has reached {goal!r}. The job may be "
+                "dead-lettered later, if that branch loses a race or skips a fallback. In a new `version`, "
+                "keep the old steps and names for older jobs with `ctx.first_version`. Name a step in "
+                "`removed_steps` only if no other step repeats its work",
                 "new-step",
             )
     elif not isinstance(outcome, Success):
         return Misfit("their handler snoozes before it has met their records", is_certain=False)
-    outlook = "dead-lettered" if unmet and attempt.host.stop_on_doubt else "unmet"
+    outlook = "dead-lettered" if unmet and Doubt.UNMET_AT_RETURN in attempt.host.edition.stops else "unmet"
     what = "recorded step" if unmet else "open wait"
     return Misfit(f"the handler passes the {what} {goal!r}. {_REMOVED}", outlook)

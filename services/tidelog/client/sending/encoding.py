@@ -34,7 +34,7 @@ from tidelog_events.jsontext import NULL
 if TYPE_CHECKING:
     from tidelog.settings import Settings
 
-_files_of_process: Final = cache(lambda url, prefix, _pid: FileValues(url, prefix))
+_files_of_process: Final = cache(lambda _pid, *arguments: FileValues(*arguments))
 """A session with an object store is slow to open, and does not work after a fork."""
 _IN_LOG: Final = {Enqueue: MAX_PAYLOAD_BYTES, SendSignal: MAX_SIGNAL_BYTES, SignalJob: MAX_SHARED_BYTES}
 
@@ -110,7 +110,9 @@ def stored_for_outbox(settings: Settings, job: NewJob) -> NewJob:
     async def store() -> NewJob:
         async with open_codec(None, settings) as codec:
             if codec.large is not None and isinstance(codec.large.store, FileValues):
-                codec.large.store = _files_of_process(settings.large_values, settings.prefix, os.getpid())
+                codec.large.store = _files_of_process(
+                    os.getpid(), settings.large_values, settings.prefix, codec.large.store.creates_folder
+                )
             return (await stored_jobs(codec, [job]))[0]
 
     async def main() -> None:

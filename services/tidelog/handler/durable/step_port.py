@@ -9,6 +9,7 @@ from typing import Any, NoReturn, Protocol, TypeAlias, TypeVar
 
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import CallOptions, NewJob
+from tidelog.editions import Edition
 from tidelog.handler.durable.cursor import Cursor, ReadCursor
 from tidelog.retry import Retry
 from tidelog.util.redaction import Redact
@@ -48,7 +49,7 @@ class StepHost(Protocol):
         task: the task of the handler. None if it has only a thread.
         began: when the handler began.
         timeout, records_failures, rules, removed_steps: as the job type declares them.
-        stop_on_doubt: as the application declares it.
+        edition: the rules of the application.
         on_path: set by a test harness that replays strict handlers after every step.
         may_linger: whether a wide strict job may keep its slot while it waits for children, and a record may
             wait for others. Neither may in a test harness, where a job has to make all possible progress
@@ -61,7 +62,7 @@ class StepHost(Protocol):
     records_failures: bool
     rules: Retry
     removed_steps: tuple[str, ...]
-    stop_on_doubt: bool
+    edition: Edition
     on_path: OnPath | None
     may_linger: bool
 

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Protocol, TypeAlias
 
 from tidelog.client.building.enqueue_hooks import EnqueueHook
+from tidelog.editions import STOP_ON_DOUBT, Edition
 from tidelog.handler.context import JobContext
 from tidelog.handler.definitions import JOIN, AnyJobDefinition
 from tidelog.handler.hooks import ThreadHook
@@ -61,7 +62,9 @@ class JobRegistry:
         thread_hooks: Iterable[ThreadHook] = (),
         redact: Redact = DEFAULT_REDACTOR,
         stop_on_doubt: bool = False,
+        edition: Callable[[], Edition] = Edition,
     ) -> None:
+        self._edition = edition
         self.stop_on_doubt = stop_on_doubt
         self.middleware = tuple(middleware)
         self.thread_hooks = tuple(thread_hooks)
@@ -77,6 +80,12 @@ class JobRegistry:
 
     def __len__(self) -> int:
         return len(self._definitions)
+
+    @property
+    def edition(self) -> Edition:
+        """The rules of the application, including the stops of `stop_on_doubt`."""
+        edition = self._edition()
+        return edition._replace(stops=edition.stops | STOP_ON_DOUBT) if self.stop_on_doubt else edition
 
     @property
     def queues(self) -> tuple[QueueName, ...]:

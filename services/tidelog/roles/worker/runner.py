@@ -162,7 +162,8 @@ class Runner:
         key = LeaseKey(grant.job_id, grant.lease)
         try:
             definition = self._registry.find(grant.wire_name)
-            if grant.steps and (conflict := version_conflict(grant.steps, definition.version)):
+            steps, waits = grant.steps or (), grant.open_waits.values() if grant.open_waits else ()
+            if (steps or waits) and (conflict := version_conflict(steps, definition.version, waits)):
                 raise UnroutableJob(conflict)  # noqa: TRY301
             if (is_large := has_references(grant)) and not self._has_store:
                 raise UnroutableJob(NO_STORE)  # noqa: TRY301
@@ -279,7 +280,7 @@ class Runner:
             records_failures=run is None or run.definition.record_failures,
             rules=definition.rules,
             removed_steps=definition.removed_steps,
-            stop_on_doubt=self._registry.stop_on_doubt,
+            edition=self._registry.edition,
             version=version,
             on_path=None if version is None else self._executor.on_path(grant),
             may_linger=self._may_linger,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout, unexpected_reply
+from tidelog.editions import Edition
 from tidelog.handler.durable.cursor import ReadCursor
 from tidelog.handler.durable.step_port import OnPath, ReadNotes, UnsentStep
 from tidelog.handler.failure import failure_text, next_due
@@ -80,7 +81,7 @@ class WorkerStepHost:
     records_failures: bool
     rules: Retry
     removed_steps: tuple[str, ...]
-    stop_on_doubt: bool
+    edition: Edition
     version: int | None
     on_path: OnPath | None
     may_linger: bool

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Final, NoReturn
+
+from msgspec import UNSET
 
 from tidelog.handler.durable.errors import InvalidStep
 from tidelog.handler.durable.lenient.awaiting import AnyTask, Lineage
@@ -21,6 +23,7 @@ from tidelog.handler.durable.lenient.sequencer import Sequencer
 from tidelog.handler.durable.names import check_name
 from tidelog.handler.durable.step_port import StepHost
 from tidelog.handler.durable.waits import Waiting, wait_in
+from tidelog_events.replies import Grant
 from tidelog_events.steps import NamedWait, StepKind, StepValue, is_failure_record
 
 _enclosing_step: Final[ContextVar[tuple[StepGate, str] | None]] = ContextVar("tidelog_step", default=None)
@@ -35,8 +38,10 @@ class StepGate:
         unmet: the position of each recorded name that the handler has not reached in this attempt.
     """
 
-    def __init__(self, host: StepHost, steps: Iterable[StepValue]) -> None:
+    def __init__(self, host: StepHost, grant: Grant) -> None:
         self._host = host
+        # An earlier attempt may have run before the edition, and have left no record or only a signal.
+        self._is_new_job = grant.attempt == 1 and grant.first_version is UNSET
         self._lock = threading.Lock()
         """Guards the fields below, so that no step starts after the ending is set."""
         self._used: set[str] = set()
@@ -49,7 +54,7 @@ class StepGate:
         self.ending: BaseException | None = None
         self.calls: set[str] = set()
         self.unmet: dict[str, float] = {}
-        for position, step in enumerate(steps):
+        for position, step in enumerate(grant.steps or ()):
             if step.kind is StepKind.CALL:
                 self.calls.add(_called(step))
             if not is_failure_record(step.name, step.kind):
@@ -92,6 +97,11 @@ class StepGate:
                 raise self.ending
             if self.is_over or self._host.is_stopping():
                 raise asyncio.CancelledError("the handler has ended, or should stop")
+            if self._is_new_job and not self._host.edition.has_lenient_steps:
+                self.refuse(
+                    f"From edition 2 on, {what} needs a strict handler. Change `JobContext` to "
+                    "`StrictContext` in the handler's first parameter. Then deploy and requeue."
+                )
             self._check_name(name, what)
             self._used.add(name)
             self._running[name] = task

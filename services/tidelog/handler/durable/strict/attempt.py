@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable
-from math import inf
+from collections.abc import Callable
 from typing import NoReturn
 from weakref import proxy
 
+from tidelog.editions import Doubt
 from tidelog.handler.durable.errors import InvalidStep
 from tidelog.handler.durable.names import check_name
 from tidelog.handler.durable.step_port import StepHost
@@ -20,6 +20,7 @@ from tidelog.handler.durable.step_records import StepRecords
 from tidelog.handler.durable.strict.cursors import Cursors
 from tidelog.handler.durable.strict.notes import Notes
 from tidelog.handler.durable.strict.room import Room
+from tidelog.handler.durable.strict.undo_guard import UndoGuard
 from tidelog.handler.durable.strict.versions import AFTER_UNDO, REMEDY, Past
 from tidelog.handler.durable.strict.waves import Waves
 from tidelog.handler.durable.waits import Snooze, Waiting
@@ -55,6 +56,8 @@ class StrictAttempt:
         self.last_step: str | None = None
         self._has_recorded = False
         self.past = Past(grant, version, host.removed_steps)
+        is_guarded = host.edition.guesses_undos and self.past.clean_ups
+        self.undo_guard = UndoGuard(grant, self.past) if is_guarded else None
         self.room = Room(grant, self.records, self._used)
         self.cursors = Cursors(grant, host, self.records)
         self.notes = Notes(host.now)
@@ -72,6 +75,11 @@ class StrictAttempt:
     def is_aborted(self) -> bool:
         """Whether the attempt ends with an error or a cancellation. A wait lets started work finish."""
         return self.ending is not None and not isinstance(self.ending, Waiting)
+
+    @property
+    def refuses_new_work(self) -> bool:
+        """Whether `check_new_work` would stop the job now, so that the engine must begin no call either."""
+        return Doubt.UNMET_AT_NEW_WORK in self.host.edition.stops and bool(self.past.left_out())
 
     def meet(self, name: str, method: str) -> None:
         """Check the name of a step, a wait, a call or a race, and note that the handler has reached it."""
@@ -105,45 +113,45 @@ class StrictAttempt:
                 "timeout. Use Step(timeout=…), the timeout of a call or a wait, or ctx.race instead."
             )
 
-    def check_replayed(self, doing: str, passed: float) -> None:
-        """Dead-letter the job if the handler goes on although it has skipped a recorded step.
-
-        An old record may be skipped, unless the job has left this path there because of an exception.
-        The records up to the position `passed` are behind the branch that goes on.
-        """
+    def check_replayed(self, doing: str, *names: str) -> None:
+        """Dead-letter the job if the handler goes on to `names`, but has skipped a record of its version."""
         if not self.past.unmet:
             return
-        self._check_undone(doing, filter(self.past.is_out_of_reach, self.past.left_out(passed)[:1]))
+        if names and self.undo_guard and (refusal := self.undo_guard.refusal_to_go_on(doing, names)):
+            self.refuse(refusal)
         if (name := self.past.skipped) is not None:
             self.refuse(f"The handler {doing} without having met the recorded step {name!r}. {REMEDY}")
 
+    def check_new_work(self, name: str) -> None:
+        """Doubt a step or a call that might repeat an unmet record, or build on what that has undone."""
+        if self.past.unmet and (unmet := self.past.left_out()):
+            self.doubt(
+                Doubt.UNMET_AT_NEW_WORK,
+                f"the handler begins {name!r} without having met the step {unmet[0]!r}. If you have added, "
+                "renamed or reordered steps, keep the old path for older jobs with `ctx.first_version`",
+                f"Otherwise look at {unmet[0]!r}. {AFTER_UNDO}",
+            )
+
     def check_complete(self, passed: float) -> None:
-        """As `check_replayed`, when the handler has returned."""
+        """As `check_replayed`, when the handler has returned. `passed` is that of its root branch."""
         if not self.past.unmet:
             return
-        replaced = filter(self.past.replaced.__contains__, self.past.unmet)
-        self._check_undone("has returned", [*replaced, *self.past.left_out(passed)])
-        self.check_replayed("has returned", inf)
+        if self.undo_guard and (refusal := self.undo_guard.refusal_to_return(passed)):
+            self.refuse(refusal)
+        self.check_replayed("has returned")
         if unmet := self.past.left_out():
             self.doubt(
-                "unmet step",
+                Doubt.UNMET_AT_RETURN,
                 f"the handler has returned without having met the step {unmet[0]!r}, which an earlier "
-                "version has recorded. If that is intended, add it to the `removed_steps` of the job type",
+                "version has recorded. If that is intended, and the step has undone no work, add it to the "
+                "`removed_steps` of the job type",
             )
 
-    def _check_undone(self, doing: str, unmet: Iterable[str]) -> None:
-        """Dead-letter the job if one of these steps may have undone the work on which the handler builds."""
-        if (name := next(filter(self.past.is_undo, unmet), None)) is not None:
-            self.refuse(
-                f"The handler {doing}, but the job has run the step {name!r} because of an exception, and "
-                f"that may have undone its earlier steps. {AFTER_UNDO}"
-            )
-
-    def doubt(self, key: str, message: str) -> None:
-        """Warn of what is usually a mistake, or dead-letter the job if the application wants that."""
-        if self.host.stop_on_doubt:
-            self.refuse(f"{message[0].upper()}{message[1:]}.")
-        self.host.warn_of_job(key, message)
+    def doubt(self, doubt: Doubt, message: str, repair: str = "") -> None:
+        """Warn of what is usually a mistake, or dead-letter the job. Only a dead letter needs `repair`."""
+        if doubt in self.host.edition.stops:
+            self.refuse(f"{message[0].upper()}{message[1:]}. {repair}".rstrip())
+        self.host.warn_of_job(doubt, message)
 
     def check_snooze(self, error: BaseException | None) -> None:
         """Warn if an exception of the handler's own code is a snooze that comes after a step."""

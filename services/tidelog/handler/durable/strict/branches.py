@@ -15,7 +15,7 @@ from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.calls import AskedCall
 from tidelog.handler.durable.strict.operations import StrictOperation
 from tidelog.handler.durable.strict.repair import MetFailure
-from tidelog.handler.durable.strict.versions import AFTER_UNDO, Past
+from tidelog.handler.durable.strict.versions import AFTER_UNDO
 from tidelog.values.typed.hints import value_type
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.step_notes import MAX_NOTE_CHARS, OperationKind
@@ -57,12 +57,13 @@ class Branch:
         elif fork is not None:
             yield self, fork
 
-    def reach(self, past: Past, name: str) -> None:
-        """Note that the branch asks for a name."""
-        position = past.reach(name)
-        if position > self.passed and self.last is not None and not past.is_old(self.last):
-            past.replaced.update(past.left_out(self.passed, position))
-        self.last, self.passed = name, max(self.passed, position)
+    def reach(self, operation: StrictOperation) -> None:
+        """Note that the branch asks for an operation."""
+        name, attempt, last, before = operation.name, operation.attempt, self.last, self.passed
+        if not isinstance(operation, RaceDecision):  # its record follows those of its branches
+            self.last, self.passed = name, max(before, attempt.past.reach(name))
+        if attempt.undo_guard:
+            attempt.undo_guard.follow(name, last, before, self.passed, is_clean_up=bool(operation.cause))
 
     @property
     def races(self) -> list[RaceDecision]:
@@ -110,6 +111,9 @@ class Fork:
 
         Call it before the fork gives up branches, which could then not undo that work. Nor may the branch go
         on. The record could be that of a removed step, and the next step the one that a race should prevent.
+
+        For example, a branch has run `charge`, and version 2 puts `check` before it. If the branch lost its
+        race at `check`, it would never enter the `try` that refunds the charge.
         """
         past, race = attempt.past, self.race
         cancelled = () if race is None else race.cancelled
@@ -164,6 +168,9 @@ class RaceDecision(StrictOperation):
 
         Call it when no recorded result is left to hand out. Release 0.5.0 has left no marks, but the same
         version goes on only after a requeue.
+
+        It dead-letters a job that has acted on the failure. For example, the winner has raised a `KeyError`,
+        the handler has run `refund` after the race, and version 2 lets the winner go on to `ship`.
         """
         past, winner, position = self.attempt.past, self.fork.winner, self.position
         if (

@@ -25,7 +25,6 @@ class StrictOperation:
         context: the context variables of the code that has asked for it.
         is_abandoned: set when nobody wants its result any more.
         cause: its mark, if the handler has asked for it while it was handling an exception.
-        passed: that of its branch, or infinity if it has a `cause`.
     """
 
     kind: OperationKind
@@ -36,7 +35,6 @@ class StrictOperation:
         self.context = copy_context()
         self.is_abandoned = False
         self.cause: StepMark | None = None
-        self.passed: float = -1
         if method != "ctx.call" and last_try(name, self.records.steps):
             attempt.refuse(f"The name {name!r} is that of a call, so {method} cannot have it.")
 
@@ -71,7 +69,9 @@ class StrictOperation:
 
     def check_begin(self) -> None:
         """Dead-letter the job if `advance` must not run."""
-        self.attempt.check_replayed(f"begins {self.name!r}", self.passed)
+        self.attempt.check_replayed(f"begins {self.name!r}", self.name)
+        if self.kind in (OperationKind.STEP, OperationKind.CALL):
+            self.attempt.check_new_work(self.name)
         self.attempt.room.check(self.name, self.places)
         self.attempt.on_begin(self.name)
 

@@ -314,13 +314,13 @@ class BranchScheduler:
         A `gather` of bare calls never lingers, since the engine wakes its job only for the last output.
         """
         waiting = {operation: branch for operation, branch in self._open.values() if not branch.lost_races}
-        passed = max(operation.passed for operation in waiting)
-        self._attempt.check_replayed(f"waits for {next(iter(waiting)).name!r}", passed)
+        names = [operation.name for operation in waiting]
+        self._attempt.check_replayed(f"waits for {names[0]!r}", *names)
         waits = [wait for operation in waiting for wait in operation.waits]
         forks = {branch.parent for each, branch in waiting.items() if isinstance(each, CallOperation)}
         if len(forks) != 1 or (fork := forks.pop()) is None or not fork.calls:
             return None if await self._linger(waits) else waiting_for(self._attempt, waiting)
-        if any(wait.kind is not WaitKind.CALL for wait in waits):
+        if any(wait.kind is not WaitKind.CALL for wait in waits) or self._attempt.refuses_new_work:
             return waiting_for(self._attempt, waiting, all_calls=not fork.unstarted)
         asked = [(fork.calls[branch], branch.context) for branch in fork.unstarted]
         return await wait_with_next_calls(self._attempt, waits, asked)

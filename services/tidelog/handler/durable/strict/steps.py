@@ -9,13 +9,13 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from math import inf
 from typing import Any, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
 
 from tidelog.client.building.newjob import CallOptions
+from tidelog.editions import Doubt
 from tidelog.handler.django_connections import connections_in_atomic
 from tidelog.handler.durable.cursor import Cursor
 from tidelog.handler.durable.errors import CallFailed, InvalidStep, SignalTimeout, StepFailed
@@ -135,9 +135,7 @@ class StrictSteps:
     def _marked(self, operation: OperationT) -> OperationT:
         operation.cause, branch = self._cause, self._scheduler.current
         if isinstance(operation, StrictOperation):
-            if not isinstance(operation, RaceDecision):  # its record follows those of its branches
-                branch.reach(self._attempt.past, operation.name)
-            operation.passed = branch.passed if operation.cause is None else inf
+            branch.reach(operation)
             self._note_opening(operation)
         return operation
 
@@ -178,7 +176,7 @@ class StrictSteps:
             )
         while operation.position is None:
             attempt.check_running()
-            attempt.check_replayed(f"begins {name!r}", operation.passed)
+            attempt.check_replayed(f"begins {name!r}", name)
             if attempt.wants_replay:
                 attempt.end_with(Snooze(0))
             if (due := operation.due) is None or due > self._host.now():
@@ -283,7 +281,7 @@ class StrictSteps:
 
     def _doubt_unawaited(self, what: str) -> None:
         message = f"the handler has never awaited {what}. Add `await`, or pass it to ctx.gather or ctx.race"
-        self._attempt.doubt("unawaited", message)
+        self._attempt.doubt(Doubt.UNAWAITED, message)
 
     def _follow_path(self, what: str, call: Callable[[], Any] | None = None) -> None:
         if self._host.on_path is not None and (difference := self._host.on_path(what, call)) is not None:
@@ -318,7 +316,7 @@ class StrictSteps:
     def _doubt_cursor(self, step: StepOperation | None, does: str) -> None:
         if step is not None and (other := self._attempt.cursors.saved_by) not in (None, step.name):
             self._attempt.doubt(
-                "cursor",
+                Doubt.SHARED_CURSOR,
                 f"the step {step.name!r} {does} the cursor that the step {other!r} has saved. Give each step "
                 f"its own cursor, as in Step({step.name!r}, own_cursor=True)",
             )

@@ -12,17 +12,19 @@ from tidelog_events.replies import Grant
 from tidelog_events.steps import StepKind, StepMark, StepValue, is_failure_record
 
 REMEDY: Final = (
-    "If you have changed the handler, raise the `version` of its job type. Otherwise, take whatever picks a "
-    "step, its name or its arguments from the payload or from an earlier step, and use `sorted` on a set. "
-    "Then deploy and requeue."
+    "If you have changed the handler, raise the `version` of its job type. Skip new steps in older jobs with "
+    "`ctx.first_version`, and name those that they no longer reach in `removed_steps`, unless these were "
+    "renamed or have undone work. Otherwise, take whatever picks a step, its name or its arguments from the "
+    "payload or from an earlier step, and use `sorted` on a set. Then deploy and requeue."
 )
 AFTER_UNDO: Final = (
-    f"{START_OVER} If the step has undone nothing, add it to the `removed_steps` of "
-    "the job type, or skip new steps before it with `ctx.first_version`. Then deploy and requeue."
+    "If that step has undone nothing, add it to the `removed_steps` of the job type, even if the handler "
+    f"still has it. Then deploy and requeue. If it has undone work, the job cannot go on. {START_OVER} "
+    "A rerun repeats every step under a new job id."
 )
 _OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
 _CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
-_CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
+CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
 
 
 def must_be_met(step: StepValue, version: int | None) -> bool:
@@ -35,14 +37,16 @@ def removed_names(removed_steps: tuple[str, ...]) -> re.Pattern[str]:
     return re.compile("|".join(".*".join(map(re.escape, name.split("*"))) for name in removed_steps))
 
 
-def version_conflict(steps: Iterable[StepValue], version: int | None) -> str | None:
+def version_conflict(
+    steps: Iterable[StepValue], version: int | None, open_waits: Iterable[int] = ()
+) -> str | None:
     """Return why a handler cannot continue after these steps, or None if it can.
 
-    `version` is None for a handler that takes a `JobContext`.
+    `version` is None for a handler that takes a `JobContext`. `open_waits` has the versions that began them.
     """
+    own = "takes a JobContext" if version is None else f"has version {version}"
     for step in steps:
-        if step.kind in _OWN_KINDS and (step.handler_version or 0) > (version or 0):
-            own = "takes a JobContext" if version is None else f"has version {version}"
+        if (step.handler_version or 0) > (version or 0):
             return (
                 f"a strict handler of version {step.handler_version} has recorded steps, and this one {own}"
             )
@@ -52,6 +56,8 @@ def version_conflict(steps: Iterable[StepValue], version: int | None) -> str | N
                 "a handler with a JobContext has recorded a failure, which a strict handler cannot raise "
                 f"again. {DROP_FAILURES}"
             )
+    if (newest := max(open_waits, default=0)) > (version or 0):
+        return f"a strict handler of version {newest} has begun a wait, and this one {own}"
     return None
 
 
@@ -65,29 +71,23 @@ class Past:
         unmet: the first record of each step, call and race that the handler has not reached, in their order.
             The removed steps of the job type are left out.
         met: the names that the handler has reached.
-        replaced: the names that were unmet when a branch passed them right after new work.
+        clean_ups: the names that were recorded within an `except` or `finally` block, after an exception.
     """
 
     def __init__(self, grant: Grant, version: int, removed_steps: tuple[str, ...]) -> None:
         self.met: set[str] = set()
-        self.replaced: set[str] = set()
         self.is_removed = removed_names(removed_steps).fullmatch
         self.unmet: dict[str, StepValue] = {}
         self._positions: dict[str, int] = {}
         self._required: dict[str, None] = {}
-        self._has_failed = grant.attempt == 1 or grant.charged > 1  # a requeue resets the attempt
         self._version, self._unordered = version, grant.unordered_steps or 0
         self._old = {name: inf for name, began in (grant.open_waits or {}).items() if began < version}
         """The position of the last old record of each name."""
-        self._causes: dict[str, str | None] = {}
-        """For each step that ran because of an exception, the failed step, wait or race that came before."""
-        cause = None
+        self.clean_ups: set[str] = set()
         for position, step in enumerate(grant.steps or ()):
-            (name, _), marks = step.origin, step.marks or ()
-            if not _CLEAN_UP.isdisjoint(marks):
-                self._causes.setdefault(name, None if StepMark.UNDO in marks else cause)
-            elif _is_cause(step) and name not in self._causes:
-                cause = name
+            name, _ = step.origin
+            if not CLEAN_UP.isdisjoint(step.marks or ()):
+                self.clean_ups.add(name)
             is_old = position < self._unordered or (step.handler_version or 0) < version
             if is_old and (name in self._old or step.kind not in _CALL_ENDS):  # these have no version
                 is_unasked = step.kind is StepKind.SIGNAL and not step.handler_version
@@ -110,7 +110,7 @@ class Past:
 
     def reach(self, name: str) -> float:
         """Up to which position a branch has caught up if it asks for a name. A clean-up shows nothing."""
-        return -1 if name in self._causes else self._old.get(name, -1)
+        return -1 if name in self.clean_ups else self._old.get(name, -1)
 
     @property
     def skipped(self) -> str | None:
@@ -127,24 +127,11 @@ class Past:
         """The first unmet name of an earlier version that is between two positions, or among `others`."""
         unmet = (name for name, step in self.unmet.items() if (step.handler_version or 0) < self._version)
         unmet = (
-            name for name in unmet if name not in self._causes or self._positions[name] >= self._unordered
+            name for name in unmet if name not in self.clean_ups or self._positions[name] >= self._unordered
         )
         return next((n for n in unmet if after < self._positions[n] < before or n in others), None)
-
-    def is_undo(self, name: str) -> bool:
-        """Whether a step ran because of an exception that the handler may no longer get."""
-        return name in self._old and name in self._causes and self._causes[name] not in self.met
-
-    def is_out_of_reach(self, name: str) -> bool:
-        """Whether it is clear before the end of the handler that it will not reach a clean-up."""
-        return self._has_failed if (cause := self._causes.get(name)) is None else bool(self.is_removed(cause))
 
     def has_lost_after(self, position: int) -> bool:
         """Whether the loser of a race has cleaned up after a position, in a step that is still unmet."""
         lost = (name for name, step in self.unmet.items() if StepMark.LOST in (step.marks or ()))
         return any(self._positions[name] > position for name in lost)
-
-
-def _is_cause(step: StepValue) -> bool:
-    has_failed = step.kind is StepKind.STEP and is_failure_record(step.name, step.kind)
-    return has_failed or step.kind is StepKind.TIMEOUT or StepMark.RACE in (step.marks or ())
