@@ -254,9 +254,11 @@ class Projection:
         """The newest 64 cancel requests to the worker of a job, oldest first."""
         return await self._postgres.run(lambda connection: queries.cancel_requests(connection, job_id))
 
-    async def diagnose(self, job_id: JobId) -> JobDiagnostics:
+    async def diagnose(self, job_id: JobId, *, with_steps: bool = True) -> JobDiagnostics:
         """A job and what may keep it from running, read in one snapshot."""
-        return await self._postgres.run(lambda connection: diagnose(connection, job_id))
+        return await self._postgres.run(
+            lambda connection: diagnose(connection, job_id, with_steps=with_steps)
+        )
 
     async def queues(self) -> list[QueueLoad]:
         """All queues that have jobs or settings, by name."""

@@ -179,8 +179,8 @@ class Postgres:
         hint = ""
         if isinstance(error, asyncpg.InsufficientPrivilegeError):
             hint = (
-                f". Grant the role its rights on the schema {SCHEMA!r}, or run `tidelog init` as the owner of"
-                " the database"
+                f". Grant the role its rights on the schema {SCHEMA!r}, and a policy on each table with row"
+                " security, or run `tidelog init` as the owner of the database"
             )
         elif isinstance(error, asyncpg.InvalidColumnReferenceError) and error.detail:
             hint = (

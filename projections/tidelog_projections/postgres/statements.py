@@ -23,6 +23,7 @@ Columns: TypeAlias = tuple[tuple[str, str], ...]
 Row: TypeAlias = tuple[object, ...]
 
 _MIN_COPIED: Final = 100
+_MAY_COPY: Final = "SELECT NOT row_security_active($1::text)"
 
 
 @overload
@@ -104,7 +105,7 @@ async def copy_columns(
     Many are inserted with COPY, which takes a third of the time. With `may_exist`, duplicates are skipped.
     Otherwise they raise `UniqueViolationError`.
     """
-    if arrays and len(arrays[0]) >= _MIN_COPIED:
+    if arrays and len(arrays[0]) >= _MIN_COPIED and await connection.fetchval(_MAY_COPY, table):
         try:
             async with connection.transaction() if may_exist else nullcontext():  # a savepoint
                 await connection.copy_records_to_table(

@@ -14,6 +14,7 @@ from tidelog_events.specs import PRIORITY_STEP
 from tidelog_events.states import STATE_ORDINALS, JobState
 from tidelog_projections.postgres.statements import names
 from tidelog_projections.read import archive, queries
+from tidelog_projections.read.access import READABLE_NOTES, READABLE_STEPS, Readable
 from tidelog_projections.read.archive import ArchivedJob
 from tidelog_projections.read.batches import MembersLeft, members_left
 from tidelog_projections.read.calls import CallTree, call_tree
@@ -102,6 +103,8 @@ class JobDiagnostics:
         ahead: due jobs of the queue that come before it in claim order, at most `MAX_COUNTED`.
         hanging: the hanging handlers of the queue, if the job is scheduled.
         operations: its steps, waits, calls and races, unless it has succeeded. Nothing is decrypted.
+        may_lack_steps: steps were not asked for, or grants or row security may hide records or notes. Then
+            nothing follows from what `operations` lacks, such as a step or its `is_undone`.
     """
 
     job: JobRecord | None
@@ -122,6 +125,7 @@ class JobDiagnostics:
     ahead: int = 0
     hanging: tuple[HangingHandler, ...] = ()
     operations: tuple[JobOperation, ...] = ()
+    may_lack_steps: bool = False
     calls: CallTree = CallTree()  # noqa: RUF009  it is a tuple
 
 
@@ -146,7 +150,8 @@ QUEUE_QUERY: Final = f"SELECT {names(QUEUE_COLUMNS)} FROM tidelog.queues WHERE q
 _SCALARS: Final = f"""
 SELECT now(), (SELECT count(*) FROM tidelog.job_dependencies WHERE parent_id = $1),
     (SELECT leased_at FROM tidelog.jobs WHERE job_id = $1),
-    (SELECT count FROM tidelog.queue_depths WHERE queue = $2 AND state = '{JobState.LEASED.value}')
+    (SELECT count FROM tidelog.queue_depths WHERE queue = $2 AND state = '{JobState.LEASED.value}'),
+    {READABLE_STEPS}, {READABLE_NOTES}
 """
 _LEASED_WITH_KEY: Final = (
     f"SELECT count(*) FROM tidelog.jobs WHERE state_ordinal = {STATE_ORDINALS[JobState.LEASED]}"
@@ -182,24 +187,25 @@ async def last_error(connection: Connection, job_id: JobId) -> LastError | None:
     return None if row is None else LastError(**dict(row))
 
 
-async def diagnose(connection: Connection, job_id: JobId) -> JobDiagnostics:
-    """Read everything in one snapshot."""
+async def diagnose(connection: Connection, job_id: JobId, *, with_steps: bool = True) -> JobDiagnostics:
+    """Read everything in one snapshot. `operations` and `calls` need `with_steps`."""
     async with connection.transaction(isolation="repeatable_read", readonly=True):
         job = await queries.job(connection, job_id)
         if job is None:
             return JobDiagnostics(job=None, archived=await archive.newest_archived(connection, job_id))
-        return await _diagnose_existing(connection, job)
+        return await _diagnose_existing(connection, job, with_steps=with_steps)
 
 
-async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagnostics:
+async def _diagnose_existing(connection: Connection, job: JobRecord, *, with_steps: bool) -> JobDiagnostics:
     # The record comes from Postgres, so its strings are storable.
     queue = await connection.fetchrow(QUEUE_QUERY, job.queue)
-    ((now, children, leased_at, leased),) = await connection.fetch(_SCALARS, job.job_id, job.queue)
+    [scalars] = await connection.fetch(_SCALARS, job.job_id, job.queue)
+    now, children, leased_at, leased, readable_steps, readable_notes = scalars
     owner = job.lease_owner
     operations = []
-    if job.state is not JobState.SUCCEEDED:
-        steps, notes = await job_steps(connection, job.job_id), await step_notes(connection, job.job_id)
-        operations = program(job, steps, notes, now)
+    if with_steps and readable_steps and job.state is not JobState.SUCCEEDED:
+        notes = await step_notes(connection, job.job_id) if readable_notes else []
+        operations = program(job, await job_steps(connection, job.job_id), notes, now)
     ahead = 0
     hanging: tuple[HangingHandler, ...] = ()
     if job.state is JobState.SCHEDULED:
@@ -228,8 +234,9 @@ async def _diagnose_existing(connection: Connection, job: JobRecord) -> JobDiagn
         if job.batch is None or job.state is not JobState.AWAITING_PARENT
         else await members_left(connection, job),
         line=await order_line(connection, job),
-        calls=await call_tree(connection, job),
+        calls=await call_tree(connection, job) if with_steps else CallTree(),
         ahead=ahead,
         hanging=hanging,
         operations=tuple(operations),
+        may_lack_steps=not (with_steps and readable_steps == readable_notes == Readable.ALL),
     )

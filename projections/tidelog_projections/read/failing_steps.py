@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_projections.postgres.lookups import select
+from tidelog_projections.read.access import READABLE_NOTES, Readable
 from tidelog_projections.read.jobs import JobCount
 from tidelog_projections.tables import failures
 from tidelog_projections.tables.failures import FailureGroup, FailureState, error_key
@@ -44,21 +45,24 @@ class Retrying(NamedTuple):
         groups: the largest groups first.
         jobs: how many jobs there are in all groups.
         has_steps: whether any of these jobs retries a step.
+        may_lack_steps: grants or row security may hide failing steps.
     """
 
     groups: list[FailureGroup]
     jobs: JobCount
     has_steps: bool
+    may_lack_steps: bool = False
 
 
 async def retrying(connection: Connection, limit: int, max_steps: int = 1_000) -> Retrying:
     """Read at most `limit` groups. Only the newest `max_steps` failing steps are counted."""
     groups = await failures.groups(connection, FailureState.RETRYING, limit=limit, by_count=True)
     jobs = steps = 0
-    for row in map(dict, await connection.fetch(_GROUPS, limit, max_steps)):
+    readable = await connection.fetchval(READABLE_NOTES)
+    for row in map(dict, await connection.fetch(_GROUPS, limit, max_steps) if readable else ()):
         [(job_id, step, error)], (jobs, steps) = row.pop("samples"), row.pop("totals")
         row |= {"sample_job_id": job_id, "sample_error": error, "dead_lettered": 0, "quarantined": 0}
         groups.append(StepFailureGroup(**row, error=error_key(error), step=step))
     groups.sort(key=lambda group: group.retrying, reverse=True)
     count = JobCount(jobs + await failures.count_retrying(connection), is_exact=steps < max_steps)
-    return Retrying(groups[:limit], count, steps > 0)
+    return Retrying(groups[:limit], count, steps > 0, readable != Readable.ALL)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from asyncpg import InsufficientPrivilegeError
 
 from tidelog_events.identity import JobId, QueueName, ScheduleId
 from tidelog_events.instants import Instant
@@ -90,7 +93,10 @@ async def job_past(connection: Connection, job_id: JobId) -> JobPast | None:
         record, steps = await queries.job(connection, job_id), await job_steps(connection, job_id)
         if record is None or record.state.is_terminal or not (steps or record.wait):
             return None
-        return JobPast(record, steps, await connection.fetchval(_REQUEUES, job_id, record.enqueued_at) > 0)
+        requeues = 0
+        with suppress(InsufficientPrivilegeError):  # a role may have only the grants that 0.5.0 needed
+            requeues = await connection.fetchval(_REQUEUES, job_id, record.enqueued_at)
+        return JobPast(record, steps, requeues > 0)
 
 
 async def schedule_payloads(connection: Connection, after: str) -> list[SchedulePayload]:

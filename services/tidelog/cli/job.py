@@ -49,7 +49,7 @@ async def job(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOption 
     valid_id = check_job_id(job_id)
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(valid_id))
-        found = await projection.diagnose(valid_id)
+        found = await projection.diagnose(valid_id, with_steps=False)
     found, undecryptable = await decrypted(found, encryption, settings)
     view = job_view(found)
     if view is None:
@@ -86,7 +86,7 @@ async def batch(
         return
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, queue_of(valid_id))
-        found = await projection.diagnose(valid_id)
+        found = await projection.diagnose(valid_id, with_steps=False)
     if found.job is None or found.job.batch is None:
         raise CommandFailed("NotFound", f"There is no batch {valid_id!r}.")
     counts = found.job.batch

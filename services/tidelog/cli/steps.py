@@ -34,8 +34,8 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     from tidelog.client.sending.encoding import open_codec
     from tidelog.values.failures import redacted_step
     from tidelog_events.identity import queue_of
+    from tidelog_projections.read.access import readable_notes
     from tidelog_projections.read.program import program
-    from tidelog_projections.tables.step_notes import step_notes
 
     application = None if app is None else load_app(app, needs_jobs=False)
     settings = read_settings() if application is None else application.settings
@@ -44,7 +44,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
         await catch_up(settings, projection, queue_of(valid_id))
         found = await projection.steps(valid_id)
         job = await projection.job(valid_id)
-        notes = [] if as_json else await projection.read(step_notes, valid_id)
+        notes = [] if as_json else await projection.read(readable_notes, valid_id)
     if job is None:
         raise job_not_found(valid_id)
     if application is not None:

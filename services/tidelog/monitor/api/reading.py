@@ -62,7 +62,7 @@ async def job(queue: Queue, key: Key, request: Request, access: Viewer) -> Respo
     then have only their first line.
     """
     job_id = check_job_id(f"{queue}/{key}")
-    view = job_view(await (await connections_of(request).projection()).diagnose(job_id))
+    view = job_view(await (await connections_of(request).projection()).diagnose(job_id, with_steps=False))
     if view is None:
         raise _no_job(job_id)
     return json_response(visible(access, view, queue), headers={"ETag": f'"{view["version"]}"'})

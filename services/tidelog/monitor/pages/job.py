@@ -28,10 +28,10 @@ from tidelog.values.reference import Reference
 from tidelog_events.identity import queue_of
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections.read import queries
+from tidelog_projections.read.access import readable_notes
 from tidelog_projections.read.archive import newest_archived
 from tidelog_projections.read.diagnostics import LastError, last_error
 from tidelog_projections.read.program import JobOperation, program
-from tidelog_projections.tables.step_notes import step_notes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -93,7 +93,7 @@ async def job(page: Page) -> Variables:
     async def read_operations() -> list[JobOperation]:
         steps, redact = await projection.steps(job_id), page.connections.redact
         shown = [redacted_step(step, await decrypted(step), redact) for step in steps]
-        operations = program(record, shown, await projection.read(step_notes, job_id), now)
+        operations = program(record, shown, await projection.read(readable_notes, job_id), now)
         # The name of an operation without a kind comes from a value, which may only resemble a race's record.
         return [each for each in operations if each.kind or is_readable()]
 
