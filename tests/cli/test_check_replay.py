@@ -26,7 +26,7 @@ from types import SimpleNamespace
 
 from pydantic import BaseModel
 
-from tidelog import App, GiveUp, StepFailed, StrictContext, TryAgain
+from tidelog import App, GiveUp, JobContext, StepFailed, StrictContext, TryAgain
 from tidelog.encryption import Encryption, Keys
 
 RELEASE = os.environ["RELEASE"].split()
@@ -97,6 +97,7 @@ app = App(
     middleware=[audit] * ("static" not in RELEASE),
     encryption=Encryption(Keys({"k": bytes(range(32))}, current="k")),
     stop_on_doubt="doubt" in RELEASE,
+    edition=2 if "edition" in RELEASE else 1,
 )
 
 
@@ -112,6 +113,15 @@ def is_added(ctx):
 
 @app.job("pack", queue="replayed-children")
 async def pack(order: Order) -> None: ...
+
+
+if "edition" in RELEASE:
+
+    @app.job("lenient", queue="replayed")
+    async def lenient(ctx: JobContext) -> None:
+        await ctx.step("only", do)
+
+    app.schedule("replayed/daily", "0 0 * * *", lenient.job())
 
 
 @job
@@ -429,6 +439,15 @@ def test_the_remedies_work_and_stop_on_doubt_makes_an_unmet_record_a_stop(check)
     assert "`ctx.first_version`, which the tables lack: only_waits (1)" in result.notes
 
 
+def test_edition_2_has_findings_for_a_new_step_in_the_past_and_for_a_job_context(check) -> None:
+    result = check("added version edition", "--replay")
+    stopped = dict.fromkeys(("plain", "racing", "lenient"), "dead-lettered")
+    assert result.outcomes == stopped | {"only_waits": "new-step"}
+    assert "begins `first` without having met the step `mail-{…}`" in result.found["plain"]["cause"]
+    assert "`StrictContext`" in result.found["lenient"]["cause"]
+    assert "Dead letters, which a requeue would give to this code: payout (2)." in result.notes
+
+
 def test_removed_steps_count_without_a_replay(check) -> None:
     assert check("static").outcomes["shortened"] == "dead-lettered"
     assert "shortened" not in check("static guarded").outcomes
@@ -438,6 +457,7 @@ def test_warnings_alone_exit_with_0(check) -> None:
     done = check("added version", "--replay", as_json=False)
     assert done.exit_code == 0
     assert "Warning: plain in replayed: 1 waiting job would run a new step" in done.stdout
+    assert "may be dead-lettered later" in done.stdout
     assert "Example: replayed/plain" in done.stdout
 
 

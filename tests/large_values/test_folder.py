@@ -12,12 +12,13 @@ from fsspec.implementations.local import LocalFileSystem
 
 from tidelog import App, Settings, StoreUnavailable, ValueUnreadable, outbox
 from tidelog.client.sending.encoding import open_codec
+from tidelog.monitor.connections import Connections
 from tidelog.values.stores import FileValues
 
 
-def enqueue(folder):
+def enqueue(folder, **options):
     """Enqueue a large payload in an outbox, and return how many statements that took."""
-    echo = App(Settings(large_values=str(folder))).job("echo")(lambda text: text)
+    echo = App(Settings(large_values=str(folder)), **options).job("echo")(lambda text: text)
     outbox.enqueue(connection := Mock(["execute"]), echo.job("x" * 100_000))
     return connection.execute.call_count
 
@@ -32,6 +33,25 @@ def test_a_writer_warns_of_an_empty_folder_once_and_uses_it(tmp_path, caplog):
     assert [enqueue(tmp_path), enqueue(tmp_path)] == [1, 1]
     [warning] = caplog.messages
     assert "volume is mounted" in warning
+
+
+def test_the_outbox_of_edition_2_refuses_an_empty_mount_point_until_init(tmp_path):
+    with pytest.raises(StoreUnavailable, match="volume is mounted"):
+        enqueue(tmp_path, edition=2)
+    assert not list(tmp_path.iterdir())
+    asyncio.run(FileValues(str(tmp_path), "tidelog").create())
+    assert enqueue(tmp_path, edition=2) == 1
+
+
+async def test_applications_that_share_settings_keep_their_editions(tmp_path):
+    shared = Settings(large_values=str(tmp_path))
+    async with open_codec(None, App(shared, edition=2).settings) as codec:
+        with pytest.raises(StoreUnavailable, match="volume is mounted"):
+            await codec.large.put(b"1")
+    with pytest.raises(StoreUnavailable, match="volume is mounted"):
+        await Connections(shared, application=App(edition=2)).codec.large.put(b"1")
+    async with open_codec(None, App(shared).settings) as codec:
+        await codec.large.put(b"1")
 
 
 def test_a_writer_notices_that_its_volume_has_gone(tmp_path):

@@ -29,6 +29,10 @@ _STEPS: Final = (
     " WHERE job_id = ANY($1) ORDER BY job_id, position"
 )
 _REQUEUES: Final = "SELECT count(*) FROM tidelog.audit WHERE target = $1 AND action = 'requeue' AND at >= $2"
+_DEAD_LETTERS: Final = (
+    "SELECT queue, wire_name, count(*) FROM tidelog.jobs"
+    " WHERE state_ordinal IN (5, 6) AND wire_name = ANY($1) GROUP BY queue, wire_name"
+)
 _SCHEDULES: Final = """
 SELECT schedule_id, queue, wire_name, payload FROM tidelog.schedules
 WHERE schedule_id > $1 ORDER BY schedule_id LIMIT 200
@@ -102,6 +106,11 @@ async def job_past(connection: Connection, job_id: JobId) -> JobPast | None:
 async def schedule_payloads(connection: Connection, after: str) -> list[SchedulePayload]:
     """The next page of schedules, by id."""
     return [SchedulePayload(*row) for row in await connection.fetch(_SCHEDULES, after)]
+
+
+async def dead_letters(connection: Connection, wire_names: list[str]) -> list[tuple[QueueName, str, int]]:
+    """How many jobs of these types are dead-lettered or quarantined, by queue and type."""
+    return [tuple(row) for row in await connection.fetch(_DEAD_LETTERS, wire_names)]
 
 
 async def last_enqueues(connection: Connection, since: Instant) -> list[LastEnqueue]:

@@ -148,7 +148,7 @@ class JobContext(Generic[StateT_co]):
     """What a handler can read about its job. To get it, annotate the first parameter with this class.
 
     The values date from when the worker claimed the job. `JobContext[Resources]` tells type checkers
-    that `state` is of the type `Resources`.
+    that `state` is of the type `Resources`. For steps, waits and calls, use a `StrictContext` instead.
 
     Example:
         ```python
@@ -445,6 +445,8 @@ class JobContext(Generic[StateT_co]):
     async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function and record what it returns. Later attempts get that value without the call.
 
+        Use it with a `StrictContext`. With a `JobContext`, its rules are frozen, and edition 2 refuses it.
+
         If the worker dies between the call and the record, the function runs again. So give other systems
         the job's id and the step's name as an idempotency key.
 
@@ -495,6 +497,8 @@ class JobContext(Generic[StateT_co]):
     async def sleep(self, name: str, duration: float | timedelta | datetime) -> None:
         """End this attempt, and run the handler again after a duration or at a time. Then this returns.
 
+        Use it with a `StrictContext`. With a `JobContext`, its rules are frozen, and edition 2 refuses it.
+
         The job needs no worker meanwhile, and the attempt is not charged. `name` is as for `step`.
         Beside other steps and waits, the attempt ends once none of them can go on.
         """
@@ -510,6 +514,8 @@ class JobContext(Generic[StateT_co]):
     async def wait_for(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any: ...
     async def wait_for(self, name: str, payload_type: Any = Any, *, timeout: float | timedelta) -> Any:
         """Wait for a signal from `client.signal_job`, and return its payload. No worker waits meanwhile.
+
+        Use it with a `StrictContext`. With a `JobContext`, its rules are frozen, and edition 2 refuses it.
 
         Example:
             ```python
@@ -556,6 +562,8 @@ class JobContext(Generic[StateT_co]):
         self, name: str, job: JobRequest | str, payload: object = None, **options: Unpack[CallOptions]
     ) -> Any:
         """Enqueue another job exactly once, and return its output. Until it has ended, wait as `sleep` does.
+
+        Use it with a `StrictContext`. With a `JobContext`, its rules are frozen, and edition 2 refuses it.
 
         The output is read by the return annotation of the child's handler. Without one, or with a wire name,
         you get plain JSON values. Cancelling this job, or its deadline, cancels the child.

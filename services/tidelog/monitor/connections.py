@@ -30,6 +30,7 @@ from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog.values.codec import CommandT, ValueCodec
 from tidelog.values.envelope import Envelope
 from tidelog.values.rows import unguarded
+from tidelog.values.stores import FileValues
 from tidelog_events.commands import Command, Enqueue, PutSchedule, SignalJob
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition, Sequence
@@ -151,6 +152,8 @@ class Connections:
         self.settings = settings
         self.codec = ValueCodec.of(encryption, settings, self.projection)
         """The monitor's client does not use it, so that a rerun copies the stored payload of a job."""
+        if application and self.codec.large and isinstance(files := self.codec.large.store, FileValues):
+            files.creates_folder &= application.registry.edition.creates_folder
         self.timelines = Timelines(settings.topics)
         self._log = _Lazy(self._open_log)
         self._client = _Lazy(self._open_client)

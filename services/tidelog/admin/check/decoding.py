@@ -51,12 +51,14 @@ class Decoder:
 
     Attributes:
         names: the arguments, fields and aliases in the types of the handler and its steps.
+        is_lenient: whether the source code of the handler has a step, a wait or a call with a `JobContext`.
     """
 
     def __init__(self, definition: AnyJobDefinition, *, is_shape: bool) -> None:
         self._definition = definition
         self._is_shape = is_shape
         self._calls, self._has_all_calls = step_calls(definition)
+        self.is_lenient = definition.version is None and bool(self._calls)
         schemas = [definition.signature.schema, *(c.returns.schema for c in self._calls if c.returns)]
         nodes = list(_nodes(schemas))
         self.names = {name for node in nodes for name in _names(node)}

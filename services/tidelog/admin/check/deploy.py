@@ -31,6 +31,7 @@ from tidelog_projections.projection import Projection
 from tidelog_projections.read import jobs
 from tidelog_projections.read.payloads_in_use import (
     JobPast,
+    dead_letters,
     job_past,
     last_enqueues,
     live_jobs,
@@ -139,6 +140,10 @@ class _Reader:
             for job in page:
                 shape = JobShape("waiting", job.queue, job.wire_name, None)
                 await self._check(shape, job.payload, job.steps, job.job_id)
+        if self._installation.replay:
+            for queue, wire_name, count in await read(dead_letters, list(self._strict)):
+                shape = JobShape("waiting", queue, wire_name, None, count=count)
+                self._report.skip("Dead letters, which a requeue would give to this code", wire_name, shape)
 
     async def read_log(self) -> bool:
         """Check the sample. Returns False if it stopped at its limit."""
