@@ -144,6 +144,7 @@ nav:
           - contract/client.md
           - contract/handlers.md
           - contract/strict.md
+          - contract/undo.md
           - contract/lenient.md
           - contract/editions.md
           - contract/django.md

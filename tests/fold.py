@@ -188,6 +188,7 @@ class Folded:
                 self.order_position = None
             case CancelRequested():
                 self.cancel_requested = True
+                self.deadline = None if fact.undo else self.deadline
             case LeaseExpired() if self.retry.max_expiries is not UNSET:
                 self.expired += 1
                 assert fact.expired == self.expired

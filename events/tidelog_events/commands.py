@@ -33,7 +33,6 @@ from tidelog_events.fields import (
     TimeField,
     TruncatedText,
     WorkerIdField,
-    choice,
     json_within,
     list_of,
     map_of,
@@ -54,9 +53,9 @@ from tidelog_events.step_notes import NotesField
 from tidelog_events.steps import (
     STEP_NAME,
     CursorField,
+    MarksField,
     RecordedKindField,
     StepKind,
-    StepMark,
     StepNameField,
     StepValueField,
     WaitField,
@@ -452,7 +451,7 @@ class RecordStep(StepCommand):
     digest: Annotated[str, text(1, 12)] | None = None
     handler_version: _VersionField | None = None
     cancels: _StepNamesField = ()
-    marks: Annotated[tuple[StepMark, ...], list_of(choice(StepMark), max_items=len(StepMark))] = ()
+    marks: MarksField = ()
     notes: NotesField = ()
 
 
@@ -466,7 +465,7 @@ class VersionGuard(Message):
 
 
 class Cancel(JobCommand, VersionGuard):
-    """Cancel a job that has not ended."""
+    """Cancel a job that has not ended, or a dead-lettered or quarantined one that has undos."""
 
     TYPE = "cancel"
 
@@ -518,9 +517,11 @@ class Reschedule(JobCommand, VersionGuard):
 
 
 class Purge(JobCommand, VersionGuard):
-    """End the retention time of a job that has ended."""
+    """End the retention time of a job that has ended. One whose undos have not run needs `drop_undos`."""
 
     TYPE = "purge"
+
+    drop_undos: bool = False
 
 
 class Skip(JobCommand, VersionGuard):

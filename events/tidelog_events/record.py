@@ -298,11 +298,13 @@ def _revived(record: JobRecord, event: Revived) -> None:
         record.batch = event.batch
 
 
-def _cancel_requested(record: JobRecord, event: CancelRequested) -> None:  # noqa: ARG001  see _FOLDS
+def _cancel_requested(record: JobRecord, event: CancelRequested) -> None:
     record.cancel_requested = True
+    if event.undo:
+        record.deadline = None
 
 
-def _job_paused(record: JobRecord, event: JobPaused) -> None:  # noqa: ARG001
+def _job_paused(record: JobRecord, event: JobPaused) -> None:  # noqa: ARG001  see _FOLDS
     record.paused = True
 
 

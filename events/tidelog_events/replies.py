@@ -109,7 +109,13 @@ class SignalReply(Reply):
     message: str | None = None
 
 
-class RequeueReply(Reply):
+class ControlReply(Reply):
+    """A refusal because of the job's undos has a `message` with the remedy."""
+
+    message: str | None = None
+
+
+class RequeueReply(ControlReply):
     """`cleaned_up_after` names the failed step, if a plain requeue is refused because of a clean-up."""
 
     cleaned_up_after: str | None = None

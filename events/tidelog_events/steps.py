@@ -80,6 +80,12 @@ class StepMark(StrEnum):
     """The step records a race."""
     RAISED = "raised"
     """The step records a race whose winner has raised."""
+    ON_CANCEL = "on_cancel"
+    """The value is an undo: a job that runs if this one is cancelled."""
+    NO_RETURN = "no_return"
+    """The undos before this step never run."""
+    CANCELLED = "cancelled"
+    """The job only runs its undos from here on. The engine records this step, whose value is the cause."""
 
 
 def is_failure_record(name: str, kind: str) -> bool:
@@ -230,5 +236,14 @@ def _recordable(kind: StepKind) -> StepKind:
     return kind
 
 
+def _of_workers(mark: StepMark) -> StepMark:
+    if mark is StepMark.CANCELLED:
+        raise InvalidValue("cannot be cancelled; only an engine records that")
+    return mark
+
+
+MarksField: TypeAlias = Annotated[
+    tuple[StepMark, ...], list_of(choice(StepMark).then(_of_workers), max_items=len(StepMark))
+]
 WaitField: TypeAlias = Annotated[WaitSpec, object_of(WaitSpec).then(_with_fitting_names)]
 RecordedKindField: TypeAlias = Annotated[StepKind, choice(StepKind).then(_recordable)]

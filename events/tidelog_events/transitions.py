@@ -282,8 +282,8 @@ class Requeued(JobTransition):
 
     With `kept_steps`, the job keeps only its first `kept_steps` steps, and loses its cursor. With
     `dropped_steps`, it loses only the steps at these positions, and the later steps move up. `automatic` is
-    true if the job's caller has tried the call again. Only an automatic requeue can restart a cancelled job
-    or set a `deadline`.
+    true if the job's caller has tried the call again, or a `cancel` starts its undos. Only an automatic
+    requeue can restart a cancelled job or set a `deadline`.
     """
 
     TYPE = "requeued"
@@ -340,7 +340,10 @@ class StepRecorded(JobEvent):
 
 
 class JobSignalled(StepRecorded):
-    """The job has recorded a signal, or the end of a call. If that ends its wait, it is due at `due_time`."""
+    """The job has recorded a signal, the end of a call, or the cancellation that starts its undos.
+
+    If that ends its wait, it is due at `due_time`.
+    """
 
     TYPE = "job_signalled"
     CHANGES = ("due_time", "wait")
@@ -372,14 +375,16 @@ class CursorSaved(JobEvent):
 class CancelRequested(JobEvent):
     """The worker that runs the job was asked to cancel it.
 
-    `automatic` is true if the job's caller caused the request.
+    `automatic` is true if the job's caller caused the request. With `undo`, no worker runs the job: it begins
+    or continues its undos, and loses its deadline. `automatic` is then true unless a `cancel` did that.
     """
 
     TYPE = "cancel_requested"
-    CHANGES = ("cancel_requested",)
+    CHANGES = ("cancel_requested", "deadline")
     AUDIT = AuditSpec("cancel", Result.CANCELLATION_REQUESTED)
 
     automatic: bool = False
+    undo: bool = False
 
 
 class ParentResolved(JobEvent):
@@ -435,11 +440,13 @@ class JobPaused(JobEvent):
 
 
 class JobResumed(JobEvent):
-    """The pause of the job has ended."""
+    """The pause of the job has ended. `automatic` is true if that was for its undos."""
 
     TYPE = "job_resumed"
     CHANGES = ("paused",)
     AUDIT = AuditSpec("resume_job", Result.RESUMED)
+
+    automatic: bool = False
 
 
 class Rescheduled(JobEvent):

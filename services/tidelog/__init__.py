@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from tidelog.explain.why.answer import Reason, ReasonCode, Why
     from tidelog.explain.why.timeline import TimeKind, Timeline, TimePart
     from tidelog.handler.context import JobContext, current_job
-    from tidelog.handler.durable.errors import CallFailed, InvalidStep, SignalTimeout, StepFailed
+    from tidelog.handler.durable.errors import CallFailed, CancelJob, InvalidStep, SignalTimeout, StepFailed
     from tidelog.handler.durable.strict.tries import Step
     from tidelog.handler.durable.waits import Snooze
     from tidelog.handler.failure import GiveUp, TryAgain
@@ -97,6 +97,7 @@ __all__ = [
     "BulkResult",
     "CallFailed",
     "CallNext",
+    "CancelJob",
     "CatchUp",
     "Client",
     "ClientBlocked",

@@ -52,6 +52,7 @@ RESTARTS = (events.Requeued, events.Revived)
 """What-if says in its notes that such a job only takes a slot."""
 BEFORE = {
     events.Released: [GATED],
+    events.CancelRequested: [replace(SCHEDULED, deadline=START + 600 * SECOND)],
     events.JobResumed: [SCHEDULED, EVENTS["job_paused"]],
     events.RetryScheduled: [SCHEDULED, EVENTS["leased"]],
     events.LeaseExpired: [SCHEDULED, EVENTS["leased"]],
@@ -99,6 +100,7 @@ def timeline_of(told, job, until):
         for name in OF_LIVE_JOBS
         for field in EVENTS[name].CHANGES
         if field not in NOT_SIMULATED and not isinstance(EVENTS[name], RESTARTS)
+        if getattr(EVENTS[name], "undo", True)  # other requests to cancel keep the deadline
     ],
 )
 def test_what_if_follows_each_change_of_a_job(name, field):

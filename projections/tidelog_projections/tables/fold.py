@@ -32,7 +32,7 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.schedule_record import ScheduleRecord
 from tidelog_events.states import JobState
-from tidelog_events.steps import StepRecord
+from tidelog_events.steps import StepKind, StepRecord
 from tidelog_events.transitions import (
     AuditSpec,
     BatchClosed,
@@ -42,6 +42,7 @@ from tidelog_events.transitions import (
     Enqueued,
     FairnessSet,
     JobEvent,
+    JobResumed,
     JobSignalled,
     JobSkipped,
     JobTransition,
@@ -395,10 +396,10 @@ def _is_automatic(event: Transition) -> bool:
     match event:
         case BatchClosed() | QueuePaused():
             return event.worker_id is not None
-        case QueueResumed() | JobSkipped() | Requeued() | CancelRequested():
+        case QueueResumed() | JobSkipped() | Requeued() | CancelRequested() | JobResumed():
             return event.automatic
         case JobSignalled():
-            return bool(event.child)
+            return event.kind is not StepKind.SIGNAL
         case Cancelled():
             # Released engines stored an actor as the cause even if it looks like one of their own.
             is_cascade = event.actor is None and CancelCause.parse(event.terminal_cause).is_automatic

@@ -17,7 +17,7 @@ from tidelog.util.shell import suggest
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition
 from tidelog_events.record import JobRecord
-from tidelog_events.replies import InvalidReply, Reply, Result
+from tidelog_events.replies import ControlReply, InvalidReply, Reply, RequeueReply, Result
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 
 DEFAULT_TIMEOUT: Final = 30.0
@@ -251,6 +251,16 @@ class ScheduleNotFound(CommandRefused):
 
 class UnexpectedReply(TidelogError):
     """An engine replied with a result that this release does not know. Upgrade the client."""
+
+
+def without_effect(job_id: str, reply: Reply) -> TidelogError:
+    """The error for a reply whose result is in `WITHOUT_EFFECT`."""
+    if isinstance(reply, RequeueReply) and reply.cleaned_up_after:
+        return NotRequeueable.after_clean_up(job_id, reply.cleaned_up_after)
+    error = WITHOUT_EFFECT[reply.result](job_id)
+    if isinstance(reply, ControlReply) and reply.message:
+        error.args = (f"{job_id} {reply.message}",)
+    return error
 
 
 def unexpected_reply(reply: Reply, what: str) -> TidelogError:

@@ -20,9 +20,10 @@ from tidelog.core.messages import (
     target_of,
 )
 from tidelog.core.state.entities import HeldCommand, Job
+from tidelog.core.state.journal import Journal
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.queue import Queue
-from tidelog_events.bounds import MAX_REPLY_BYTES
+from tidelog_events.bounds import MAX_HANDLER_VERSION, MAX_REPLY_BYTES, cut_text
 from tidelog_events.calls import Caller, CallFailure, Child
 from tidelog_events.causes import CancelCause, is_unstored_success
 from tidelog_events.commands import Command, WatchJob
@@ -32,16 +33,21 @@ from tidelog_events.jsontext import dumps
 from tidelog_events.parsing import Invalid
 from tidelog_events.replies import AnyReply, InvalidReply, Reply, Result, WatchReply
 from tidelog_events.sealing import command_id_for, seal
-from tidelog_events.states import SCHEDULED, SUCCEEDED, JobState
+from tidelog_events.states import REQUEUEABLE_STATES, SCHEDULED, SUCCEEDED, JobState
+from tidelog_events.steps import StepKind, StepMark
 from tidelog_events.transitions import (
     Cancelled,
+    CancelRequested,
     DeadLettered,
+    JobResumed,
+    JobSignalled,
     JobTransition,
     Purged,
     Released,
     Requeued,
     Transition,
 )
+from tidelog_events.undos import cancellation_name
 from tidelog_events.wire import NO_TAGS, Message, Tags, encode
 
 Position: TypeAlias = tuple[int, ...]
@@ -49,6 +55,7 @@ Position: TypeAlias = tuple[int, ...]
 
 _FRAME_BYTES = 2_048
 """An upper bound for the size of a reply without its rows."""
+_MAX_CAUSE_BYTES = 1_024
 _MAX_WARNINGS = 100
 """How many warnings a partition gives between two takeovers."""
 
@@ -190,6 +197,8 @@ class Decision:
 
     def tell_caller(self, child: Job, caller: Caller, refusal: str | None = None) -> None:
         """Send the end of a child to its caller. `refusal` says why a new try has not requeued it."""
+        if child.state in REQUEUEABLE_STATES and child.is_undoing and not (child.purge_requested or refusal):
+            return  # an undo has failed, and the caller must not go on before it is repaired
         cause = child.terminal_cause
         is_done = child.state is JobState.DEAD_LETTERED and is_unstored_success(cause)
         has_worked = is_done or child.is_half_done
@@ -301,14 +310,17 @@ class Decision:
 
     def warn_half_done(self, job: Job, effect: str, option: str) -> None:
         """Name the option with which a half-done job would have been cancelled, once for each job type."""
-        warned, key = self.state.warned, (option, job.wire_name)
+        advice = f"To cancel such jobs instead, enqueue with {option}"
+        self.warn_once(job, option, f"has recorded steps, so {effect}. {advice}")
+
+    def warn_once(self, job: Job, subject: str, text: str) -> None:
+        """Log a warning about a job, once for each subject and job type."""
+        warned, key = self.state.warned, (subject, job.wire_name)
         if key not in warned and len(warned) < _MAX_WARNINGS:
             warned.add(key)
-            warning = (
-                f"{job.job_id} has recorded steps, so {effect}. To cancel such jobs instead, enqueue with "
-                f"{option}. This is not logged for every job of the type {job.wire_name!r}."
+            self.warnings += (
+                f"{job.job_id} {text}. This is not logged for every job of the type {job.wire_name!r}.",
             )
-            self.warnings += (warning,)
 
     def wake_claims(self, queue: QueueName) -> None:
         """Serve the parked claims of a queue, if there are any, at the end of the decision."""
@@ -328,8 +340,14 @@ class Decision:
         self.emit(Released(**fields))
         self.wake_claims(job.queue)
 
-    def cancel(self, job: Job, cause: CancelCause, *, actor: str | None = None) -> None:
-        """Cancel a job that no worker runs. The caller resolves its dependents."""
+    def cancel(self, job: Job, cause: CancelCause, command: Command | None = None) -> None:
+        """Cancel a job that no worker runs, or start its undos. The caller resolves its dependents."""
+        actor = None if command is None else command.actor
+        if job.journal is not None and job.undos.are_unfinished:
+            if not job.is_undoing:
+                self.request_undos(job, command)
+                self._begin_undos(job, job.journal, cause)
+            return
         self.emit(
             Cancelled(
                 **self.transition_fields(job),
@@ -340,6 +358,29 @@ class Decision:
                 terminal_cause=cause.text,
             )
         )
+
+    def request_undos(self, job: Job, command: Command | None) -> None:
+        """Show in a job's record that it undoes, and remove its deadline. `command` is for the audit."""
+        fields = self.fact_fields(job, None if command is None else command.actor)
+        self.emit(CancelRequested(**fields, automatic=command is None, undo=True))
+
+    def _begin_undos(self, job: Job, journal: Journal, cause: CancelCause) -> None:
+        self.emit(
+            JobSignalled(
+                **self.fact_fields(job),
+                position=len(journal.steps),
+                name=cancellation_name({*journal.steps, *journal.calls, *journal.open_versions()}),
+                kind=StepKind.STEP,
+                value=dumps(cut_text(cause.text, _MAX_CAUSE_BYTES)),
+                marks=(StepMark.CANCELLED,),
+                handler_version=MAX_HANDLER_VERSION,  # so workers that know no undos return the job
+                due_time=min(job.due_time, self.now),
+            )
+        )
+        if job.paused:
+            self.emit(JobResumed(**self.fact_fields(job), automatic=True))
+        self.cancel_children(job, job.open_calls())
+        self.wake_claims(job.queue)
 
     def dead_letter(self, job: Job, error: str) -> None:
         """Dead-letter a job that no worker runs. The caller resolves its dependents."""

@@ -250,6 +250,8 @@ def _apply_fact(state: PartitionState, job: Job, event: JobEvent) -> None:
         SIGNAL.unwatch(state, job)
     elif isinstance(event, CancelRequested):
         job.is_abandoned = event.automatic
+        if event.undo:
+            state.deadline_timers.set(job.timer_key, None)
     elif isinstance(event, JobSkipped):
         state.retained.purge_if_due(job, event.at)
     elif isinstance(event, PurgeRequested):

@@ -22,7 +22,7 @@ T2 = TypeVar("T2")
 T3 = TypeVar("T3")
 _Seconds: TypeAlias = float | timedelta | None
 _Branch: TypeAlias = Coroutine[Any, Any, T]
-_TRACKED_METHODS: Final = ("step", "sleep", "wait_for", "gather", "race")
+_TRACKED_METHODS: Final = ("step", "sleep", "wait_for", "gather", "race", "on_cancel")
 
 
 class _Tracked(partial[Any]):
@@ -265,6 +265,41 @@ class StrictContext(JobContext[StateT_co]):
             branches: as for `gather`.
         """
         return await self._strict.race(name, branches)
+
+    async def on_cancel(self, name: str, job: JobRequest | None) -> None:
+        """Record an undo: a job that runs if this one is cancelled. Call it before the work that it undoes.
+
+        A job that has recorded undos becomes Cancelled only after they have succeeded, newest first, and its
+        handler never runs again. An undo must accept work that never happened.
+
+        Example:
+            ```python
+            booked = set()
+
+            @app.job("unbook")
+            async def unbook(key: str) -> None:
+                booked.discard(key)
+
+            @app.job("reserve")
+            async def reserve(ctx: StrictContext) -> None:
+                await ctx.on_cancel("room", unbook.job(ctx.job_id))
+                await ctx.step("room", booked.add, ctx.job_id)
+                raise CancelJob("the trip is off")
+
+            with SyncHarness(app) as h:
+                assert h.wait(h.enqueue(reserve.job())).state == "Cancelled"
+                assert not booked
+            ```
+
+        Args:
+            name: unique among the job's undos, with 1 to 170 printable characters.
+            job: what `handler.job(...)` returned. None marks a point of no return: earlier undos never run.
+        """
+        await self._strict.on_cancel(name, job, self._tagged(cast("CallOptions", {})))
+
+    def on_cancel_blocking(self, name: str, job: JobRequest | None) -> None:
+        """As `on_cancel`, for plain handlers."""
+        self._strict.on_cancel_blocking(name, job, self._tagged(cast("CallOptions", {})))
 
     def _bound(
         self, name: object, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]

@@ -13,8 +13,8 @@ from tidelog.client.errors import (
     WITHOUT_EFFECT,
     Duplicate,
     InvalidCommand,
-    NotRequeueable,
     ScheduleNotFound,
+    without_effect,
 )
 from tidelog.client.rerun import checked_copy
 from tidelog.monitor.problems import STATUS_OF_RESULT, Problem
@@ -27,15 +27,7 @@ from tidelog.util.clock import wall_clock
 from tidelog_events import commands
 from tidelog_events.commands import Command, JobCommand, ScheduleCommand
 from tidelog_events.identity import queue_of
-from tidelog_events.replies import (
-    EnqueueReply,
-    InvalidReply,
-    Reply,
-    RequeueReply,
-    Result,
-    SignalReply,
-    StepReply,
-)
+from tidelog_events.replies import EnqueueReply, InvalidReply, Reply, Result, SignalReply, StepReply
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -171,10 +163,8 @@ async def submit(connections: Connections, command: Command) -> Reply:
             raise Duplicate(job_id, reply.state, purged=reply.purged is True)
         case Reply(result=Result.SCHEDULE_NOT_FOUND) if isinstance(command, ScheduleCommand):
             raise ScheduleNotFound(command.schedule_id)
-        case RequeueReply(cleaned_up_after=str(step)) if isinstance(command, JobCommand):
-            raise NotRequeueable.after_clean_up(command.job_id, step)
         case Reply() if reply.result in WITHOUT_EFFECT and isinstance(command, JobCommand):
-            raise WITHOUT_EFFECT[reply.result](command.job_id)
+            raise without_effect(command.job_id, reply)
         case StepReply(result=Result.DUPLICATE | Result.NOT_WAITING):
             raise Problem(409, UNUSED_SIGNAL[reply.result], result=reply.result)
         case (

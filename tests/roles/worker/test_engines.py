@@ -3,11 +3,12 @@
 import asyncio
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 from tests.roles.worker.installation import SECONDS
 
-from tidelog import JobContext, Retry, Snooze, StrictContext, TryAgain
+from tidelog import JobContext, NotReschedulable, Retry, Snooze, StrictContext, TryAgain
 from tidelog.client.sending import dispatcher
 from tidelog_events.instants import SECOND
 from tidelog_events.transitions import Enqueued, Leased, RetryScheduled, Returned, Succeeded
@@ -112,3 +113,23 @@ async def test_a_step_keeps_its_value_if_an_old_engine_takes_over_meanwhile(inst
             await asyncio.sleep(0.01)
         is_old.clear()
         assert (await installation.until(job_id, Succeeded)).attempt == 1
+
+
+async def test_a_job_waits_at_its_undo_for_an_engine_that_knows_undos(installation, monkeypatch, caplog):
+    charged, encode = [], dispatcher.encode_command
+
+    async def order(ctx: StrictContext) -> None:
+        await ctx.on_cancel("charge", None)
+        await ctx.step("charge", charged.append, ctx.job_id)
+
+    installation.job(order, retry=Retry(1))
+    monkeypatch.setattr(dispatcher, "encode_command", lambda c: encode(c).replace(b"on_cancel", b"newer"))
+    async with installation.running_worker():
+        await installation.until(job_id := await installation.client.enqueue("order"), Returned)
+        assert not charged
+        assert "needs an engine of release 0.7.0" in caplog.text
+        monkeypatch.setattr(dispatcher, "encode_command", encode)
+        with suppress(NotReschedulable):  # a slow host has started it again already
+            await installation.client.reschedule(job_id)
+        await installation.until(job_id, Succeeded)
+    assert charged == [job_id]

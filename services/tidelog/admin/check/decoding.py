@@ -23,6 +23,7 @@ from tidelog.topics.source_record import StoredRecord
 from tidelog.values.typed.hints import UnfitValue
 from tidelog_events.jsontext import loads
 from tidelog_events.steps import StepKind, StepValue, is_failure_record
+from tidelog_events.undos import UNDO_MARKS
 
 _ERROR_TYPES: Final = frozenset(get_args(ErrorType))
 _CONVERTERS: Final = ("function-before", "function-wrap")
@@ -32,7 +33,8 @@ _PHRASES: Final = {"missing": "is missing", "extra_forbidden": "is not expected"
 
 def is_untyped(step: StepValue) -> bool:
     """Whether the value of a step is Tidelog's own, so that no type hint of the application applies to it."""
-    return step.kind in (StepKind.CALL, StepKind.CALL_FAILED) or is_failure_record(step.name, step.kind)
+    is_own = step.kind in (StepKind.CALL, StepKind.CALL_FAILED) or not UNDO_MARKS.isdisjoint(step.marks or ())
+    return is_own or is_failure_record(step.name, step.kind)
 
 
 class Misfit(NamedTuple):

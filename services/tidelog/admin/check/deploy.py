@@ -14,6 +14,7 @@ from tidelog.admin.check.decoding import Misfit
 from tidelog.admin.check.report import NO_ENCRYPTION, Application, CheckTally, DeployCheck
 from tidelog.admin.check.sample import DAY, INDEXED_DAYS, Sampler
 from tidelog.admin.check.shapes import JobShape, Shapes, example_of
+from tidelog.handler.durable.strict.undo import RecordedUndo
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
 from tidelog.util.clock import wall_clock
@@ -27,6 +28,8 @@ from tidelog_events.instants import Instant, format_instant
 from tidelog_events.jsontext import JsonBytes, from_python
 from tidelog_events.states import JobState
 from tidelog_events.steps import StepValue
+from tidelog_events.undos import ON_CANCEL, Undos
+from tidelog_events.wire import decode
 from tidelog_projections.projection import Projection
 from tidelog_projections.read import jobs
 from tidelog_projections.read.payloads_in_use import (
@@ -202,6 +205,12 @@ class _Reader:
         except ValueUnreadable:
             report.skip("Jobs whose large values cannot be read", job.wire_name, job)
         else:
+            undos, values = Undos.of(steps), {step.name: step.value for step in steps}
+            for name in undos.pending:
+                undo = decode(RecordedUndo, values[ON_CANCEL + name])
+                await self._check(replace(job, queue=undo.queue, wire_name=undo.wire_name), undo.payload)
+            if undos.cancellation is not None:  # its handler never runs again
+                return
             replay, read = self._installation.replay, self._installation.projection.read
             if replay and job_id and job.wire_name in self._strict and (past := await read(job_past, job_id)):
                 report.check(job, payload, steps, job_id, await replay(past))

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from tidelog.handler.definitions import AnyJobDefinition
 from tidelog.values.typed.hints import UnfitValue, ValueType, return_hint, returning, value_type
 from tidelog_events.steps import StepKind
+from tidelog_events.undos import ON_CANCEL
 
 _KINDS: Final = {
     "step": StepKind.STEP,
@@ -22,12 +23,13 @@ _KINDS: Final = {
     "wait_for": StepKind.SIGNAL,
     "call": StepKind.OUTPUT,
     "race": StepKind.STEP,
+    "on_cancel": StepKind.STEP,
 }
 _VARIABLE: Final = "{…}"
 
 
 class StepCall(NamedTuple):
-    """A call of `ctx.step`, `sleep`, `wait_for`, `call` or `race`. `returns` is None for an unknown type.
+    """A call of a method that records, such as `ctx.step`. `returns` is None for an unknown type.
 
     `name` has `{…}` for the variable parts of an f-string. Stored names may have values of the payload there.
     `is_unfit` says that a worker cannot read the type, or cannot convert such values.
@@ -79,6 +81,8 @@ def step_calls(definition: AnyJobDefinition) -> tuple[list[StepCall], bool]:
                 and (name := _name(first))
             ):
                 others += [each.value for each in keywords if each.arg == "payload_type"]
+                if method.startswith("on_cancel"):
+                    name, others = ON_CANCEL + name, []
                 call = StepCall(name, kind, None, line=node.lineno, is_unconditional=node in unconditional)
                 try:
                     calls.append(call._replace(returns=_returns(kind, others, variables)))

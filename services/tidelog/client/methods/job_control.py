@@ -42,7 +42,7 @@ class JobMethods(ClientBase):
         command_id: str | None = None,
         timeout: float | timedelta = DEFAULT_TIMEOUT,
     ) -> CancelResult:
-        """Cancel a job. A running job is asked to stop.
+        """Cancel a job. A running job is asked to stop. Undos run first, even those of a dead letter.
 
         Args:
             job_id: the job.
@@ -53,7 +53,7 @@ class JobMethods(ClientBase):
             timeout: seconds to wait for the reply.
 
         Returns:
-            `CancelledImmediately`, or `CancellationRequested` if the job is running.
+            `CancelledImmediately`, or `CancellationRequested` if the job is running or has undos.
 
         Raises:
             NotCancellable: the job has already ended or does not exist.
@@ -242,6 +242,7 @@ class JobMethods(ClientBase):
         self,
         job_id: str,
         *,
+        drop_undos: bool = False,
         if_version: int | None = None,
         actor: str | None = None,
         command_id: str | None = None,
@@ -254,10 +255,20 @@ class JobMethods(ClientBase):
         them unreadable, use `erase`.
 
         Raises:
-            NotPurgeable: the job has not ended or does not exist.
+            NotPurgeable: the job has not ended or does not exist, or it is a dead letter whose undos have not
+                run. With `drop_undos`, it is purged, and they never run.
             JobChanged: as for `cancel`.
         """
-        await self._control(Purge, job_id, if_version, actor, command_id, timeout, Result.PURGED)
+        await self._control(
+            Purge,
+            job_id,
+            if_version,
+            actor,
+            command_id,
+            timeout,
+            Result.PURGED,
+            drop_undos=drop_undos or None,
+        )
 
     async def erase(
         self, data_key: str, *, actor: str | None = None, timeout: float | timedelta = DEFAULT_TIMEOUT

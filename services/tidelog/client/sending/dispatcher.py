@@ -19,12 +19,12 @@ from tidelog.client.errors import (
     WITHOUT_EFFECT,
     BatchTooLarge,
     ClientClosed,
-    NotRequeueable,
     NotSent,
     ReplyTimeout,
     ScheduleNotFound,
     SendUnconfirmed,
     unexpected_reply,
+    without_effect,
 )
 from tidelog.client.sending.encoding import encoded_jobs
 from tidelog.client.sending.exchange import Channel, Request, in_chunks
@@ -47,7 +47,7 @@ from tidelog_events.commands import (
 )
 from tidelog_events.identity import CommandId, JobId, Partition, QueueName, partition_of
 from tidelog_events.jsontext import Json
-from tidelog_events.replies import Reply, RequeueReply, Result, WatchReply
+from tidelog_events.replies import Reply, Result, WatchReply
 from tidelog_events.states import JobState
 from tidelog_events.workflow_record import WorkflowJob
 from tidelog_projections.read.jobs import JobSummary
@@ -139,10 +139,8 @@ class Dispatcher:
             return reply
         if isinstance(command, ScheduleCommand) and reply.result is Result.SCHEDULE_NOT_FOUND:
             raise ScheduleNotFound(command.schedule_id)
-        if isinstance(command, JobCommand) and isinstance(reply, RequeueReply) and reply.cleaned_up_after:
-            raise NotRequeueable.after_clean_up(command.job_id, reply.cleaned_up_after)
         if isinstance(command, JobCommand) and reply.result in WITHOUT_EFFECT:
-            raise WITHOUT_EFFECT[reply.result](command.job_id)
+            raise without_effect(command.job_id, reply)
         raise unexpected_reply(reply, what)
 
     async def control(

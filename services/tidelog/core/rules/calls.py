@@ -185,11 +185,12 @@ def child_ended(decision: Decision, message: ChildEnded) -> None:
     if (child := journal.child_of(name)) is None or child.began != message.caller.began:
         return  # a requeue has dropped the call
     failure = message.failure
-    if failure is None and (bound := journal.exceeded_bound({name: message.output}, child)) is not None:
+    output = NULL if journal.undos.is_call(name) else message.output  # it would take the room of other undos
+    if failure is None and (bound := journal.exceeded_bound({name: output}, child)) is not None:
         cause = f"its output does not fit: {bound}"
         failure = CallFailure(state=JobState.SUCCEEDED, cause=cause, lost=True, has_worked=True)
     if failure is None:  # also after a failure: an operator has requeued the child, which may be purged soon
-        step, kind, value = name, StepKind.OUTPUT, message.output
+        step, kind, value = name, StepKind.OUTPUT, output
     elif name in journal.calls:
         step, kind = failure_name(name, journal.calls[name]), StepKind.CALL_FAILED
         value = JsonBytes(encode(replace(failure, cause=cut_text(failure.cause or "", MAX_CALL_CAUSE_BYTES))))

@@ -191,7 +191,7 @@ def _grant_of(job: Job) -> Grant:
         attempt=job.attempt,
         lease=job.lease,
         lease_expiry=job.lease_expiry,
-        cancel_requested=job.cancel_requested,
+        cancel_requested=job.cancel_requested and not job.is_undoing,
         due_time=job.due_time,
         returned=job.returned or UNSET,
         expired=job.expired or UNSET,

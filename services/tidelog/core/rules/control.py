@@ -28,7 +28,7 @@ from tidelog_events.commands import (
 )
 from tidelog_events.identity import NO_SEQUENCE
 from tidelog_events.instants import later
-from tidelog_events.replies import CancelRequestedPush, RequeueReply, Result
+from tidelog_events.replies import CancelRequestedPush, ControlReply, RequeueReply, Result
 from tidelog_events.states import LIVE_STATES, REQUEUEABLE_STATES, TERMINAL_STATES, WAITING_STATES, JobState
 from tidelog_events.transitions import (
     CancelRequested,
@@ -38,6 +38,7 @@ from tidelog_events.transitions import (
     Requeued,
     Rescheduled,
 )
+from tidelog_events.undos import NO_UNDOS
 
 
 def _find(
@@ -63,16 +64,22 @@ def _find(
 
 
 def cancel(decision: Decision, command: Cancel) -> None:
-    """Cancel a job. If it is running, ask its worker to cancel it."""
-    job = _find(decision, command, LIVE_STATES, Result.NOT_CANCELLABLE)
+    """Cancel a job. If it is running, ask its worker to stop. A dead letter is requeued for its undos."""
+    job = _find(decision, command, LIVE_STATES | REQUEUEABLE_STATES, Result.NOT_CANCELLABLE)
     if job is None:
         return
-    if job.state is JobState.LEASED:
+    if job.state.is_terminal and not job.undos.are_unfinished:
+        decision.reply(command, Result.NOT_CANCELLABLE)
+    elif job.state.is_terminal and (hindrance := requeue_job(decision, job, command, None)):
+        message = f"cannot run its undos, since {hindrance}. Try again when that job has ended."
+        decision.reply(command, Result.NOT_CANCELLABLE, ControlReply, message=message)
+    elif job.state is JobState.LEASED and not job.is_undoing:
         request_cancellation(decision, job, command)
     else:
-        decision.cancel(job, CancelCause.given(command.actor), actor=command.actor)
+        decision.cancel(job, CancelCause.given(command.actor), command)
         resolve_dependents(decision, job)
-        decision.reply(command, Result.CANCELLED_IMMEDIATELY)
+        result = Result.CANCELLATION_REQUESTED if job.is_undoing else Result.CANCELLED_IMMEDIATELY
+        decision.reply(command, result)
 
 
 def request_cancellation(decision: Decision, job: Job, command: Cancel | None) -> None:
@@ -112,18 +119,26 @@ def requeue(decision: Decision, command: Requeue) -> None:
     if is_plain and job.journal is not None and (step := job.journal.cleaned_up_after) is not None:
         decision.reply(command, Result.NOT_REQUEUEABLE, RequeueReply, cleaned_up_after=step)
         return
+    if kept_steps is not None and kept_steps < job.undos.pinned:
+        message = (
+            "would lose the record of an undo. Requeue it without this option, or cancel it and rerun it."
+        )
+        decision.reply(command, Result.NOT_REQUEUEABLE, RequeueReply, message=message)
+        return
     is_unknown_step = command.from_step is not None and kept_steps is None
     is_refused = is_unknown_step or requeue_job(decision, job, command, kept_steps) is not None
     decision.reply(command, Result.NOT_REQUEUEABLE if is_refused else Result.REQUEUED)
 
 
 def requeue_job(
-    decision: Decision, job: Job, command: Requeue | Enqueue, kept_steps: int | None
+    decision: Decision, job: Job, command: Requeue | Enqueue | Cancel, kept_steps: int | None
 ) -> str | None:
     """Requeue a job, or return the reason why it cannot be requeued.
 
-    `command` is an `Enqueue` if the job's caller tries the call again.
+    `command` is an `Enqueue` if the job's caller tries the call again, and a `Cancel` if the job is to undo.
     """
+    if job.state is JobState.CANCELLED and job.is_undoing:
+        return "it has undone its work"
     if job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
         return "another job has its unique key"
     if isinstance(command, Enqueue) and job.journal is not None and job.journal.cleaned_up_after is not None:
@@ -132,7 +147,7 @@ def requeue_job(
     due_time = max(
         decision.now, (job.due_time if is_unstarted else end_of_sleep(job, kept_steps)) or decision.now
     )
-    is_automatic, deadline = isinstance(command, Enqueue), None
+    is_automatic, deadline = not isinstance(command, Requeue), None
     if isinstance(command, Enqueue):
         deadline = command.deadline if command.expires_in is None else later(due_time, command.expires_in)
     if deadline is not None and deadline <= decision.now:
@@ -144,7 +159,7 @@ def requeue_job(
         # The job may not be the first in its line, since its deadline may have ended it before its turn.
         is_waiting = decision.state.order_lines.first(job.queue, job.order_key) != job.job_id
     dropped_steps: tuple[int, ...] = ()
-    if job.journal is not None and kept_steps is None:
+    if job.journal is not None and kept_steps is None and not (type(command) is Cancel or job.is_undoing):
         retries_all = isinstance(command, Requeue) and command.retry_failed
         dropped_steps = job.journal.failure_positions() if retries_all else job.journal.retry_steps
     decision.emit(
@@ -161,6 +176,8 @@ def requeue_job(
             dropped_steps=dropped_steps,
         )
     )
+    if job.is_undoing:
+        decision.request_undos(job, command if type(command) is Cancel else None)
     decision.wake_claims(job.queue)
     kept = job.open_calls()
     decision.cancel_children(job, {name: child for name, child in calls.items() if kept.get(name) != child})
@@ -233,9 +250,18 @@ def purge(decision: Decision, command: Purge) -> None:
     job = _find(decision, command, TERMINAL_STATES, Result.NOT_PURGEABLE)
     if job is None:
         return
+    undos = job.undos if job.state in REQUEUEABLE_STATES else NO_UNDOS
+    if undos.pending and not command.drop_undos:
+        message = "has undos that have not run. Cancel it to run them, or purge it with --drop-undos."
+        decision.reply(command, Result.NOT_PURGEABLE, ControlReply, message=message)
+        return
+    if undos.pending:
+        decision.warnings += (f"{job.job_id} is purged, and these undos never run: {list(undos.pending)}.",)
     if job.stops_order:
         leave_line(decision, job, command.actor)
     decision.emit(PurgeRequested(**decision.fact_fields(job, command.actor)))
+    if undos.cancellation is not None and job.caller is not None:
+        decision.tell_caller(job, job.caller)  # it has waited for a repair
     if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:
         decision.purge(job)
     decision.reply(command, Result.PURGED)

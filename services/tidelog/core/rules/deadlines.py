@@ -23,7 +23,7 @@ def is_too_late(job: Job, start: Instant) -> bool:
 def drop_if_overdue(decision: Decision, job: Job) -> None:
     """End a job that waits, if its deadline has passed. The caller resolves its dependents."""
     if job.state in WAITING_STATES and is_too_late(job, decision.now):
-        if job.is_half_done and not job.cancel_at_deadline:
+        if job.is_half_done and not (job.cancel_at_deadline or job.undos.pending):
             decision.dead_letter(job, UNFINISHED_AT_DEADLINE)
             decision.warn_half_done(job, "its deadline has dead-lettered it", "cancel_at_deadline=True")
         else:

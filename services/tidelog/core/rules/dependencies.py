@@ -54,6 +54,8 @@ def resolve_dependents(decision: Decision, ended: Job) -> None:
     The next job of its order key comes first. The rest is breadth first: a job's batch, then its dependents
     in the order in which they were enqueued. It does not recurse, because a chain may have 10,000 jobs.
     """
+    if ended.terminal_at is None:  # it runs its undos first
+        return
     if ended.order_key is not None:  # no job of the cascade has one
         release_next(decision, ended)
     state = decision.state

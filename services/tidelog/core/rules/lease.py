@@ -75,7 +75,7 @@ def heartbeat(decision: Decision, command: Heartbeat) -> None:
             LeaseResult(
                 job_id=row.job_id,
                 renewed=job is not None,
-                cancel_requested=job is not None and job.cancel_requested,
+                cancel_requested=job is not None and job.cancel_requested and not job.is_undoing,
             )
         )
     decision.reply_in_parts(command, HeartbeatReply, "leases", rows)
@@ -94,7 +94,9 @@ def expire_leases(decision: Decision, limit: int) -> None:
             expired = job.expired + 1
             is_exhausted = expired > limit_of_expiries
         due_time = terminal_cause = None
-        if is_exhausted:
+        if must_undo := job.cancel_requested and job.undos.are_unfinished:
+            due_time = decision.now  # the policy and the deadline are those of its handler
+        elif is_exhausted:
             terminal_cause = (
                 lease_expired(job.attempt, is_last=True)
                 if limit_of_expiries is UNSET
@@ -104,7 +106,7 @@ def expire_leases(decision: Decision, limit: int) -> None:
             due_time = decision.now
         else:
             due_time = later(decision.now, job.retry.delay_after(job.charged))
-        if due_time is not None and is_too_late(job, due_time):
+        if due_time is not None and is_too_late(job, due_time) and not must_undo:
             due_time, terminal_cause = None, no_time_for_retry(job.attempt)
         decision.emit(
             LeaseExpired(
@@ -122,6 +124,8 @@ def expire_leases(decision: Decision, limit: int) -> None:
         )
         if due_time is None and not is_exhausted:
             skip_late_job(decision, job)
+        if must_undo:
+            decision.cancel(job, job.cancel_cause(None))
         yield_to_newer(decision, job)
         decision.wake_claims(job.queue)
         if job.state.is_terminal:

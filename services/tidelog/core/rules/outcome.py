@@ -16,8 +16,7 @@ from tidelog.core.rules.queue_control import pause_for_worker
 from tidelog.core.rules.steps import begin_wait
 from tidelog.core.rules.unique import yield_to_newer
 from tidelog.core.state.entities import Job
-from tidelog_events.bounds import MAX_OUTPUT_BYTES
-from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.bounds import MAX_OUTPUT_BYTES, MAX_TEXT_BYTES, cut_text
 from tidelog_events.commands import (
     CancelledOutcome,
     Failure,
@@ -41,6 +40,7 @@ from tidelog_events.transitions import (
     Returned,
     Succeeded,
 )
+from tidelog_events.undos import Undos
 
 
 def report(decision: Decision, command: Report) -> None:
@@ -53,6 +53,18 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
     job = leased_job(decision, command.worker_id, row)
     if job is None:
         return RowResult.STALE_LEASE
+    must_stop = job.cancel_requested
+    if job.journal is not None:
+        if (undos := job.undos).cancellation is not None:
+            row, must_stop = _while_undoing(row, undos), False
+        elif undos.pending and type(row) is not Success and (must_stop or type(row) is CancelledOutcome):
+            return _turn_to_undos(decision, command, job, row)
+    return _end_attempt(decision, command, job, row, must_stop=must_stop)
+
+
+def _end_attempt(
+    decision: Decision, command: Report, job: Job, row: Outcome, *, must_stop: bool
+) -> RowResult:
     follow_ups: tuple[JobId, ...] = ()
     wait = next_calls = None
     if type(row) is Success:
@@ -64,7 +76,7 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
                 return RowResult.FOLLOW_UP_REFUSED
             follow_ups = started
     elif isinstance(row, ReturnedOutcome):
-        if row.wait is not None and not job.cancel_requested:
+        if row.wait is not None and not must_stop:
             next_calls = next_calls_of(command, row, job)
             wait = begin_wait(decision, command, job, row, row.wait, next_calls)
             if wait is None:
@@ -73,13 +85,31 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
             pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
     if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:
         save_cursor(decision, job, command, row.cursor)
-    if job.cancel_requested and isinstance(row, ReturnedOutcome) and row.wait is not None:
+    if must_stop and isinstance(row, ReturnedOutcome) and row.wait is not None:
         row = CancelledOutcome(job_id=row.job_id, attempt=row.attempt)
     decision.emit(_event_of(decision, command, job, row, follow_ups, wait))
     _follow_outcome(decision, job, row)
     if next_calls:
         keep_next_calls(decision, job, next_calls)
     return RowResult.APPLIED
+
+
+def _turn_to_undos(decision: Decision, command: Report, job: Job, row: Outcome) -> RowResult:
+    """Start the undos of a cancelled job. Even a failure does, since a dead letter drops the request."""
+    reason = "it runs its undos" + (f" after {row.error}" if type(row) is Failure else "")
+    returned = ReturnedOutcome(
+        job_id=row.job_id, attempt=row.attempt, reason=cut_text(reason, MAX_TEXT_BYTES)
+    )
+    decision.emit(_event_of(decision, command, job, returned, (), None))
+    decision.cancel(job, job.cancel_cause(row.cause if type(row) is CancelledOutcome else None))
+    return RowResult.APPLIED
+
+
+def _while_undoing(row: Outcome, undos: Undos) -> Outcome:
+    """Quarantine a job whose worker would end it without its undos."""
+    if type(row) is Success or (type(row) is CancelledOutcome and undos.pending):
+        return Unroutable(job_id=row.job_id, attempt=row.attempt, reason="its worker does not run undos")
+    return row
 
 
 def _follow_outcome(decision: Decision, job: Job, row: Outcome) -> None:
@@ -128,9 +158,7 @@ def _event_of(
                     fields["cleaned_up_after"] = row.cleaned_up_after
                 event = DeadLettered(state=JobState.DEAD_LETTERED, **fields)
         case CancelledOutcome():
-            cause = CancelCause.given(row.cause).text
-            if job.is_abandoned and job.caller is not None:
-                cause = CancelCause(CancelKind.CALLER_ENDED, job.caller.job_id).text
+            cause = job.cancel_cause(row.cause).text
             event = Cancelled(state=JobState.CANCELLED, terminal_at=now, terminal_cause=cause, **fields)
         case Unroutable():
             event = Quarantined(

@@ -85,7 +85,7 @@ def record_value(
     values = (
         {name: value} if child is None else {name: value, name.replace("call", "ended", 1): SHORTEST_FAILURE}
     )
-    if (message := journal.exceeded_bound(values, child)) is not None:
+    if (message := journal.exceeded_bound(values, child, command.marks)) is not None:
         return Result.PAYLOAD_TOO_LARGE, message
     fields = step_fields(decision, job, name, command.kind, value, command.actor)
     if command.kind in OWN_KINDS or not fields["handler_version"]:
@@ -117,7 +117,7 @@ def signal_job(decision: Decision, command: SignalJob) -> None:
     stored = journal.steps.get(name)
     if stored is not None and stored.sender is not None and stored.sender == sender_of(command.command_id):
         decision.reply(command, Result.OK, StepReply)
-    elif job.state.is_terminal and job.state not in REQUEUEABLE_STATES:
+    elif (job.state.is_terminal and job.state not in REQUEUEABLE_STATES) or job.is_undoing:
         decision.reply(command, Result.NOT_WAITING, StepReply)
     elif stored is not None:
         decision.reply(command, Result.DUPLICATE, StepReply)

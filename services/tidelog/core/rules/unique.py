@@ -18,8 +18,7 @@ def replace_waiting(decision: Decision, holders: list[Job], new: JobId, *, half_
     for job in holders:
         if job.state in WAITING_STATES:  # a cascade may have cancelled it
             _replace(decision, job, new, half_done_too=half_done_too)
-            if job.state.is_terminal:
-                resolve_dependents(decision, job)
+            resolve_dependents(decision, job)
 
 
 def yield_to_newer(decision: Decision, job: Job) -> None:
@@ -35,8 +34,11 @@ def yield_to_newer(decision: Decision, job: Job) -> None:
 
 
 def _replace(decision: Decision, job: Job, new: JobId, *, half_done_too: bool) -> None:
-    if half_done_too or not job.is_half_done:
+    if half_done_too or not job.is_half_done or job.is_undoing:
         decision.cancel(job, CancelCause(CancelKind.REPLACED, new))
+        if job.is_undoing:
+            risk = "An undo that does not tell the two jobs apart may undo the new one's work"
+            decision.warn_once(job, "undos", f"runs its undos beside {new}, which replaces it. {risk}")
     else:
         option = 'on_conflict="replace_half_done" (ReplaceHalfDone in JSON and SQL)'
         decision.warn_half_done(job, f"it continues, and {new} does not replace it", option)

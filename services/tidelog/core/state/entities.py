@@ -17,10 +17,12 @@ from tidelog.core.state.journal import OWN_KINDS, Journal
 from tidelog.core.state.limits import TokenBucket
 from tidelog_events.bounds import SUSPECT_SECONDS
 from tidelog_events.calls import Caller, Child
+from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import CloseBatch, Enqueue, GuardedCommand, Revive, SignalJob
 from tidelog_events.identity import NO_SEQUENCE, ClientId, CommandId, JobId, QueueName, Sequence
 from tidelog_events.instants import SECOND, Instant, later
+from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.transitions import (
@@ -34,6 +36,7 @@ from tidelog_events.transitions import (
     Returned,
     StepRecorded,
 )
+from tidelog_events.undos import NO_UNDOS, Undos
 from tidelog_events.wire import Message
 
 K = TypeVar("K", bound=str)
@@ -145,10 +148,28 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         return any(step.kind in OWN_KINDS for step in steps)
 
     @property
+    def undos(self) -> Undos:
+        """What it has to undo if it is cancelled."""
+        return NO_UNDOS if self.journal is None else self.journal.undos
+
+    @property
+    def is_undoing(self) -> bool:
+        """Whether it runs its undos or has run them, so that its handler never runs again."""
+        return self.undos.cancellation is not None
+
+    @property
     def may_run(self) -> bool:
         """Whether it has not ended, or can be requeued. Its caller can requeue even a cancelled job."""
         is_final = self.state is JobState.SUCCEEDED or (self.state is JobState.CANCELLED and not self.caller)
         return not is_final
+
+    def cancel_cause(self, given: str | None) -> CancelCause:
+        """The cause of a cancellation at the end of an attempt. `given` is what the worker has reported."""
+        if self.journal is not None and (name := self.undos.cancellation) is not None:
+            return CancelCause.parse(str(loads(self.journal.steps[name].value)))
+        if self.is_abandoned and self.caller is not None:
+            return CancelCause(CancelKind.CALLER_ENDED, self.caller.job_id)
+        return CancelCause.given(given)
 
     def open_calls(self) -> dict[str, Child]:
         """The child of each call that has not ended, by the name of the call."""
@@ -203,7 +224,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     def stops_children(self, event: JobEvent) -> bool:
         """Whether an event that was just applied cancels the children that have not ended."""
         if not isinstance(event, JobTransition):
-            return isinstance(event, CancelRequested)
+            return isinstance(event, CancelRequested) and not event.undo
         # A failed job with a deadline cancels its children now, because no timer will fire at its deadline.
         has_failed = self.state in REQUEUEABLE_STATES
         return self.state is JobState.CANCELLED or (has_failed and self.deadline is not None)

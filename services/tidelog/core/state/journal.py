@@ -26,6 +26,7 @@ from tidelog_events.steps import (
     JobWait,
     NamedWait,
     StepKind,
+    StepMark,
     StepRecord,
     StepValue,
     WaitKind,
@@ -41,6 +42,7 @@ from tidelog_events.transitions import (
     StepRecorded,
     StepsDropped,
 )
+from tidelog_events.undos import NO_UNDOS, UNDO_MARKS, Undos, room_for
 from tidelog_events.wire import Message, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
@@ -145,6 +147,11 @@ class Journal(Message, omit_defaults=True):
         """When the first signal times out, or the first of the `sleeps` ends."""
         return min((*self.timeouts.values(), *self.sleeps.values()), default=None)
 
+    @property
+    def undos(self) -> Undos:
+        """What the job has to undo if it is cancelled."""
+        return Undos.marked(self.steps, self.marks) if self.marks else NO_UNDOS
+
     def open_waits(self) -> list[NamedWait]:
         """The `sleeps` and `timeouts`, in the order of their ends."""
         ends = (WaitKind.SLEEP, self.sleeps), (WaitKind.SIGNAL, self.timeouts)
@@ -196,15 +203,20 @@ class Journal(Message, omit_defaults=True):
             for value, step in zip(self.values(), self.steps.values(), strict=True)
         ]
 
-    def exceeded_bound(self, values: Mapping[str, JsonBytes], child: Child | None = None) -> str | None:
-        """Why new steps do not fit, or None. Room is reserved for the end of each open wait and call."""
+    def exceeded_bound(
+        self, values: Mapping[str, JsonBytes], child: Child | None = None, marks: Container[str] = ()
+    ) -> str | None:
+        """Why new steps do not fit, or None. Room is reserved for undos, and the ends of waits and calls."""
         if (size := max(map(len, values.values()))) > MAX_STEP_BYTES:
             return f"the value has {size} bytes of compact JSON; at most {MAX_STEP_BYTES} are allowed"
         places = {**dict.fromkeys(self.timeouts, NULL), **dict.fromkeys(self.sleeps, _LONGEST_TIME), **values}
         ended = [call for name in values if (call := self.ended_call(name)) is not None]
-        if len(self.steps) + len(places) + len(self.calls) - len(ended) > MAX_STEPS:
+        undos = self.undos
+        pending = (*undos.pending, *values) if StepMark.ON_CANCEL in marks else undos.pending
+        kept, size = room_for(() if any(map(undos.is_call, values)) else pending)
+        if len(self.steps) + len(places) + len(self.calls) - len(ended) + kept > MAX_STEPS:
             return f"the job has {MAX_STEPS} steps already, which is the limit"
-        size = self.size + sum(starmap(_size_of, places.items())) + self.reserved
+        size += self.size + sum(starmap(_size_of, places.items())) + self.reserved
         size += _size_of_child(child) * len(values) - sum(map(self._room_of, ended))
         if size > MAX_ALL_STEPS_BYTES:
             return f"the steps of the job would have {size} bytes; at most {MAX_ALL_STEPS_BYTES} are allowed"
@@ -213,9 +225,10 @@ class Journal(Message, omit_defaults=True):
     def has_room(self, *, steps: int, size: int) -> bool:
         """Whether the journal has room for `steps` more steps with a total of `size` bytes."""
         places = {**dict.fromkeys(self.timeouts, NULL), **dict.fromkeys(self.sleeps, _LONGEST_TIME)}
-        size += self.size + sum(starmap(_size_of, places.items())) + self.reserved
+        kept, kept_bytes = room_for(self.undos.pending)
+        size += self.size + sum(starmap(_size_of, places.items())) + self.reserved + kept_bytes
         return (
-            len(self.steps) + len(places) + len(self.calls) + steps <= MAX_STEPS
+            len(self.steps) + len(places) + len(self.calls) + kept + steps <= MAX_STEPS
             and size <= MAX_ALL_STEPS_BYTES
         )
 
@@ -243,9 +256,7 @@ class Journal(Message, omit_defaults=True):
             case Requeued():
                 self._requeue(event)
             case _ if event.state.is_terminal:
-                self.timeouts.clear()
-                self.sleeps.clear()
-                self.wait_versions.clear()
+                self._close_all()
                 if isinstance(event, DeadLettered):
                     self.retry_steps, self.cleaned_up_after = event.retry_steps, event.cleaned_up_after
 
@@ -254,6 +265,8 @@ class Journal(Message, omit_defaults=True):
             self._note_progress(event, returned)
         if event.marks:
             self.marks[event.name] = event.marks
+            if StepMark.CANCELLED in event.marks:
+                self._close_all()
         sender = sender_of(event.cause_command_id) if event.kind is StepKind.SIGNAL else None
         step = StoredStep(event.kind, event.value, event.attempt, event.at, event.child or sender)
         if event.handler_version:
@@ -299,7 +312,8 @@ class Journal(Message, omit_defaults=True):
         return tuple(position for position, (name, step) in steps if is_failure_record(name, step.kind))
 
     def droppable(self, names: Iterable[str]) -> tuple[int, ...]:
-        """The positions of those of these steps that a worker may drop. No call may depend on them."""
+        """The positions of those of these steps that a worker may drop. No call or undo may need them."""
+        names = (name for name in names if UNDO_MARKS.isdisjoint(self.marks.get(name, ())))
         names = {name for name in names if not (CALL_NAME.fullmatch(name) or last_try(name, self.steps))}
         steps, kinds = enumerate(self.steps.items()), (StepKind.STEP, StepKind.SLEEP)
         return tuple(position for position, (name, step) in steps if name in names and step.kind in kinds)
@@ -315,6 +329,11 @@ class Journal(Message, omit_defaults=True):
         (self.sleeps if wait.kind is WaitKind.SLEEP else self.timeouts)[wait.name] = wait.until
         if version:
             self.wait_versions[wait.name] = version
+
+    def _close_all(self) -> None:
+        self.timeouts.clear()
+        self.sleeps.clear()
+        self.wait_versions.clear()
 
     def _close(self, name: str) -> None:
         self.wait_versions.pop(name, None)

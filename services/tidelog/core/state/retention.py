@@ -12,7 +12,7 @@ from tidelog.core.state.archive import JobTable
 from tidelog.core.state.entities import HeapEntry, Job
 from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Instant, Micros
-from tidelog_events.states import SUCCEEDED, JobState
+from tidelog_events.states import REQUEUEABLE_STATES, SUCCEEDED, JobState
 
 _DAY: Final = 24 * 3_600 * SECOND
 _PURGE_DELAY: Final = 1_000
@@ -127,14 +127,12 @@ class RetainedJobs:
             self.add_timer(job, now)
 
     def retained_until(self, job: Job) -> Instant | None:
-        """When the retention time of a job is over; None if it has not ended."""
-        if job.terminal_at is None:
+        """When the retention time of a job is over; None if it has not ended, or has failed with undos."""
+        if job.terminal_at is None or job.purge_requested:
+            return job.terminal_at
+        if job.journal is not None and job.state in REQUEUEABLE_STATES and job.undos.are_unfinished:
             return None
-        return (
-            job.terminal_at
-            if job.purge_requested
-            else Instant(job.terminal_at + self._retention.of(job.state))
-        )
+        return Instant(job.terminal_at + self._retention.of(job.state))
 
     def add_timer(self, job: Job, due: Instant) -> None:
         """Check at that instant whether an ended job can be purged."""

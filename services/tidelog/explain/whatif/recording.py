@@ -199,6 +199,8 @@ class Recorder:
             job.arrival, job.since, job.due = at, at, int(event.due_time)
         elif isinstance(event, events.Rescheduled | events.JobSignalled) and event.due_time is not None:
             job.due = max(int(event.due_time), at)
+        elif isinstance(event, events.CancelRequested) and event.undo:
+            job.deadline = None
 
 
 def _setting(queue: QueueName, action: str, fields: Mapping[str, Json]) -> QueueCommand:

@@ -13,6 +13,15 @@ class InvalidStep(GiveUp):
     __module__ = "tidelog"
 
 
+class CancelJob(GiveUp):
+    """Raise this in a handler to cancel its job. The undos of `StrictContext.on_cancel` run first.
+
+    The class and the message become the job's terminal cause.
+    """
+
+    __module__ = "tidelog"
+
+
 class StepChanged(TidelogError):
     """What a job has recorded does not fit the handler. The job is returned, even if this is caught."""
 

@@ -8,6 +8,8 @@ from contextlib import nullcontext
 from itertools import count
 from typing import Any, Final, NoReturn
 
+from msgspec import UNSET
+
 from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob, follow_up_entry
 from tidelog.handler.durable.errors import SignalTimeout, StepChanged
@@ -102,7 +104,9 @@ class StepRecords:
         """Check, encrypt and store a value. The fields are those of `UnsentStep`."""
         self._check_size(name, text)
         text, stored = await self.codec.encode_step(name, kind, text)
-        return UnsentStep(StepValue(name=name, kind=kind, value=text), stored, **fields)
+        return UnsentStep(
+            StepValue(name=name, kind=kind, value=text, marks=fields.get("marks") or UNSET), stored, **fields
+        )
 
     async def prepare_call(
         self, name: str, child: NewJob, job: JobRequest, marks: tuple[StepMark, ...] = ()

@@ -13,10 +13,11 @@ from enum import Enum, auto
 from typing import Any
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from tidelog.encryption import DataKeyErased, DataKeyMissing, KeyStoreUnavailable
 from tidelog.handler.context import JobContext
-from tidelog.handler.durable.errors import InvalidStep, StepChanged
+from tidelog.handler.durable.errors import CancelJob, InvalidStep, StepChanged
 from tidelog.handler.durable.strict.steps import StrictSteps
 from tidelog.handler.durable.waits import wait_in
 from tidelog.handler.failure import FailureText, failure_text, verdict_on
@@ -155,6 +156,8 @@ class Endings:
                 extra=job_fields(run.grant),
             )
             return stopped_outcome(run, error)
+        if issubclass(type(reason), CancelJob):
+            return replace(outcomes.cancelled(run.grant), cause=text.error)
         self._executor.raised(run.grant, error)
         log_failure(run.grant, text.error, due=due, exception=error, redact=run.redact)
         outcome = outcomes.failed(run.grant, text, run.context.added_tags, due=due)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
@@ -12,10 +13,11 @@ from tidelog.client.client import Client
 from tidelog.log.clock_headers import WrongClock
 from tidelog.roles.worker.outcomes import logger
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock, wall_clock
-from tidelog_events.commands import PollSteps, StepCommand
+from tidelog_events.commands import PollSteps, RecordStep, StepCommand
 from tidelog_events.identity import QueueName, WorkerId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.replies import Grant, InvalidReply
+from tidelog_events.steps import StepMark
 
 _REPLY_SECONDS: Final = 10.0
 
@@ -36,6 +38,7 @@ class EngineFeature(NamedTuple):
 
 
 STRICT_STEPS: Final = EngineFeature("0.6.0", PollSteps)
+UNDOS: Final = EngineFeature("0.7.0", partial(RecordStep, name="probe", marks=(StepMark.ON_CANCEL,)))
 UPGRADE_ENGINES: Final = "Upgrade the engines, as docs/runbooks/upgrading.md describes."
 
 

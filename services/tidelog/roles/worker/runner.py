@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, assert_never, cast
+from typing import TYPE_CHECKING, Any, Final, assert_never, cast
 
 from tidelog.client.building.ids import handler_clock
 from tidelog.client.building.newjob import new_follow_up
@@ -23,11 +23,13 @@ from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import JobContext, NewFollowUp, running_job
+from tidelog.handler.definitions import JobDefinition
 from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.durable.errors import StepChanged
 from tidelog.handler.durable.lenient.steps import Steps
 from tidelog.handler.durable.step_port import StepModel
 from tidelog.handler.durable.strict.steps import StrictSteps
+from tidelog.handler.durable.strict.undo import needed_to_undo
 from tidelog.handler.durable.strict.versions import version_conflict
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.handler.signature import PayloadUndecodable
@@ -67,14 +69,25 @@ from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.large import NO_STORE
 from tidelog.values.reference import MAX_SHARED_BYTES, REFERENCE_START
 from tidelog.values.rows import attempt_refusal
-from tidelog_events.bounds import MAX_OUTPUT_BYTES
+from tidelog_events.bounds import MAX_HANDLER_VERSION, MAX_OUTPUT_BYTES
 from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.replies import Grant
+from tidelog_events.undos import Undos
 
 if TYPE_CHECKING:
     from tidelog.roles.worker.metrics import WorkerMetrics
+
+
+async def _undo(ctx: StrictContext) -> None:
+    await ctx._strict.undo()  # noqa: SLF001
+
+
+_UNDO: Final[JobDefinition[..., Any]] = JobDefinition(
+    _undo, wire_name="tidelog.undo", version=MAX_HANDLER_VERSION
+)
+"""The handler of every job that runs its undos. It needs no code of the application, not even middleware."""
 
 
 class Runner:
@@ -161,8 +174,11 @@ class Runner:
         """Run the handler of a job. An `Ended` event follows, unless the handler never ends."""
         key = LeaseKey(grant.job_id, grant.lease)
         try:
-            definition = self._registry.find(grant.wire_name)
             steps, waits = grant.steps or (), grant.open_waits.values() if grant.open_waits else ()
+            if steps and Undos.of(steps).cancellation:
+                definition, grant.steps = _UNDO, tuple(map(needed_to_undo, steps))
+            else:
+                definition = self._registry.find(grant.wire_name)
             if (steps or waits) and (conflict := version_conflict(steps, definition.version, waits)):
                 raise UnroutableJob(conflict)  # noqa: TRY301
             if (is_large := has_references(grant)) and not self._has_store:
@@ -256,7 +272,7 @@ class Runner:
     def _new_steps(self, grant: Grant, codec: AttemptCodec | None = None) -> StepModel:
         key = LeaseKey(grant.job_id, grant.lease)
         run = self._runs.get(key)  # None for a task that has outlived its handler
-        definition = self._registry.find(grant.wire_name)
+        definition = self._registry.find(grant.wire_name) if run is None else run.definition
         version, now = definition.version, self._clock_of(grant.queue)
         host = WorkerStepHost(
             grant=grant,
@@ -282,7 +298,7 @@ class Runner:
             removed_steps=definition.removed_steps,
             edition=self._registry.edition,
             version=version,
-            on_path=None if version is None else self._executor.on_path(grant),
+            on_path=None if version is None or definition is _UNDO else self._executor.on_path(grant),
             may_linger=self._may_linger,
             takes_sets=self._registry.takes_sets,
         )
@@ -449,7 +465,7 @@ class Runner:
             return call
 
         call_next: CallNext = call_handler
-        for middleware in reversed(self._middleware):
+        for middleware in () if run.definition is _UNDO else reversed(self._middleware):
             call_next = wrap(middleware, call_next)
         return await call_next()
 
@@ -530,6 +546,8 @@ def _arguments(run: HandlerRun) -> dict[str, object]:
     signature = run.definition.signature
     if not run.is_encrypted:
         refuse_envelopes(run.grant)
+    if run.definition is _UNDO:
+        return {"ctx": run.context}
     source = run.definition.source
     try:
         if source is not None and (record := StoredRecord.parse(run.grant.payload)):

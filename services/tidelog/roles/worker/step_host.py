@@ -23,7 +23,7 @@ from tidelog.log.port import LogUnavailable
 from tidelog.retry import BY_POLICY, Retry
 from tidelog.roles.worker.attempt_codec import AttemptCodec
 from tidelog.roles.worker.driver_port import StopReason
-from tidelog.roles.worker.engines import STRICT_STEPS, UPGRADE_ENGINES, Engines
+from tidelog.roles.worker.engines import STRICT_STEPS, UNDOS, UPGRADE_ENGINES, EngineFeature, Engines
 from tidelog.roles.worker.group_stop import is_group_stop
 from tidelog.roles.worker.outcomes import job_fields, log_lost_lease, logger
 from tidelog.roles.worker.tracing import trace_failed_try
@@ -36,6 +36,7 @@ from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import loads
 from tidelog_events.replies import Grant, InvalidReply, Reply, Result, StepReply
+from tidelog_events.undos import UNDO_MARKS
 
 if TYPE_CHECKING:  # it needs the extra `metrics`
     from tidelog.roles.worker.metrics import WorkerMetrics
@@ -178,7 +179,15 @@ class WorkerStepHost:
             )
             for step in steps
         ]
-        return await self._send(commands, f"the step {name!r}")
+        has_undo = any(step.marks and not UNDO_MARKS.isdisjoint(step.marks) for step in steps)
+        return await self._send(commands, f"the step {name!r}", UNDOS if has_undo else STRICT_STEPS)
+
+    async def engine_undoes(self) -> bool:
+        if self.engines is None or self.engines.has_offered(UNDOS, self.grant):
+            return True
+        with suppress(LogUnavailable, ReplyTimeout):
+            return not await self._has_old_engine(UNDOS)
+        return False
 
     async def poll(self, drops: tuple[str, ...]) -> StepReply:
         [reply] = await self._send([PollSteps(**self._fence, drops=drops)], "a poll for new steps")
@@ -194,7 +203,9 @@ class WorkerStepHost:
             "lease": grant.lease,
         }
 
-    async def _send(self, commands: Sequence[StepCommand], what: str) -> list[StepReply]:
+    async def _send(
+        self, commands: Sequence[StepCommand], what: str, feature: EngineFeature = STRICT_STEPS
+    ) -> list[StepReply]:
         """Retries while the lease may still hold, since the work of a step would be lost."""
         while True:
             with suppress(LogUnavailable, ReplyTimeout):
@@ -202,17 +213,17 @@ class WorkerStepHost:
                     replies = [await self.client.execute(commands[0], timeout=_REPLY_SECONDS)]
                 else:
                     replies = await self.client.execute_in_order(commands, _REPLY_SECONDS)
-                if InvalidReply not in map(type, replies) or not await self._has_old_engine():
+                if InvalidReply not in map(type, replies) or not await self._has_old_engine(feature):
                     return [self._checked(reply, what) for reply in replies]
             if self.stop_reason() not in (None, StopReason.CANCELLED):
                 raise self._cancellation()
             await asyncio.sleep(_RETRY_SECONDS)
 
-    async def _has_old_engine(self) -> bool:
-        """Whether an engine that has refused a record is too old. It may have taken over during the step."""
-        if self.engines is None or await self.engines.offers(STRICT_STEPS, self.grant):
+    async def _has_old_engine(self, feature: EngineFeature) -> bool:
+        """Whether the engine is too old. It may have taken over during the attempt."""
+        if self.engines is None or await self.engines.offers(feature, self.grant):
             return False
-        self.warn_of_job("engine", f"{STRICT_STEPS.lack}, and waits. {UPGRADE_ENGINES.rstrip('.')}")
+        self.warn_of_job("engine", f"{feature.lack}, and waits. {UPGRADE_ENGINES.rstrip('.')}")
         return True
 
     def _checked(self, reply: Reply, what: str) -> StepReply:

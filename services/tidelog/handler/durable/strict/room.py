@@ -15,7 +15,8 @@ from typing import Final
 from tidelog.handler.durable.step_records import StepRecords
 from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEPS
 from tidelog_events.replies import Grant
-from tidelog_events.steps import NamedWait, StepKind, StepValue, is_failure_record
+from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, is_failure_record
+from tidelog_events.undos import room_for
 
 _SNOOZE_NAME: Final = re.compile("snooze#[0-9]+")
 _SPARE_PLACES: Final = 100
@@ -47,6 +48,7 @@ class Room:
         self._newest_failures: dict[str, str] = {}
         self._superseded: dict[str, int] = {}
         self._messages: dict[str, int] = {}
+        self._undos: list[str] = []
 
     def add(self, step: StepValue) -> None:
         """Count a record. Repeats are ignored."""
@@ -55,6 +57,10 @@ class Room:
         (name, _), sizes = step.origin, self._sizes
         sizes[step.name] = len(step.name) + self._records.stored_size(step.value)
         self._open_waits.discard(step.name)
+        if StepMark.ON_CANCEL in (marks := step.marks or ()):
+            self._undos.append(name)
+        elif StepMark.NO_RETURN in marks:
+            self._undos.clear()
         is_failure = is_failure_record(step.name, step.kind)
         if step.child:
             self._calls[name] = step.kind is StepKind.CALL
@@ -117,11 +123,12 @@ class Room:
 
     @property
     def _reserved(self) -> int:
-        return len(self._open_waits) + sum(self._calls.values()) + sum(self.claims.values())
+        running = len(self._open_waits) + sum(self._calls.values()) + sum(self.claims.values())
+        return running + room_for(self._undos)[0]
 
     @property
     def _is_over_half_of_bytes(self) -> bool:
-        return sum(self._sizes.values()) > MAX_ALL_STEPS_BYTES // 2
+        return sum(self._sizes.values()) + room_for(self._undos)[1] > MAX_ALL_STEPS_BYTES // 2
 
     def _is_short(self, places: int) -> bool:
         return len(self._sizes) + self._reserved + places > MAX_STEPS - _SPARE_PLACES or (

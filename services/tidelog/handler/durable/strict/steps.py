@@ -29,6 +29,7 @@ from tidelog.handler.durable.strict.repair import MetFailures
 from tidelog.handler.durable.strict.scheduler import BranchScheduler
 from tidelog.handler.durable.strict.tries import Step, StepOperation, running_step, waiting_for
 from tidelog.handler.durable.strict.unawaited import Unawaited
+from tidelog.handler.durable.strict.undo import UndoOperation, undo_next
 from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog_events.replies import Grant
 from tidelog_events.steps import NamedWait, StepMark
@@ -115,6 +116,23 @@ class StrictSteps:
         """As `call`, in the handler's thread."""
         return self._perform_blocking(self._new_call(AskedCall(name, (job, payload, options), timeout)))
 
+    async def on_cancel(self, name: str, job: object, options: CallOptions) -> None:
+        """Record an undo."""
+        await self._perform(self._new_undo(name, job, options))
+
+    def on_cancel_blocking(self, name: str, job: object, options: CallOptions) -> None:
+        """As `on_cancel`, in the handler's thread."""
+        self._perform_blocking(self._new_undo(name, job, options))
+
+    async def undo(self) -> None:
+        """Stand in for the handler of a job that runs its undos."""
+        await undo_next(self._attempt)
+
+    def _new_undo(self, name: str, job: object, options: CallOptions) -> UndoOperation:
+        self._admit(f"The undo {name!r}")
+        self._handle_failures()
+        return self._marked(UndoOperation(self._attempt, name, job, options))
+
     def _new_step(
         self, step: str | Step, function: Callable[..., Any], call: Callable[[], Any]
     ) -> StepOperation:
@@ -142,7 +160,7 @@ class StrictSteps:
     def _note_opening(self, operation: StrictOperation) -> None:
         """Note what no record will tell: when a wait or a race has begun, and what belongs to a race."""
         races = self._scheduler.current.races
-        is_recorded = isinstance(operation, StepOperation | CallOperation) and not races
+        is_recorded = isinstance(operation, StepOperation | CallOperation | UndoOperation) and not races
         if not is_recorded and all(each.position is None for each in (operation, *races)):
             operation.note(self._host.now(), race=races[0].name if races else None, is_lost=False)
 

@@ -1,0 +1,105 @@
+"""`ctx.on_cancel`: records an undo, and runs the undos of a cancelled job (docs/contract/undo.md)."""
+
+from __future__ import annotations
+
+from typing import Final, NoReturn
+
+from msgspec.structs import replace
+
+from tidelog.client.building.job_request import JobRequest
+from tidelog.client.building.newjob import CallOptions, NewJob
+from tidelog.client.invalid import NeedsEncryption, shown
+from tidelog.handler.durable.calls import CallTries
+from tidelog.handler.durable.errors import CancelJob
+from tidelog.handler.durable.strict.attempt import StrictAttempt
+from tidelog.handler.durable.strict.operations import StrictOperation
+from tidelog.handler.durable.waits import Snooze, Waiting
+from tidelog_events.bounds import MAX_CALL_DEPTH
+from tidelog_events.calls import failure_name
+from tidelog_events.identity import QueueName
+from tidelog_events.instants import LAST_INSTANT
+from tidelog_events.jsontext import NULL, JsonBytes
+from tidelog_events.retry import RetryPolicy
+from tidelog_events.step_notes import OperationKind
+from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, WaitKind
+from tidelog_events.undos import MAX_UNDO_NAME_CHARS, ON_CANCEL, Undos
+from tidelog_events.wire import NO_TAGS, Message, Tags, decode, encode
+
+_OLD_ENGINE_SECONDS: Final = 10
+
+
+class RecordedUndo(Message, omit_defaults=True):
+    """The value of an undo's step. `tags` are those of the enqueue hooks."""
+
+    wire_name: str
+    queue: QueueName
+    payload: JsonBytes
+    retry: RetryPolicy
+    tags: Tags = NO_TAGS
+
+
+class UndoOperation(StrictOperation):
+    """Records an undo. What would keep it from running is refused now, before the work that it undoes."""
+
+    kind = OperationKind.STEP
+
+    def __init__(self, attempt: StrictAttempt, name: object, job: object, options: CallOptions) -> None:
+        if not isinstance(name, str) or not 0 < len(name) <= MAX_UNDO_NAME_CHARS:
+            wanted = f"a name of 1 to {MAX_UNDO_NAME_CHARS} characters"
+            attempt.refuse(f"ctx.on_cancel takes {wanted}, not {shown(str(name))}.")
+        super().__init__(attempt, ON_CANCEL + name, "ctx.on_cancel")
+        self._value = NULL if job is None else self._describe(job, options)
+
+    def _describe(self, job: object, options: CallOptions) -> JsonBytes:
+        attempt = self.attempt
+        if not isinstance(job, JobRequest):
+            attempt.refuse(f"{self.name!r} needs the result of handler.job(...), not a {type(job).__name__}.")
+        if attempt.grant.caller and attempt.grant.caller.depth >= MAX_CALL_DEPTH:
+            attempt.refuse(f"{self.name!r} could not run: calls are nested {MAX_CALL_DEPTH} deep already.")
+        child = NewJob(job, **options)
+        if child.needs_encryption and not self.records.codec.is_encrypted:
+            raise NeedsEncryption(child.job_id)
+        new = child.command()
+        undo = RecordedUndo(
+            wire_name=job.wire_name, queue=job.queue, payload=new.payload, retry=job.retry, tags=new.tags
+        )
+        return JsonBytes(encode(undo))
+
+    async def advance(self) -> None:
+        if not await self.attempt.host.engine_undoes():
+            self.attempt.end_with(Snooze(_OLD_ENGINE_SECONDS))
+        mark = StepMark.NO_RETURN if self._value == NULL else StepMark.ON_CANCEL
+        await self.attempt.record(self.name, self._value, marks=(mark,))
+
+    def result(self) -> None:
+        if not Undos.of([self.records.steps[self.name]]).pinned:
+            self.attempt.refuse(f"The name {self.name!r} is that of a step or a signal, not of an undo.")
+
+
+def needed_to_undo(step: StepValue) -> StepValue:
+    """Blank a value that the undos do not need. It may be large, or its key may be gone."""
+    is_needed = step.kind is StepKind.CALL_FAILED or StepMark.ON_CANCEL in (step.marks or ())
+    return step if is_needed else replace(step, value=NULL)
+
+
+async def undo_next(attempt: StrictAttempt) -> NoReturn:
+    """One attempt of a cancelled job: wait for a child, or begin the next undo, or end the job."""
+    records, grant = attempt.records, attempt.grant
+    for step in reversed(records.steps.values()):
+        name, number = step.origin
+        if step.kind is StepKind.CALL and records.steps.keys().isdisjoint(
+            (name, failure_name(name, number or 0))
+        ):
+            raise Waiting.for_all([NamedWait(kind=WaitKind.CALL, name=name, until=LAST_INSTANT)])
+    if not (undos := Undos.of(records.steps.values())).pending:
+        raise CancelJob  # the engine knows the cause
+    undo = decode(RecordedUndo, records.codec.read(records.steps[ON_CANCEL + undos.pending[0]]))
+    settings = None if records.codec.large is None else records.codec.large.settings
+    job = JobRequest(undo.wire_name, undo.payload, undo.queue, undo.retry, store_settings=lambda: settings)
+    name = undos.call_name(undos.pending[0])
+    tries = CallTries(name, (job, None, {"tags": undo.tags}), grant, records, attempt)
+    end = records.steps.get(failure_name(name, tries.number))
+    if end is not None and records.positions[end.name] >= (grant.steps_at_requeue or 0):
+        raise tries.failure(end)
+    await tries.begin(end)
+    raise Waiting.for_all([tries.wait])
