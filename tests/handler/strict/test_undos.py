@@ -434,7 +434,7 @@ async def test_an_undo_has_the_tags_of_its_recording_and_its_job_runs_no_middlew
         await a.h.cancel(job_id)
         await a.expect(job_id)
         assert entered == ["act", "act"]
-        assert [list(job.tags) for job in a.h.jobs(wire_name="act")] == [[{"tenant": "ann"}]] * 3
+        assert [list(job.tags) for job in a.h.jobs(wire_name="act")] == [[("tenant", "ann")]] * 3
 
 
 @pytest.mark.parametrize("name", ["cancelled", "undo:hotel", "call#1:undo:hotel", "ended#1:undo:flight"])

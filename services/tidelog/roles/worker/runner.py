@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, assert_never, cast
+from typing import TYPE_CHECKING, Final, assert_never, cast
 
 from tidelog.client.building.ids import handler_clock
 from tidelog.client.building.newjob import new_follow_up
@@ -23,7 +23,7 @@ from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import JobContext, NewFollowUp, running_job
-from tidelog.handler.definitions import JobDefinition
+from tidelog.handler.definitions import AnyJobDefinition, JobDefinition
 from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.durable.errors import StepChanged
 from tidelog.handler.durable.lenient.steps import Steps
@@ -84,9 +84,7 @@ async def _undo(ctx: StrictContext) -> None:
     await ctx._strict.undo()  # noqa: SLF001
 
 
-_UNDO: Final[JobDefinition[..., Any]] = JobDefinition(
-    _undo, wire_name="tidelog.undo", version=MAX_HANDLER_VERSION
-)
+_UNDO: Final[AnyJobDefinition] = JobDefinition(_undo, wire_name="tidelog.undo", version=MAX_HANDLER_VERSION)
 """The handler of every job that runs its undos. It needs no code of the application, not even middleware."""
 
 
