@@ -114,6 +114,7 @@ nav:
       - runbooks/index.md
       - runbooks/jobs-do-not-run.md
       - runbooks/dead-letters.md
+      - runbooks/a-bad-release-ran.md
       - runbooks/postgres-is-behind.md
       - runbooks/observer-is-stuck.md
       - runbooks/source-or-sink-is-stuck.md

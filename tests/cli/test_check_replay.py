@@ -486,10 +486,10 @@ def test_a_requeue_from_a_step_lists_what_it_drops(shop) -> None:
     job_id = f"{QUEUE}/payout"
     done = shop.run("requeue", job_id, "--from-step", "accounts", "--json")
     assert orjson.loads(done.stdout) == {"result": "Requeued", "job_id": job_id}
-    assert "were dropped: accounts, pay-0, pay-1, pay-2, pay-3," in done.stderr
-    assert "pay-18 and 11 more." in done.stderr
+    assert "drops the records of 'accounts', 'pay-0', 'pay-1', 'pay-2', 'pay-3'," in done.stderr
+    assert "'pay-18' and 11 more," in done.stderr
     refused = shop.run("requeue", job_id, "--from-step", "accounts")
-    assert (refused.exit_code, "dropped" in refused.stderr) == (1, False)
+    assert (refused.exit_code, "drops" in refused.stderr) == (1, False)
 
 
 def test_a_requeue_from_a_step_needs_no_tables(shop) -> None:

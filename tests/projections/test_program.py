@@ -444,3 +444,18 @@ async def test_failures_of_calls_are_grouped_by_their_cause(shown):
     call = "tidelog.CallFailed: The child … of the call … is DeadLettered: tidelog.GiveUp: no"
     found = {each.error: each.dead_lettered for each in groups if each.wire_name == "caller"}
     assert found == {f"{call} rooms": 5, f"{call} cars": 4}
+
+
+async def test_a_cancelled_wait_has_lasted_until_the_end_of_its_job(shown):
+    app = App()
+
+    @app.job("job")
+    async def job(ctx: StrictContext) -> None:
+        await ctx.wait_for("go", timeout=3_600)
+
+    async with Harness(app) as h:
+        await h.enqueue("job", key="job")
+        await h.advance(52)
+        await h.client.cancel(JOB)
+        await h.advance(10)
+        assert await shown.rows(h) == ["go signal unfinished 52s"]

@@ -242,6 +242,15 @@ class Scan:
             for state in states
         )
 
+    async def count(self, connection: Connection, limit: int) -> JobCount:
+        """How many of the first jobs match."""
+        [row] = await connection.fetch(
+            "SELECT count(*) AS scanned, count(*) FILTER (WHERE matches) AS matching"
+            f" FROM (SELECT * FROM ({self.query('', 'ASC', limit)}) AS by_state LIMIT {limit}) AS found",
+            *self.arguments,
+        )
+        return JobCount(row["matching"], is_exact=row["scanned"] < limit)
+
 
 def equalities(filters: JobFilter, arguments: Arguments) -> dict[str, str]:
     """The conditions of a filter that name one value of a column, by column."""
@@ -261,23 +270,27 @@ def has_tag(tags: tuple[Tag, ...], arguments: Arguments) -> str:
     return f"({' OR '.join(wanted)})"
 
 
+def possible_states(filters: JobFilter) -> set[JobState]:
+    """The states in which a job can match a filter."""
+    states = set(filters.states or JobState)
+    if filters.retrying or (filters.failure_group or "").startswith(STEP_GROUP):
+        states -= TERMINAL_STATES
+    return states if filters.worker_id is None else states & {JobState.LEASED}
+
+
 async def plan_scan(connection: Connection, filters: JobFilter) -> Scan:
     """Choose the index for a filter."""
     arguments = Arguments()
     conditions = equalities(filters, arguments)
-    states = set(filters.states or JobState)
     if filters.worker_id is not None:
         conditions["worker_id"] = f"lease_owner = {arguments.add(filters.worker_id)}"
-        states &= {JobState.LEASED}
     if filters.retrying:
         conditions["retrying"] = "failure_group IS NOT NULL AND state_ordinal < 3"
-        states -= TERMINAL_STATES
     if (filters.failure_group or "").startswith(STEP_GROUP):
         failing = (
             f"SELECT job_id FROM tidelog.step_notes WHERE error <> '' AND {conditions.pop('failure_group')}"
         )
         conditions["failing_step"] = f"j.job_id IN ({failing})"
-        states -= TERMINAL_STATES
     max_scanned = MAX_SCANNED
     if filters.any_tag:
         tagged = await _few_tagged(connection, filters)
@@ -299,7 +312,7 @@ async def plan_scan(connection: Connection, filters: JobFilter) -> Scan:
         indexed.append(f"at >= {arguments.add(filters.since)}")
     if filters.until is not None:
         indexed.append(f"at < {arguments.add(filters.until)}")
-    ordinals = sorted(STATE_ORDINALS[state] for state in states)
+    ordinals = sorted(STATE_ORDINALS[state] for state in possible_states(filters))
     if not ordinals:
         indexed.append("false")
     elif index in _WITHOUT_STATE:
@@ -404,12 +417,7 @@ async def count(connection: Connection, filters: JobFilter) -> JobCount:
     scan = await plan_scan(connection, filters)
     # Reading the tags of so many jobs would take too long.
     limit = MAX_COUNTED if scan.max_scanned == MAX_SCANNED else scan.max_scanned
-    [row] = await connection.fetch(
-        "SELECT count(*) AS scanned, count(*) FILTER (WHERE matches) AS matching"
-        f" FROM (SELECT * FROM ({scan.query('', 'ASC', limit)}) AS by_state LIMIT {limit}) AS found",
-        *scan.arguments,
-    )
-    return JobCount(row["matching"], is_exact=row["scanned"] < limit)
+    return await scan.count(connection, limit)
 
 
 async def count_by_state(

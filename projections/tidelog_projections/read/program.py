@@ -62,7 +62,7 @@ class JobOperation:
 
     Attributes:
         kind: an `OperationKind`. It is empty for the loser of a race of which only the name is known.
-        records: its records, in their order.
+        records, positions: its records in their order, and their positions among those of the job.
         result: the record with its value.
         failures: its failed tries, without those that the job has dropped.
         tries: how many tries of a step or a call have begun.
@@ -77,6 +77,7 @@ class JobOperation:
     kind: str = ""
     state: State = State.UNFINISHED
     records: list[StepRecord] = field(default_factory=list)
+    positions: list[int] = field(default_factory=list)
     result: StepRecord | None = None
     failures: list[Try] = field(default_factory=list)
     tries: int = 0
@@ -115,9 +116,10 @@ def program(
 ) -> list[JobOperation]:
     """The operations of a job in the order in which they began, with the members of each race after it."""
     found: dict[str, JobOperation] = {}
-    for step in steps:
+    for position, step in enumerate(steps):
         name, number = step.origin
         _add_record(found.setdefault(name, JobOperation(name)), step, number)
+        found[name].positions.append(position)
     # A note from before a requeue counts only for what the requeue has kept.
     has_failed = job.state.is_terminal and job.state is not JobState.SUCCEEDED
     noted = {each.name: each for each in notes if each.attempt or each.name in found or has_failed}
@@ -138,6 +140,8 @@ def program(
         _end_sleep(each, starts, job.terminal_at or now)
         if each.state is not State.LOST:
             each.state = _state(each, noted.get(each.name), job)
+        if each.state is State.UNFINISHED and each.kind != Kind.STEP:
+            each.ended = each.ended or job.terminal_at
         each.tries += each.kind == Kind.STEP and bool(each.result or each.state is State.RUNNING)
     return _in_order(found, now)
 

@@ -6,13 +6,12 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import asdict
-from itertools import dropwhile
 from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 
 import typer
 
 from tidelog.cli.common import catch_up
-from tidelog.cli.console import print_json, print_line, print_message, print_result, truncate
+from tidelog.cli.console import print_json, print_line, print_message, print_result
 from tidelog.cli.encryption import AppOption, settings_and_encryption
 from tidelog.cli.exits import UsageError
 from tidelog.cli.options import (
@@ -44,7 +43,6 @@ if TYPE_CHECKING:
 
 _SHOWN: Final = 10
 """The output names at most this many jobs that could not be changed."""
-_SHOWN_STEPS: Final = 20
 _Action: TypeAlias = Literal["cancel", "requeue", "purge", "rerun"]
 _ONLY_FOR: Final = {
     "generation": "rerun",
@@ -134,11 +132,12 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             )
             return
         async with open_client(settings) as client:
-            dropped = from_step and await _dropped_steps(settings, job_id, from_step)
+            # The other commands drop records. A cancellation is urgent, and does not wait for Postgres.
+            said = None if name == "cancel" else await _consequence(settings, job_id, name, steps)
             reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps)
         print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
-        if dropped:
-            print_message(f"tidelog: {dropped}")
+        if said := await _consequence(settings, job_id, name, steps) if said is None else said:
+            print_message(f"tidelog: {said}")
 
     command.__doc__ = description
     signature = inspect.signature(command, eval_str=True)  # Typer reads the options from it
@@ -185,24 +184,23 @@ rerun = _for_many(
 )
 
 
-async def _dropped_steps(settings: Settings, job_id: str, name: str) -> str:
-    """Say what `--from-step` drops. A requeue needs only the log, so it does not wait long for Postgres."""
+async def _consequence(settings: Settings, job_id: str, name: _Action, options: Mapping[str, object]) -> str:
+    """Say what a command does to a job's steps. It needs only the log, so this does not wait long."""
     from tidelog.client.building.checking import check_job_id
+    from tidelog.explain.why.waits import repairs_of
     from tidelog_events.identity import queue_of
-    from tidelog_events.steps import StepKind
+    from tidelog_projections.projection import Projection
 
     try:
-        async with asyncio.timeout(5), open_projection(settings) as projection:
+        async with (
+            asyncio.timeout(5),
+            await Projection.connect(settings.postgres, retry_seconds=0) as projection,
+        ):
             await catch_up(settings, projection, queue_of(valid_id := check_job_id(job_id)))
-            steps = await projection.steps(valid_id)
+            found = await projection.diagnose(valid_id)
     except (TidelogError, OSError):
-        return "the dropped steps cannot be listed, because Postgres cannot be read."
-    pauses, ends = (StepKind.SLEEP, StepKind.TIMEOUT), (StepKind.OUTPUT, StepKind.CALL_FAILED)
-    later = dropwhile(lambda s: s.name != name and (s.origin[0] != name or s.kind in pauses), steps)
-    # A call that has begun earlier keeps its child, and only asks for the result again.
-    names = list(dict.fromkeys(truncate(step.origin[0]) for step in later if step.kind not in ends))
-    more = f" and {len(names) - _SHOWN_STEPS} more" if names[_SHOWN_STEPS:] else ""
-    return f"these steps, calls and waits were dropped: {', '.join(names[:_SHOWN_STEPS]) or name}{more}."
+        return "The affected steps cannot be listed, because Postgres cannot be read."
+    return str(getattr(repairs_of(found, found.job), name)(**options)) if found.job else ""
 
 
 async def _rerun_one(
@@ -216,13 +214,9 @@ async def _rerun_one(
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    from tidelog.client.building.checking import check_job_id
     from tidelog.client.errors import Duplicate
-    from tidelog_events.identity import queue_of
 
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, queue_of(check_job_id(job_id)))
-    result = "Ok"
+    result, said = "Ok", await _consequence(settings, job_id, "rerun", {})
     async with open_client(settings, reads=True, encryption=encryption) as client:
         try:
             copy_id = await client.rerun(
@@ -242,6 +236,8 @@ async def _rerun_one(
         print_json({"result": result, "job_id": copy_id})
     else:
         print_line(f"{copy_id} would be enqueued" if dry_run and result == "Ok" else copy_id)
+    if said and result == "Ok":
+        print_message(f"tidelog: {said}")
 
 
 async def _change_all(
@@ -254,12 +250,15 @@ async def _change_all(
 ) -> BulkResult:
     """Apply an action to all jobs that match, and show the progress on a terminal."""
     from tidelog.client.lists.job_query import ACTIONS, narrow, read_filters
+    from tidelog.explain.bulk_warnings import bulk_warnings
     from tidelog_projections.read.jobs import count
 
     wanted = narrow(read_filters(**filters), ACTIONS[name])
     async with open_projection(settings) as projection:
         await catch_up(settings, projection, wanted.queue)
         expected = await projection.read(count, wanted)
+        for warning in await bulk_warnings(projection, name, wanted):
+            print_message(f"tidelog: {warning}")
     total = min(expected.number, limit or expected.number) if expected.is_exact else limit
     label = "Counting" if options["dry_run"] else name.capitalize()
     async with open_client(settings, reads=True, encryption=encryption) as client:

@@ -229,6 +229,7 @@ async def jobs(
     from tidelog.client.lists.payload_search import payload_test
     from tidelog_events.wire import to_wire
     from tidelog_projections.read import archive
+    from tidelog_projections.read.job_traits import job_tries
     from tidelog_projections.read.queries import page_with_records
 
     settings = read_settings()
@@ -259,7 +260,14 @@ async def jobs(
         else:
             page = await projection.page(filters, test, limit=limit, after=after)
             views = []
-            rows = [_row(job, job.last_error or job.terminal_cause) for job in page.jobs]
+            tries = await projection.read(job_tries, [job.job_id for job in page.jobs if job.attempt])
+            failing = {
+                job_id: f"step {each.step}: {each.error}" for job_id, each in tries.items() if each.step
+            }
+            rows = [
+                _row(job, failing.get(job.job_id) or job.last_error or job.terminal_cause)
+                for job in page.jobs
+            ]
             next_page = page.after
     if as_json:
         print_json({"jobs": views, "after": next_page})

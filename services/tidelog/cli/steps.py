@@ -35,6 +35,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     from tidelog.values.failures import redacted_step
     from tidelog_events.identity import queue_of
     from tidelog_projections.read.access import readable_notes
+    from tidelog_projections.read.job_traits import job_tries
     from tidelog_projections.read.program import program
 
     application = None if app is None else load_app(app, needs_jobs=False)
@@ -45,6 +46,8 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
         found = await projection.steps(valid_id)
         job = await projection.job(valid_id)
         notes = [] if as_json else await projection.read(readable_notes, valid_id)
+        children = [step.child.job_id for step in found if step.child and not as_json]
+        tries = await projection.read(job_tries, children)
     if job is None:
         raise job_not_found(valid_id)
     if application is not None:
@@ -58,7 +61,9 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     for each in program(job, found, notes, now):
         start = [f"{'. ' * each.depth}{each.name}", each.kind, each.state, str(each.tries or "")]
         times = [format_time(each.began) if each.began else "", duration(each.duration(now))]
-        rows.append([*start, *times, each.child_id or "", truncate(_outcome(each))])
+        child = tries.get(each.child_id) if each.child_id and each.is_open else None
+        outcome = f"being retried: {child.error}" if child and child.error else _outcome(each)
+        rows.append([*start, *times, each.child_id or "", truncate(outcome)])
     columns = ("name", "kind", "state", "tries", "began", "took", "child", "value")
     print_table(columns, rows, right=("tries", "took"))
 

@@ -150,9 +150,9 @@ class NotRequeueable(_WithoutEffect):
         """The error that names the choices."""
         message = (
             f"{job_id} has run further steps after {step!r} failed, and they may have undone earlier ones. "
-            "To start over, use `tidelog rerun`, whose new job id gives new idempotency keys. --fresh, and "
-            "--from-step with the first step that was undone, keep the id. Use --retry-failed if nothing was "
-            "undone."
+            "To start over, use `tidelog rerun`, which repeats every step with new idempotency keys. "
+            "--fresh, and --from-step with the first step that was undone, keep the id. Use --retry-failed "
+            "if nothing was undone."
         )
         error = cls(job_id)
         error.args = (message,)

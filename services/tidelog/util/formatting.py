@@ -117,10 +117,10 @@ def due_after_call(due_time: Instant | None, attempt: int | None) -> str:
     return AFTER_CALL if attempt and due_time == LAST_INSTANT else ""
 
 
-def first_few(names: Sequence[str]) -> str:
+def first_few(names: Sequence[str], most: int = _MOST_NAMED) -> str:
     """`a, b, c, d, e and 7 more`."""
-    shown = ", ".join(names[:_MOST_NAMED])
-    return shown if len(names) <= _MOST_NAMED else f"{shown} and {len(names) - _MOST_NAMED} more"
+    shown = ", ".join(names[:most])
+    return shown if len(names) <= most else f"{shown} and {len(names) - most} more"
 
 
 def listed(numbers: Collection[int]) -> str:

@@ -6,7 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 
-from tidelog import App, GiveUp, JobContext, Retry, Snooze, Step, StepFailed, StrictContext
+from tidelog import App, GiveUp, JobContext, Retry, SignalTimeout, Snooze, Step, StepFailed, StrictContext
 from tidelog.encryption import Encryption, Keys
 
 IS_NEW = "DEPLOYED" in os.environ
@@ -79,6 +79,41 @@ async def saga(ctx: StrictContext) -> None:
     except StepFailed:
         await ctx.step("refund", effect, ctx, "refund")
         raise
+
+
+@app.job("ships", retry=Retry(1))
+async def ships(ctx: StrictContext, reports: bool = False) -> None:
+    await ctx.step("charge", effect, ctx, "charge")
+    try:
+        await ctx.step("pack", check, ctx)
+    except StepFailed:
+        if reports:
+            await ctx.step("ticket", effect, ctx, "ticket")
+        raise
+    await ctx.step("ship", effect, ctx, "ship")
+
+
+@app.job("expires", retry=Retry(1))
+async def expires(ctx: StrictContext) -> None:
+    await ctx.step("charge", effect, ctx, "charge")
+    try:
+        await ctx.wait_for("approval", timeout=0)
+    except SignalTimeout:
+        await ctx.step("refund", effect, ctx, "refund")
+        raise
+
+
+@app.job("escrow")
+async def escrow(ctx: StrictContext) -> None:
+    await ctx.step("charge", effect, ctx, "charge")
+    await ctx.sleep("returns", 3_600)
+    await ctx.step("pay", effect, ctx, "pay")
+
+
+@app.job("family")
+async def family(ctx: StrictContext) -> None:
+    await ctx.call("child", "ok", queue=ctx.queue)
+    ctx.follow_up(ok.job(), queue=ctx.queue, key="next")
 
 
 @app.job("undoes", retry=Retry(1), version=2 if IS_NEW else 1)

@@ -1,11 +1,14 @@
 """Each command that `why` or a terminal cause suggests is run as printed, and the job then ends rightly.
 
+Each enabled button of a job's page is pressed too, and must do what its question has said.
+
 Every case has a queue of its own, and asks about the job with the key `job` unless it says otherwise.
 """
 
 from __future__ import annotations
 
 import ast
+import html
 import json
 import re
 import shlex
@@ -18,6 +21,7 @@ from pathlib import Path
 
 import pytest
 from tests.cli.running import Installation, wait_until
+from tests.monitor.conftest import Site
 
 import tidelog.explain.why
 from tidelog import App, Settings, Signal
@@ -200,7 +204,7 @@ CASES = {
     ),
     "early-signal": Case(
         wrong_signal_between_tries,
-        "which may be repeated: 'ask', 'other'.",
+        "drops the records of 'approval', 'other', 'ask', so they may be repeated.",
         [f"{REQUEUE} --from-step approval", f"-{REQUEUE}"],
         then=[APPROVE],
     ),
@@ -288,15 +292,34 @@ CASES = {
     "call-cycle": Case(call_cycle, "This is a cycle", ["why *", "cancel *"], ends={}),
     "saga": Case(
         lambda q: q.enqueue("saga"),
-        "cannot go on",
-        [TRACEBACK, "rerun Q/job"],
+        "If all its earlier work was undone, start over: `tidelog rerun Q/job`. The copy repeats every step",
+        [TRACEBACK, f"-{REQUEUE} --retry-failed", "rerun Q/job"],
         ends={"*": "Succeeded"},
         effects="charge refund charge",
+    ),
+    "reported": Case(
+        lambda q: q.enqueue("ships", {"reports": True}),
+        "If no work was undone or replaced by 'ticket', run the failed step again",
+        [TRACEBACK, f"{REQUEUE} --retry-failed", "-rerun Q/job"],
+        effects="charge ticket ship",
+    ),
+    "expired-saga": Case(
+        lambda q: q.enqueue("expires"),
+        "only if no work was undone or replaced by 'refund'",
+        [f"-{REQUEUE} --from-step approval", "rerun Q/job"],
+        ends={"*": "DeadLettered"},
+        effects="charge refund charge refund",
     ),
     "called-saga": Case(
         lambda q: q.enqueue("calls", {"path": ["calls", "saga"]}),
         "have failed because of it",
-        ["job Q/child-1", "requeue Q/child-2 --from-step child", REQUEUE],
+        [
+            "job Q/child-1",
+            "-requeue Q/child-1 --retry-failed",
+            f"-{REQUEUE}",
+            "requeue Q/child-2 --from-step child",
+            REQUEUE,
+        ],
         asked="child-1",
         effects="before-2 before-1 charge refund charge",
     ),
@@ -331,6 +354,32 @@ CASES = {
     "converted": Case(converted, "cannot raise again", [f"{REQUEUE} --retry-failed"], has_worker=False),
 }
 
+# For each job: its type, payload and state. For each of its buttons: a part of the question, the state of the
+# job or its copy afterwards, and all effects. The name of a step stands for the button in its row.
+PAGES = {
+    "plain": ("ships", None, "DeadLettered", {
+        "Requeue": ("Finished work does not run again: 'charge'.", "Succeeded", "charge ship"),
+        "Rerun": ("That includes 'charge'.", "Succeeded", "charge charge ship"),
+        "charge": ("drops the records of 'charge', 'pack',", "Succeeded", "charge charge ship"),
+        "pack": ("drops the records of 'pack',", "Succeeded", "charge ship"),
+    }),
+    "refunded": ("saga", None, "DeadLettered", {
+        "Retry failed steps": ("no work was undone or replaced by 'refund'", "Succeeded", "charge refund"),
+        "Rerun": ("only if all its earlier work was undone", "Succeeded", "charge refund charge"),
+    }),
+    "ticket": ("ships", {"reports": True}, "DeadLettered", {
+        "Retry failed steps": ("Failed work runs again: 'pack'.", "Succeeded", "charge ticket ship"),
+        "Rerun": ("That includes 'charge'.", "Succeeded", "charge ticket charge ship"),
+    }),
+    "asleep": ("escrow", None, "Scheduled", {
+        "Run now": ("ends the sleep 'returns'", "Succeeded", "charge pay"),
+        "Pause": ("", "Scheduled", "charge"),
+        "Cancel": ("Finished work is not undone: 'charge'.", "Cancelled", "charge"),
+    }),
+}  # fmt: skip
+PRESSES = {f"{name}-{label.replace(' ', '-')}": (name, label) for name in PAGES for label in PAGES[name][-1]}
+OTHER_QUEUES = ("bulk", "said", "failing")
+
 
 @contextmanager
 def opened(installation, name):
@@ -348,10 +397,12 @@ def installed(folder):
 
 
 @pytest.fixture(scope="module")
-def installation(own_postgres):
+def site(own_postgres):
     with own_postgres() as folder:
-        installation = installed(folder)
-        queues = ",".join(name for name, case in CASES.items() if case.has_worker)
+        installation = installed(folder).having(monitor_access=f"{folder}/monitor.toml")
+        queues = ",".join(
+            [*(name for name, case in CASES.items() if case.has_worker), *PRESSES, *OTHER_QUEUES]
+        )
         options = (
             "--queues",
             queues,
@@ -362,9 +413,19 @@ def installation(own_postgres):
             "--grace-seconds",
             "0",
         )
-        with installation.start("up", "shop:app", "--no-monitor", *options) as process:
-            process.expect("Tidelog is up")
-            yield installation
+        with installation.start("up", "shop:app", *options) as process:
+            yield Site(installation, process.expect("Dashboard: ").split()[1].partition("/sign-in")[0])
+
+
+@pytest.fixture
+def installation(site):
+    return site.installation
+
+
+@pytest.fixture(scope="module")
+def browser(site):
+    with site.browser() as signed_in:
+        yield signed_in
 
 
 def suggestions(q, key, says):
@@ -404,6 +465,81 @@ def test_the_job_ends_rightly_after_the_suggested_commands(installation, name):
             states = lambda: {q.client.get(q.id(key)).state for key in ("job", "other")}  # noqa: E731
             wait_until(lambda: states() == {"Cancelled", "Succeeded"})
         assert case.effects in (None, q.effects)
+
+
+def buttons(page):
+    """The address, the question and the fields of each enabled button."""
+    found = {}
+    forms = r'<form method="post" action="([^"]*)"(?: data-confirm="([^"]*)")?>(.*?)</form>'
+    for address, question, body in re.findall(forms, page.partition("<main")[2], re.DOTALL):
+        fields = dict(re.findall(r'name="([^"]*)" value="([^"]*)"', body))
+        if label := re.search("<button>(.*)</button>", body):
+            found[fields.get("from_step", label[1]).rpartition(":")[2]] = (
+                address,
+                html.unescape(question),
+                fields,
+            )
+    return found
+
+
+@pytest.mark.parametrize("name", PRESSES)
+def test_each_enabled_button_does_what_it_has_said(installation, browser, name):
+    page, label = PRESSES[name]
+    wire_name, payload, state, expected = PAGES[page]
+    says, end, effects = expected[label]
+    with opened(installation, name) as q:
+        q.enqueue(wire_name, payload)
+        q.until_waiting() if state == "Scheduled" else q.until(state)
+        shown = browser.get(f"/jobs/{q.id()}").text
+        assert buttons(shown).keys() == expected.keys()
+        assert re.findall('id="(why|steps|traceback)"', shown)[:2] == ["why", "steps"]
+        address, question, fields = buttons(shown)[label]
+        assert says in question
+        q.fix()
+        after = browser.post(address, data=fields).raise_for_status()
+        q.until(end, after.url.path.rpartition("/")[2] if label == "Rerun" else "job")
+        assert q.effects == effects
+
+
+def test_commands_say_what_they_do_to_steps(installation):
+    with opened(installation, "said") as q:
+        q.enqueue("escrow")
+        q.until_waiting()
+        assert "undoes nothing" in installation.run("cancel", "--queue", q.name, "--dry-run").stderr
+        done = installation.run("cancel", q.id())
+        assert (done.stdout, "is not undone: 'charge'" in done.stderr) == ("CancelledImmediately\n", True)
+        assert "That includes 'charge'." in installation.run("rerun", q.id(), "--dry-run").stderr
+
+
+def test_bulk_actions_warn_only_of_what_concerns_their_jobs(installation, browser):
+    def warned(action, *options):
+        done = installation.run(action, "--queue", "bulk", *options, "--dry-run", "--json")
+        assert done.exit_code == 0
+        return done.stderr
+
+    with opened(installation, "bulk") as q:
+        q.enqueue("family")
+        q.until("Succeeded", "next")
+        twice = "is started twice if the job that has started it is rerun too. The filters match 2 such jobs."
+        assert twice in warned("rerun")
+        assert twice in browser.get("/bulk/rerun?queue=bulk&at=1").text
+        assert "twice" not in warned("rerun", "--wire-name", "family")
+        assert "finds only running jobs" in warned("rerun", "--worker", "one")
+        assert "No job can match" in warned("rerun", "--since", "1h", "--until", "2h")
+        assert "caller" not in warned("requeue")
+        q.until("Succeeded", q.enqueue("falls-back", key="other").partition("/")[2])
+        assert "in another way" in warned("requeue")
+
+
+def test_a_failing_step_is_seen_in_lists_and_from_its_caller(installation, browser):
+    with opened(installation, "failing") as q:
+        q.enqueue("calls", {"path": ["retries"]})
+        q.until_waiting("child-1")
+        assert "step ship: ConnectionError: offline" in q.run("jobs --queue Q")
+        listed = browser.get("/jobs?queue=failing").text
+        assert ("ConnectionError: offline" in listed, ">1/2<" in listed) == (True, False)
+        for shown in (q.run("steps Q/job"), browser.get("/jobs/failing/job").text):
+            assert "being retried: ConnectionError: offline" in shown
 
 
 def test_the_suggested_roles_finish_a_job(own_postgres):

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidelog.explain.repairs import Repair
 from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.explain.why.calls import named
-from tidelog.explain.why.waits import waiting_again, wrong_signal
+from tidelog.explain.why.waits import repairs_of, waiting_again, wrong_signal
 from tidelog.util.formatting import at, optional, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.causes import (
     DROP_FAILURES,
     CancelCause,
     CancelKind,
-    is_after_undo,
     is_call_failure,
     is_erasure,
     is_signal_timeout,
@@ -105,7 +105,7 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
     calls = diagnostics.calls
     repair = suggest("requeue", calls.topmost or job.job_id)
     above = f" Its callers up to {calls.topmost} have failed because of it." if calls.topmost else ""
-    advice = ""
+    advice, requeue = "", repairs_of(diagnostics, job).requeue()
     if special := _beyond_a_requeue(diagnostics, job, repair, above and f"{above} Then run {repair}."):
         advice = special
     elif calls.children and is_call_failure(job.terminal_cause):
@@ -120,13 +120,9 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
         advice = f"{above} Deploy a worker that can run it, then run {repair}."
     elif above:
         advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
-    elif job.state is JobState.DEAD_LETTERED and job.caller is not None:
-        advice = (
-            f"{traceback_hint(diagnostics, job)} Its caller may have gone on without it, and done the "
-            f"work in another way. To run it again all the same: {repair}."
-        )
     elif job.state is JobState.DEAD_LETTERED:
-        advice = f"{traceback_hint(diagnostics, job)} To run it again: {suggest('requeue', job.job_id)}."
+        alone = " Its caller may have gone on without it." if job.caller else ""
+        advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice('run it again', repair)}"
     elif job.state is JobState.QUARANTINED:
         advice = (
             f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "
@@ -145,23 +141,33 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
 def _beyond_a_requeue(diagnostics: JobDiagnostics, job: JobRecord, repair: str, then: str) -> str:
     """Advice for a job whose records would stop it again after a plain requeue. Otherwise it is empty."""
     operations, topmost = diagnostics.operations, diagnostics.calls.topmost
+    repairs = repairs_of(diagnostics, job)
+    anew = _starting_over(repairs.rerun(), job, topmost, then)
     timeouts = [each for each in operations if each.result and each.state is OperationState.TIMED_OUT]
     if timeouts and is_signal_timeout(job.terminal_cause):
         last = max(timeouts, key=lambda each: each.ended or 0)
-        return f" To wait for the signal again: {waiting_again(diagnostics, job, last)}{then}"
+        return f" To wait for the signal again: {waiting_again(diagnostics, job, last)}{then}{anew}"
     if job.state is JobState.QUARANTINED and (signal := wrong_signal(diagnostics, job.terminal_cause)):
         return (
             f" To send another signal, first run {waiting_again(diagnostics, job, signal)}{then}"
             f" If the signal was right, deploy a handler that accepts it, and run {repair}."
         )
+    retry = suggest("requeue", job.job_id, retry_failed=True)
+    go_on = f" {repairs.requeue(retry_failed=True).advice('run the failed step again', retry)}{then}"
     if job.state is JobState.QUARANTINED and (job.terminal_cause or "").endswith(DROP_FAILURES):
-        return f" To run the failed step again: {suggest('requeue', job.job_id, retry_failed=True)}.{then}"
-    undone = next((each.name for each in operations if each.is_undone), None)
-    if job.state is not JobState.DEAD_LETTERED or not (undone or is_after_undo(job.terminal_cause)):
+        return go_on
+    first = f" {repairs.requeue().obstacle}{go_on}" if repairs.cleaned_up_after else ""
+    return anew and f"{traceback_hint(diagnostics, job)}{first}{anew}"
+
+
+def _starting_over(rerun: Repair, job: JobRecord, topmost: str | None, then: str) -> str:
+    """Advice for a dead letter that may have undone its work. Otherwise it is empty."""
+    if job.state is not JobState.DEAD_LETTERED or not rerun.condition:
         return ""
-    anew = f"{suggest('rerun', job.job_id)}."
-    if topmost and job.caller:  # the callers keep their work, and get a new child
-        anew = f"{suggest('requeue', job.caller.job_id, from_step=job.caller.name)}."
-        anew += "" if topmost == job.caller.job_id else then
-    reason = f" It has cleaned up after the failure of {plain(undone)!r}, and cannot go on." if undone else ""
-    return f"{traceback_hint(diagnostics, job)}{reason} To start over: {anew}"
+    if not (topmost and job.caller):
+        return f" {rerun.advice('start over', suggest('rerun', job.job_id))}"
+    rerun = Repair(
+        "The caller goes back to that call, and its new child repeats every step.", rerun.condition
+    )
+    command = suggest("requeue", job.caller.job_id, from_step=job.caller.name)
+    return f" {rerun.advice('start over', command)}{'' if topmost == job.caller.job_id else then}"

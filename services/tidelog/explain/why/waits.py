@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from tidelog.explain.repairs import Repairs
 from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.explain.why.calls import awaiting_calls
-from tidelog.util.formatting import at, first_few, span
+from tidelog.util.formatting import at, span
 from tidelog.util.shell import plain, suggest
 from tidelog.values.envelope import Envelope
 from tidelog_events.causes import is_unfit_value
@@ -88,11 +89,13 @@ def wrong_signal(diagnostics: JobDiagnostics, cause: str | None) -> JobOperation
 
 def waiting_again(diagnostics: JobDiagnostics, job: JobRecord, signal: JobOperation) -> str:
     """The command that lets a job wait for a signal again, and the work that this repeats."""
-    since = signal.ended or 0
-    others = (each for each in diagnostics.operations if each.records and each is not signal)
-    later = [repr(plain(each.name)) for each in others if each.records[-1].at >= since]
-    repeats = f" That also drops what was recorded after it, which may be repeated: {first_few(later)}."
-    return f"{suggest('requeue', job.job_id, from_step=signal.name)}.{repeats if later else ''}"
+    repair = repairs_of(diagnostics, job).requeue(from_step=signal.name)
+    return f"{suggest('requeue', job.job_id, from_step=signal.name)}. {repair}".rstrip()
+
+
+def repairs_of(diagnostics: JobDiagnostics, job: JobRecord) -> Repairs:
+    """The repairs of the job that was diagnosed."""
+    return Repairs(job, diagnostics.operations)
 
 
 def deadline_before(job: JobRecord, start: Instant) -> str:

@@ -19,9 +19,18 @@ from tidelog.client.building.ids import new_id
 from tidelog.client.errors import InvalidCommand
 from tidelog.client.lists.bulk_snapshot import BulkSnapshot
 from tidelog.client.lists.job_query import ACTIONS, RERUN, BulkAction, narrow
+from tidelog.explain.bulk_warnings import bulk_warnings
 from tidelog.monitor.api.lists import refuse_repeated_filters
 from tidelog.monitor.operations import prepare, prepare_rerun, scope_of
-from tidelog.monitor.pages.job_list import FILTERS, TABS, arguments_of, filters_in_words, read_tab, selected
+from tidelog.monitor.pages.job_list import (
+    FILTERS,
+    TABS,
+    arguments_of,
+    filters_in_words,
+    read_tab,
+    selected,
+    tries_of,
+)
 from tidelog.monitor.problems import Problem
 from tidelog.monitor.rendering.page import Page, Variables, action, page
 from tidelog.monitor.security.access import Scope
@@ -138,6 +147,8 @@ def _declare(kind: str, bulk: BulkAction) -> None:
             "filters": await _in_words(page),
             "examples": examples,
             "arguments": arguments_of(page, examples),
+            "tries": tries_of(page, examples),
+            "warnings": bulk_warnings(projection, kind, filters),
             "progress": BulkProgress(count.number, str(snapshot), bulk_id=new_id()),
             "is_confirmed": False,
             "is_running": False,

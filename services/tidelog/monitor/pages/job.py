@@ -11,6 +11,7 @@ from starlette.responses import RedirectResponse, Response
 
 from tidelog.client.building.checking import check_job_id
 from tidelog.client.errors import CommandRefused, Duplicate
+from tidelog.explain.repairs import Repairs
 from tidelog.explain.why.ending import expiry_hint
 from tidelog.handler.attempt_log import split_detail
 from tidelog.monitor.operations import prepare_rerun, submit
@@ -31,6 +32,7 @@ from tidelog_projections.read import queries
 from tidelog_projections.read.access import readable_notes
 from tidelog_projections.read.archive import newest_archived
 from tidelog_projections.read.diagnostics import LastError, last_error
+from tidelog_projections.read.job_traits import JobTries, job_tries
 from tidelog_projections.read.program import JobOperation, program
 
 if TYPE_CHECKING:
@@ -79,6 +81,7 @@ async def job(page: Page) -> Variables:
     if is_whole := page.request.query_params.get("steps") == "all":
         page.is_live = False  # it may have 1,000 rows
     erased: set[str] = set()
+    awaited: dict[JobId, JobTries] = {}
 
     async def decrypted(row: T) -> T:
         if cipher is None or row is None:
@@ -94,6 +97,8 @@ async def job(page: Page) -> Variables:
         steps, redact = await projection.steps(job_id), page.connections.redact
         shown = [redacted_step(step, await decrypted(step), redact) for step in steps]
         operations = program(record, shown, await projection.read(readable_notes, job_id), now)
+        children = [each.child_id for each in operations if each.child_id and each.is_open]
+        awaited.update(await projection.read(job_tries, children))
         # The name of an operation without a kind comes from a value, which may only resemble a race's record.
         return [each for each in operations if each.kind or is_readable()]
 
@@ -118,6 +123,8 @@ async def job(page: Page) -> Variables:
         "operations": read_operations(),
         "program_chart": partial(program_chart, now=now, is_whole=is_whole),
         "tally": tally,
+        "awaited": awaited,
+        "repairs_of": partial(Repairs, record),
         "last_error": read_last_error(),
         "split_detail": split_detail,
         "parents": _related(page, projection, queries.parents, job_id),

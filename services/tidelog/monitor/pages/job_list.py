@@ -9,6 +9,7 @@ from starlette.datastructures import QueryParams
 
 from tidelog.client.lists.job_query import ACTIONS
 from tidelog.client.lists.payload_search import payload_test
+from tidelog.explain.bulk_warnings import WARNINGS
 from tidelog.monitor.api.lists import job_filter
 from tidelog.monitor.operations import scope_of
 from tidelog.monitor.problems import Problem
@@ -21,6 +22,7 @@ from tidelog.util.clock import wall_clock
 from tidelog_events.instants import Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read import jobs, payloads
+from tidelog_projections.read.job_traits import JobTries, job_tries
 from tidelog_projections.read.jobs import JobCount, JobFilter, JobOrder, JobPage, JobSummary, JobTab
 from tidelog_projections.tables import failures
 
@@ -95,17 +97,25 @@ async def arguments_of(page: Page, listed: list[JobSummary]) -> dict[JobId, Shor
     return {job_id: shorten(values["payload"] or b"") for job_id, values in found.items()}
 
 
+async def tries_of(page: Page, listed: list[JobSummary]) -> dict[JobId, JobTries]:
+    """The tries of the jobs that have started."""
+    return await (await page.connections.projection()).read(
+        job_tries, [job.job_id for job in listed if job.attempt]
+    )
+
+
 class Listing(NamedTuple):
-    """A page of jobs, and their arguments."""
+    """A page of jobs, with their arguments and tries."""
 
     found: JobPage | PayloadSearch
     arguments: dict[JobId, ShortArguments]
+    tries: dict[JobId, JobTries]
 
 
 async def with_arguments(page: Page, reading: Awaitable[JobPage | PayloadSearch]) -> Listing:
     """Read a page of jobs, and then their arguments."""
     found = await reading
-    return Listing(found, await arguments_of(page, found.jobs))
+    return Listing(found, await arguments_of(page, found.jobs), await tries_of(page, found.jobs))
 
 
 async def _counts(
@@ -138,6 +148,7 @@ async def list_jobs(page: Page) -> Variables:
         "now": now,
         "tab": tab,
         "tabs": TABS,
+        "warnings": WARNINGS,
         "counts": {} if search else projection.read(_counts, filters, tab, now),
         "filters": words,
         "search": search,

@@ -1,0 +1,62 @@
+"""What lists do not say about their jobs: which of them a bulk action may harm, and which are failing."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import asyncpg
+
+from tidelog_events.identity import JobId
+from tidelog_projections.postgres.lookups import select
+from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan
+
+if TYPE_CHECKING:
+    from tidelog_projections.postgres.connection import Connection
+
+# ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
+
+# Unlike EXISTS, a subquery with a limit is never planned as a scan of all steps.
+_STEP: Final = "(SELECT true FROM tidelog.job_steps s WHERE s.job_id = j.job_id AND {} LIMIT 1) IS NOT NULL"
+_TRIES: Final = f"""
+SELECT j.job_id, j.returned > 0, n.name, coalesce(n.error, j.last_error)
+FROM ({select("job_id, returned, last_error, terminal_at", "tidelog.jobs", "job_id", "$1::text[]")}) j
+LEFT JOIN LATERAL (
+    SELECT name, error FROM tidelog.step_notes
+    WHERE job_id = j.job_id AND length(error) > 0 AND j.terminal_at IS NULL ORDER BY failed_at DESC LIMIT 1
+) n ON true
+"""
+
+
+class Trait(Enum):
+    """A condition on a row of `tidelog.jobs j`."""
+
+    CHILD = "j.caller IS NOT NULL"
+    STARTED_BY_JOB = "j.caller IS NOT NULL OR j.is_follow_up"
+    HAS_STEPS = _STEP.format("s.kind IN ('Step', 'Call')")
+    HALF_DONE = HAS_STEPS
+
+
+class JobTries(NamedTuple):
+    """Whether a job has attempts that do not count, and why it is retried. `step` is None for an attempt."""
+
+    job_id: JobId
+    was_returned: bool
+    step: str | None
+    error: str | None
+
+
+async def count_with(connection: Connection, filters: JobFilter, trait: Trait) -> JobCount:
+    """How many jobs of a filter have a trait. It checks as many jobs as a page of a list does."""
+    scan = await plan_scan(connection, filters)
+    scan.rest.append(f"({trait.value})")
+    return await scan.count(connection, scan.max_scanned)
+
+
+async def job_tries(connection: Connection, job_ids: list[JobId]) -> dict[JobId, JobTries]:
+    """The tries of some jobs. The result is empty if the role may not read them."""
+    try:
+        rows = await connection.fetch(_TRIES, job_ids) if job_ids else []
+    except asyncpg.InsufficientPrivilegeError:
+        return {}
+    return {row["job_id"]: JobTries(*row) for row in rows}

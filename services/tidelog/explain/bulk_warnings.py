@@ -1,0 +1,53 @@
+"""What an operator should know before an action on many jobs, for the command line and the dashboard."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from tidelog.util.formatting import plural
+from tidelog_projections.errors import ProjectionRefused, QueryTimeout
+from tidelog_projections.read.job_traits import Trait, count_with
+from tidelog_projections.read.jobs import JobFilter, possible_states
+
+if TYPE_CHECKING:
+    from tidelog_projections.projection import Projection
+
+WARNINGS: Final[dict[str, dict[Trait, str]]] = {
+    "cancel": {Trait.HALF_DONE: "A job with recorded steps undoes nothing when it is cancelled."},
+    "requeue": {
+        Trait.CHILD: "The caller of a child may have done the work in another way. If the caller has failed "
+        "too, requeue the caller instead."
+    },
+    "rerun": {
+        Trait.STARTED_BY_JOB: "A child or a follow-up is started twice if the job that has started it "
+        "is rerun too.",
+        Trait.HAS_STEPS: "The copy of a job with steps repeats every step and call, with new "
+        "idempotency keys.",
+    },
+    "purge": {},
+}
+
+
+async def bulk_warnings(projection: Projection, action: str, filters: JobFilter) -> list[str]:
+    """The warnings that concern some of the jobs, or may do so. `filters` has the states of the action."""
+    if not possible_states(filters):
+        cause = (
+            "a worker finds only running jobs"
+            if filters.worker_id
+            else "retries finds only jobs that have not ended"
+        )
+        return [f"No job can match, because a filter for {cause}."]
+    if filters.since and filters.until and filters.since >= filters.until:
+        return ["No job can match, because the period does not begin before its end."]
+    warnings = []
+    for trait, warning in WARNINGS[action].items():
+        try:
+            count = await projection.read(count_with, filters, trait)
+        except (ProjectionRefused, QueryTimeout):  # the role may lack a right that the action does not need
+            count = None
+        if count and count.number:
+            least = "" if count.is_exact else "at least "
+            warnings.append(f"{warning} The filters match {least}{plural(count.number, 'such job')}.")
+        elif not (count and count.is_exact):
+            warnings.append(f"{warning} It is unknown whether the filters match such jobs.")
+    return warnings

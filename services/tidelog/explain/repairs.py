@@ -1,0 +1,179 @@
+"""What an operator can do about a job, and the consequences.
+
+`tidelog why`, the buttons of the job's page and the command line all take their words from `Repairs`. It is
+pure, and quotes only names, so its sentences need no key and no scope.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from tidelog.core.state.journal import OWN_KINDS, Journal, StoredStep
+from tidelog.util.formatting import first_few
+from tidelog.util.shell import plain
+from tidelog_events.causes import is_after_undo, is_signal_timeout
+from tidelog_events.record import JobRecord
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.step_notes import OperationKind
+from tidelog_events.steps import FAILURE_NAME, StepKind, StepMark, StepRecord, WaitKind
+from tidelog_projections.read.program import JobOperation, OperationState
+
+_MAX_DROPPED: Final = 20
+_CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
+_CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
+
+
+class Repair(NamedTuple):
+    """What a command does to a job. A part is empty if there is nothing to say.
+
+    Attributes:
+        consequence: whole sentences about what runs again, what is dropped, and what is undone.
+        condition: a clause that must hold for the repair to be right, and that Tidelog cannot check.
+        obstacle: why the engine would refuse the command.
+    """
+
+    consequence: str = ""
+    condition: str = ""
+    obstacle: str = ""
+
+    def __str__(self) -> str:
+        return _joined(self.condition and f"This is right only if {self.condition}.", self.consequence)
+
+    def advice(self, aim: str, command: str) -> str:
+        """Suggest the repair. `aim` is a phrase such as `start over`."""
+        lead = f"If {self.condition}, {aim}" if self.condition else f"To {aim}"
+        return _joined(f"{lead}: {command}.", self.consequence)
+
+
+class Repairs:
+    """The repairs of a job, with a method for each command. `operations` is None if they cannot be read.
+
+    Attributes:
+        cleaned_up_after: the failed step or call because of which the engine refuses a plain requeue.
+    """
+
+    def __init__(self, job: JobRecord, operations: Sequence[JobOperation] | None) -> None:
+        self._job, self._is_known, operations = job, operations is not None, operations or ()
+        placed = {
+            at: step for each in operations for at, step in zip(each.positions, each.records, strict=True)
+        }
+        self._records = [placed[at] for at in sorted(placed)]
+        self._names = [step.origin[0] for step in self._records]
+        stored = {
+            s.name: StoredStep(s.kind, s.value, s.attempt, s.at, s.child or None) for s in self._records
+        }
+        self._journal = Journal(steps=stored)  # it has the engine's rules for what a requeue drops
+        work = [each for each in operations if each.kind in (OperationKind.STEP, OperationKind.CALL)]
+        self._done = [each.name for each in work if each.result]
+        self._failed = [each.name for each in work if each.state is OperationState.FAILED]
+        self._has_children = any(each.child_id for each in work)
+        fatal = next((each for each in work if each.is_undone and job.state is JobState.DEAD_LETTERED), None)
+        self.cleaned_up_after = fatal.name if fatal else None
+        self._clean_up = dict(_clean_up(self._records, self.cleaned_up_after))
+
+    def requeue(
+        self, *, from_step: str | None = None, fresh: bool = False, retry_failed: bool = False
+    ) -> Repair:
+        """The job goes on under its id."""
+        if fresh or from_step is not None:
+            return self._dropping(0 if from_step is None else self._journal.position_of(from_step))
+        kept = _about("Finished work does not run again: {}.", self._done)
+        if retry_failed:
+            again = _about("Failed work runs again: {}.", self._failed)
+            return self._repair(again, kept, condition=self._is_intact(0))
+        if self._job.state not in REQUEUEABLE_STATES:
+            return Repair(obstacle="Only dead-lettered and quarantined jobs can be requeued.")
+        if self.cleaned_up_after:
+            return Repair(
+                obstacle=_about(
+                    "It has run further steps after {} failed, so a plain requeue is refused.",
+                    [self.cleaned_up_after],
+                )
+            )
+        again = _about(
+            "Failed work runs again, unless the handler has dealt with the failure: {}.", self._failed
+        )
+        return self._repair(
+            again,
+            kept,
+            condition="its caller has not done the work in another way" if self._job.caller else "",
+        )
+
+    def rerun(self) -> Repair:
+        """A copy of the job starts from the beginning."""
+        cause = self._job.terminal_cause
+        has_given_up = (
+            self.cleaned_up_after or is_after_undo(cause) or (self._clean_up and is_signal_timeout(cause))
+        )
+        done = (name for name in self._done if name not in self._clean_up.values())
+        return self._repair(
+            "The copy repeats every step under a new id, and so with new idempotency keys."
+            if self._records or not self._is_known
+            else "",
+            _about("That includes {}.", done),
+            "It starts new children." if self._has_children else "",
+            "The caller does not get its result." if self._job.caller else "",
+            condition="all its earlier work was undone" if has_given_up else "",
+        )
+
+    def cancel(self) -> Repair:
+        """The job is given up."""
+        repair = self._repair(_about("Finished work is not undone: {}.", self._done))
+        return repair._replace(obstacle="It has ended." if self._job.state.is_terminal else "")
+
+    def purge(self) -> Repair:
+        """The job is deleted."""
+        return Repair()
+
+    def reschedule(self) -> Repair:
+        """The job is made due now, which ends its first sleep."""
+        waits = self._job.wait.named if self._job.wait else ()
+        first = [each.name for each in waits if each.kind is WaitKind.SLEEP][:1]
+        own = (name for name in first if not FAILURE_NAME.fullmatch(name))
+        return Repair(_about("That ends the sleep {}, and the job goes on as if its time had passed.", own))
+
+    def _dropping(self, position: int | None) -> Repair:
+        if position is None:
+            return self._repair()
+        # A call that has begun earlier keeps its child, and only asks for the result again.
+        later = zip(self._names[position:], self._records[position:], strict=True)
+        dropped = (name for name, step in later if step.kind not in _CALL_ENDS)
+        text = "That drops the records of {}, so they may be repeated. What they have done is not undone."
+        return self._repair(_about(text, dropped, _MAX_DROPPED), condition=self._is_intact(position))
+
+    def _is_intact(self, position: int) -> str:
+        """The condition for taking back the failures from a position on."""
+        names = (name for at, name in self._clean_up.items() if at >= position)
+        return _about("no work was undone or replaced by {}", names)
+
+    def _repair(self, *sentences: str, condition: str = "") -> Repair:
+        unknown = "" if self._is_known else "The effect on its steps is unknown, because they cannot be read."
+        return Repair(_joined(*sentences, unknown), condition)
+
+
+def _clean_up(records: Sequence[StepRecord], fatal: str | None) -> Iterable[tuple[int, str]]:
+    """The positions and names of the work that may have run because of a failure or a timeout.
+
+    A handler with a `JobContext` marks nothing, so all its work after a failure counts.
+    """
+    failed: set[str] = set()
+    for position, step in enumerate(records):
+        name, number = step.origin
+        follows = name not in failed and (fatal in failed if step.handler_version else failed)
+        if step.kind in OWN_KINDS and (follows or _CLEAN_UP.intersection(step.marks or ())):
+            yield position, name
+        if step.kind is StepKind.TIMEOUT or (number and step.kind is not StepKind.CALL):
+            failed.add(name)
+        elif number is None:
+            failed.discard(name)
+
+
+def _about(text: str, names: Iterable[str], most: int = 5) -> str:
+    """Put names into a text. Without names there is nothing to say."""
+    listed = first_few([repr(plain(name)) for name in dict.fromkeys(names)], most)
+    return listed and text.format(listed)
+
+
+def _joined(*sentences: str) -> str:
+    return " ".join(filter(None, sentences))
