@@ -187,9 +187,11 @@ rerun = _for_many(
 async def _consequence(settings: Settings, job_id: str, name: _Action, options: Mapping[str, object]) -> str:
     """Say what a command does to a job's steps. It needs only the log, so this does not wait long."""
     from tidelog.client.building.checking import check_job_id
-    from tidelog.explain.why.waits import repairs_of
+    from tidelog.explain.repairs import Repairs
     from tidelog_events.identity import queue_of
     from tidelog_projections.projection import Projection
+    from tidelog_projections.read.program import program
+    from tidelog_projections.tables.step_notes import step_notes
 
     try:
         async with (
@@ -197,10 +199,14 @@ async def _consequence(settings: Settings, job_id: str, name: _Action, options: 
             await Projection.connect(settings.postgres, retry_seconds=0) as projection,
         ):
             await catch_up(settings, projection, queue_of(valid_id := check_job_id(job_id)))
-            found = await projection.diagnose(valid_id)
+            job, steps = await projection.job(valid_id), await projection.steps(valid_id)
+            notes = await projection.read(step_notes, valid_id)
     except (TidelogError, OSError):
         return "The affected steps cannot be listed, because Postgres cannot be read."
-    return str(getattr(repairs_of(found, found.job), name)(**options)) if found.job else ""
+    if job is None:
+        return ""
+    repairs = Repairs(job, program(job, steps, notes, job.updated_at))
+    return str(getattr(repairs, name)(**options))
 
 
 async def _rerun_one(
