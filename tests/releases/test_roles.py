@@ -99,8 +99,11 @@ def test_a_reader_of_single_columns_keeps_its_commands_and_pages(hidden, role_ds
     reader = admin.having(postgres=role_dsn)
     for change in ("init", "rebuild"):
         succeeds(admin, change)
-        for command in ("job plain/waiting", "why plain/failed"):
+        for command in ("job plain/waiting", "jobs", "doctor --only failures"):
             succeeds(reader, command)
+        assert "effect is unknown" in succeeds(reader, "why plain/failed")
+        warned = succeeds(reader, "cancel --queue plain --dry-run")
+        assert ("It is unknown whether" in warned) == (hidden == "job_steps")
         assert (reader.run("steps", "plain/waiting").exit_code == 0) == (hidden == "nothing")
     asyncio.run(browse())
 

@@ -40,3 +40,8 @@ READABLE_NOTES: Final = _readable("tidelog.step_notes", ", ".join(StoredNote._fi
 async def readable_notes(connection: Connection, job_id: JobId) -> list[StoredNote]:
     """The notes of a job that the role may read. Without them, the times of its steps are unknown."""
     return await step_notes(connection, job_id) if await connection.fetchval(READABLE_NOTES) else []
+
+
+async def may_lack_steps(connection: Connection) -> bool:
+    """Whether grants or row security may hide records or notes."""
+    return bool(await connection.fetchval(f"SELECT least({READABLE_STEPS}, {READABLE_NOTES})") < Readable.ALL)

@@ -57,12 +57,21 @@ class Retrying(NamedTuple):
 async def retrying(connection: Connection, limit: int, max_steps: int = 1_000) -> Retrying:
     """Read at most `limit` groups. Only the newest `max_steps` failing steps are counted."""
     groups = await failures.groups(connection, FailureState.RETRYING, limit=limit, by_count=True)
-    jobs = steps = 0
     readable = await connection.fetchval(READABLE_NOTES)
-    for row in map(dict, await connection.fetch(_GROUPS, limit, max_steps) if readable else ()):
-        [(job_id, step, error)], (jobs, steps) = row.pop("samples"), row.pop("totals")
-        row |= {"sample_job_id": job_id, "sample_error": error, "dead_lettered": 0, "quarantined": 0}
-        groups.append(StepFailureGroup(**row, error=error_key(error), step=step))
+    of_steps, jobs, steps = await step_groups(connection, limit, max_steps) if readable else ([], 0, 0)
+    groups += of_steps
     groups.sort(key=lambda group: group.retrying, reverse=True)
     count = JobCount(jobs + await failures.count_retrying(connection), is_exact=steps < max_steps)
     return Retrying(groups[:limit], count, steps > 0, readable != Readable.ALL)
+
+
+async def step_groups(
+    connection: Connection, limit: int, max_steps: int = 1_000
+) -> tuple[list[StepFailureGroup], int, int]:
+    """The groups of failing steps, the number of jobs that retry only steps, and the number of steps."""
+    groups, jobs, steps = [], 0, 0
+    for row in map(dict, await connection.fetch(_GROUPS, limit, max_steps)):
+        [(job_id, step, error)], (jobs, steps) = row.pop("samples"), row.pop("totals")
+        row |= {"sample_job_id": job_id, "sample_error": error, "dead_lettered": 0, "quarantined": 0}
+        groups.append(StepFailureGroup(**row, error=error_key(error), step=step))
+    return groups, jobs, steps

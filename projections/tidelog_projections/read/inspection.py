@@ -10,6 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from asyncpg import InsufficientPrivilegeError
+
 from tidelog_events.identity import OF_SOURCE, JobId, Partition, QueueName, ScheduleId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.errors import ProjectionError
@@ -19,6 +21,7 @@ from tidelog_projections.postgres.migration import SCHEMA_VERSION, find_version
 from tidelog_projections.read import queries
 from tidelog_projections.read.batches import IdleBatch, idle_batches
 from tidelog_projections.read.diagnostics import HangingHandler, hanging_handlers
+from tidelog_projections.read.failing_steps import StepFailureGroup, step_groups
 from tidelog_projections.read.jobs import MAX_COUNTED
 from tidelog_projections.read.order import StoppedKey, stopped_keys
 from tidelog_projections.read.queues import QueueLoad, ignoring_keys, listed, loads_of
@@ -90,6 +93,7 @@ class Inspection:
         usual: what happened in the day before the last hour, by queue and job type. Only read if jobs are
             late, or a type has failed `MIN_FAILURES` times.
         failing: why jobs fail, by job type. Read when `usual` is.
+        failing_steps: the largest groups of jobs that retry a step, as far as the role may read them.
         broken_schedules: with the reason why each creates no more jobs.
         skipping_schedules: the schedules that skip runs, with the time of the newest job.
         hanging: the hanging handlers of all queues.
@@ -114,6 +118,7 @@ class Inspection:
     recent: tuple[Activity, ...] = ()
     usual: tuple[Activity, ...] = ()
     failing: dict[str, FailureReason] = field(default_factory=dict)
+    failing_steps: tuple[StepFailureGroup, ...] = ()
     broken_schedules: dict[ScheduleId, str] = field(default_factory=dict)
     skipping_schedules: dict[ScheduleId, Instant | None] = field(default_factory=dict)
     hanging: tuple[HangingHandler, ...] = ()
@@ -219,7 +224,11 @@ async def _read_queues(connection: Connection, server_time: Instant) -> dict[str
 
 
 async def _read_progress(connection: Connection, _: Instant) -> dict[str, Any]:
+    failing: list[StepFailureGroup] = []
+    with suppress(InsufficientPrivilegeError):
+        failing = (await step_groups(connection, limit=100))[0]
     return {
+        "failing_steps": tuple(failing),
         "rejects": await connection.fetchval("SELECT count(*) FROM tidelog.projection_rejects"),
         "newest_reject": await connection.fetchval(
             "SELECT reason FROM tidelog.projection_rejects ORDER BY at DESC, log_offset DESC LIMIT 1"

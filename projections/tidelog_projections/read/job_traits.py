@@ -9,6 +9,7 @@ import asyncpg
 
 from tidelog_events.identity import JobId
 from tidelog_projections.postgres.lookups import select
+from tidelog_projections.read.access import READABLE_STEPS, Readable
 from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan
 
 if TYPE_CHECKING:
@@ -50,7 +51,12 @@ async def count_with(connection: Connection, filters: JobFilter, trait: Trait) -
     """How many jobs of a filter have a trait. It checks as many jobs as a page of a list does."""
     scan = await plan_scan(connection, filters)
     scan.rest.append(f"({trait.value})")
-    return await scan.count(connection, scan.max_scanned)
+    count = await scan.count(connection, scan.max_scanned)
+    sees_all = (
+        trait in (Trait.CHILD, Trait.STARTED_BY_JOB)
+        or await connection.fetchval(READABLE_STEPS) == Readable.ALL
+    )
+    return JobCount(count.number, count.is_exact and sees_all)
 
 
 async def job_tries(connection: Connection, job_ids: list[JobId]) -> dict[JobId, JobTries]:

@@ -190,8 +190,8 @@ async def _consequence(settings: Settings, job_id: str, name: _Action, options: 
     from tidelog.explain.repairs import Repairs
     from tidelog_events.identity import queue_of
     from tidelog_projections.projection import Projection
+    from tidelog_projections.read.access import may_lack_steps, readable_notes
     from tidelog_projections.read.program import program
-    from tidelog_projections.tables.step_notes import step_notes
 
     try:
         async with (
@@ -200,12 +200,15 @@ async def _consequence(settings: Settings, job_id: str, name: _Action, options: 
         ):
             await catch_up(settings, projection, queue_of(valid_id := check_job_id(job_id)))
             job, steps = await projection.job(valid_id), await projection.steps(valid_id)
-            notes = await projection.read(step_notes, valid_id)
+            notes, may_lack = (
+                await projection.read(readable_notes, valid_id),
+                await projection.read(may_lack_steps),
+            )
     except (TidelogError, OSError):
         return "The affected steps cannot be listed, because Postgres cannot be read."
     if job is None:
         return ""
-    repairs = Repairs(job, program(job, steps, notes, job.updated_at))
+    repairs = Repairs(job, program(job, steps, notes, job.updated_at), may_lack_steps=may_lack)
     return str(getattr(repairs, name)(**options))
 
 

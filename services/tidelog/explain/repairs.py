@@ -47,14 +47,14 @@ class Repair(NamedTuple):
 
 
 class Repairs:
-    """The repairs of a job, with a method for each command. `operations` is None if they cannot be read.
+    """The repairs of a job, with a method for each command. `may_lack_steps` is as in `JobDiagnostics`.
 
     Attributes:
         cleaned_up_after: the failed step or call because of which the engine refuses a plain requeue.
     """
 
-    def __init__(self, job: JobRecord, operations: Sequence[JobOperation] | None) -> None:
-        self._job, self._is_known, operations = job, operations is not None, operations or ()
+    def __init__(self, job: JobRecord, operations: Sequence[JobOperation], *, may_lack_steps: bool) -> None:
+        self._job, self._is_known = job, not may_lack_steps
         placed = {
             at: step for each in operations for at, step in zip(each.positions, each.records, strict=True)
         }
@@ -148,7 +148,7 @@ class Repairs:
         return _about("no work was undone or replaced by {}", names)
 
     def _repair(self, *sentences: str, condition: str = "") -> Repair:
-        unknown = "" if self._is_known else "The effect on its steps is unknown, because they cannot be read."
+        unknown = "" if self._is_known else "The full effect is unknown, because not all steps can be read."
         return Repair(_joined(*sentences, unknown), condition)
 
 

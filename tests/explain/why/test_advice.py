@@ -531,7 +531,7 @@ def test_bulk_actions_warn_only_of_what_concerns_their_jobs(installation, browse
         assert "in another way" in warned("requeue")
 
 
-def test_a_failing_step_is_seen_in_lists_and_from_its_caller(installation, browser):
+def test_a_failing_step_is_seen_in_lists_from_its_caller_and_by_doctor(installation, browser):
     with opened(installation, "failing") as q:
         q.enqueue("calls", {"path": ["retries"]})
         q.until_waiting("child-1")
@@ -540,6 +540,15 @@ def test_a_failing_step_is_seen_in_lists_and_from_its_caller(installation, brows
         assert ("ConnectionError: offline" in listed, ">1/2<" in listed) == (True, False)
         for shown in (q.run("steps Q/job"), browser.get("/jobs/failing/job").text):
             assert "being retried: ConnectionError: offline" in shown
+        assert "failing step" not in q.run("doctor --only queues")
+        for key in "123456789":
+            q.enqueue("retries", key=key)
+            q.until_waiting(key)
+        found = re.search(
+            r"warning .* jobs of retries with a failing step, such as 'ship'.*`tidelog (.*)`",
+            q.run("doctor --only queues"),
+        )
+        assert "failing/child-1" in q.run(found[1])
 
 
 def test_the_suggested_roles_finish_a_job(own_postgres):

@@ -19,6 +19,7 @@ from tidelog_events.instants import SECOND, Instant
 from tidelog_events.states import JobState
 from tidelog_projections.read.batches import IdleBatch
 from tidelog_projections.read.diagnostics import HangingHandler
+from tidelog_projections.read.failing_steps import StepFailureGroup
 from tidelog_projections.read.inspection import (
     MIN_FAILURES,
     RECENT_SECONDS,
@@ -61,6 +62,7 @@ async def check_queues(context: CheckContext) -> list[Finding]:
     return [
         *judge_queues(loads, workers, now, context.postgres.usual),
         *judge_failing(context.postgres.recent, context.postgres.usual, context.postgres.failing),
+        *judge_failing_steps(context.postgres.failing_steps),
         *judge_rates(loads, context.postgres.recent),
         *_summarise(
             [judge_hanging(handler, now) for handler in context.postgres.hanging],
@@ -170,6 +172,20 @@ def judge_failing(
             )
         )
     return _summarise(findings, "job types fail more often than usual")
+
+
+def judge_failing_steps(groups: Sequence[StepFailureGroup]) -> list[Finding]:
+    """Find steps that fail in many jobs, or for a long time. Their tries are not failed attempts."""
+    findings = []
+    for group in groups:
+        if group.retrying >= MIN_FAILURES or group.last_at - group.first_at >= RECENT_SECONDS * SECOND:
+            title = f"{plural(group.retrying, 'job')} of {group.wire_name} with a failing step"
+            error = plain(group.error).rstrip(".")
+            message = f"{title}, such as {plain(group.step)!r}: {error}"
+            advice = f"See the jobs: {suggest('jobs', failure=group.failure_group)}."
+            finding = Finding(QUEUES, Health.WARNING, message, advice, error=error, title=title)
+            findings.append(replace(finding, failure_group=group.failure_group))
+    return _summarise(findings, "groups of jobs have failing steps")
 
 
 def judge_rates(loads: Collection[QueueLoad], recent: Collection[Activity]) -> list[Finding]:

@@ -95,7 +95,7 @@ def waiting_again(diagnostics: JobDiagnostics, job: JobRecord, signal: JobOperat
 
 def repairs_of(diagnostics: JobDiagnostics, job: JobRecord) -> Repairs:
     """The repairs of the job that was diagnosed."""
-    return Repairs(job, diagnostics.operations)
+    return Repairs(job, diagnostics.operations, may_lack_steps=diagnostics.may_lack_steps)
 
 
 def deadline_before(job: JobRecord, start: Instant) -> str:

@@ -29,7 +29,7 @@ from tidelog.values.reference import Reference
 from tidelog_events.identity import queue_of
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections.read import queries
-from tidelog_projections.read.access import readable_notes
+from tidelog_projections.read.access import may_lack_steps, readable_notes
 from tidelog_projections.read.archive import newest_archived
 from tidelog_projections.read.diagnostics import LastError, last_error
 from tidelog_projections.read.job_traits import JobTries, job_tries
@@ -124,6 +124,7 @@ async def job(page: Page) -> Variables:
         "program_chart": partial(program_chart, now=now, is_whole=is_whole),
         "tally": tally,
         "awaited": awaited,
+        "may_lack_steps": projection.read(may_lack_steps),
         "repairs_of": partial(Repairs, record),
         "last_error": read_last_error(),
         "split_detail": split_detail,

@@ -43,6 +43,7 @@ from tidelog_events.instants import format_instant
 from tidelog_events.jsontext import loads
 from tidelog_events.states import TERMINAL_STATES
 from tidelog_projections.errors import QueryTimeout
+from tidelog_projections.tables.failures import STEP_GROUP
 
 Variables: TypeAlias = Mapping[str, object]
 """The variables of a page's template. Awaitable ones are awaited concurrently."""
@@ -148,6 +149,7 @@ _environment.filters |= {
 }
 _environment.globals |= {"part": _part, "due_after_call": due_after_call}
 _environment.tests["call_failure"] = is_call_failure
+_environment.tests["step_group"] = lambda group: group.startswith(STEP_GROUP)
 _environment.tests["ended"] = TERMINAL_STATES.__contains__
 _environment.tests["lease_expiry"] = is_lease_expiry
 _environment.tests["parent_failure"] = lambda text: CancelCause.parse(text).kind is CancelKind.PARENT_FAILURE
