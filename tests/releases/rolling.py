@@ -141,12 +141,18 @@ def enqueue_for_later(site: Site) -> None:
     site.run("new", "enqueue", "echo", "--queue", "later", "--delay", "3600", "--timeout", str(SECONDS))
 
 
+def enqueue_saga(site: Site) -> None:
+    site.run("new", "enqueue", "saga", "--queue", "trips", "--key", "saga", "--timeout", str(SECONDS))
+
+
 def upgrade_one_at_a_time(site: Site, old: dict[str, Process], *, needs_finalizing: bool) -> None:
     site.run("new", "init")
     site.keep_working("init")
     for role in ("projector", "engine", "worker", "observer", "client"):
         site.start("new", role)
         site.keep_working(f"a new {role} beside the old one")
+        if role == "worker":
+            enqueue_saga(site)
         if role == "engine":
             for restarted in ("engine", "worker", "observer", "client"):
                 site.stop(old[restarted])
@@ -179,6 +185,12 @@ def upgrade_in_reverse(site: Site, old: dict[str, Process], version: str) -> Non
         site.keep_working(f"the old {role} has stopped")
         if role == "worker" and must_wait != ("Upgrade the engines" in str(site.lines(f"{new.name}.log"))):
             raise UpgradeFailed(f"{new.name} is wrong about whether its engine is too old")
+        if role == "worker":
+            enqueue_saga(site)
+            log = f"{new.name}.log"
+            site.wait_until("the saga to wait", lambda log=log: "Job trips/saga" in str(site.lines(log)))
+            if site.lines("saga.txt"):
+                raise UpgradeFailed("a saga has begun with an engine that knows no undos")
     enqueue_for_later(site)
 
 
@@ -194,6 +206,7 @@ def upgrade_from_0_1_0(site: Site, old: dict[str, Process]) -> None:
     for role in ("engine", "worker", "client"):
         site.start("new", role)
     site.keep_working("a new engine, worker and client")
+    enqueue_saga(site)
     site.stop(producer, old["observer"])
     producer, observer = site.start("old", "producer"), site.start("old", "observer")
     site.keep_working("the old producer and observer have restarted")
@@ -228,6 +241,9 @@ def audit(site: Site, dsn: str) -> int:
         site.wait_until("the projector", lambda: not unfinished())
     except UpgradeFailed as error:
         raise UpgradeFailed(f"{error}: {unfinished()}") from None
+    site.wait_until("the saga", lambda: "Cancelled" in asyncio.run(_outcomes(dsn))["trips/saga"])
+    if site.lines("saga.txt") != ["charge", "refund"]:
+        raise UpgradeFailed(f"the saga did {site.lines('saga.txt')}")
     runs = Counter(site.lines("runs.txt"))
     effects = jobs | {f"{job} ship" for job in jobs if job.startswith("trips/")}
     if repeated := {job: runs[job] for job in effects if runs[job] != 1}:

@@ -12,3 +12,16 @@ async def book(ctx: Context) -> None:
     await ctx.step("charge", note, "runs.txt", ctx.job_id)
     await ctx.sleep("pause", 1)
     await ctx.step("ship", note, "runs.txt", f"{ctx.job_id} ship")
+
+
+if hasattr(Context, "on_cancel"):
+
+    @app.job("refund", queue="trips")
+    def refund() -> None:
+        note("saga.txt", "refund")
+
+    @app.job("saga", queue="trips")
+    async def saga(ctx: Context) -> None:
+        await ctx.on_cancel("charge", refund.job())
+        await ctx.step("charge", note, "saga.txt", "charge")
+        raise tidelog.CancelJob
