@@ -243,16 +243,11 @@ def test_pytest_django_on_sqlite_needs_no_server(tmp_path):
 @pytest.mark.long
 def test_a_task_survives_its_worker_with_the_settings_of_the_page(postgres_dsn, tmp_path):
     apps = ["mail", "tidelog.django"]
-    project = Project.shop(
-        tmp_path,
-        DATABASE=database(postgres_dsn),
-        TIDELOG={"PARTITIONS": 1},
-        INSTALLED_APPS=apps,
-        ROOT_URLCONF=None,
-    )
-    [shown] = re.findall("^TASKS = .*", PAGE.read_text(), re.MULTILINE)
+    project = Project.shop(tmp_path, DATABASE=database(postgres_dsn), INSTALLED_APPS=apps, ROOT_URLCONF=None)
+    [shown] = re.findall(r"^TASKS = .*\nTIDELOG = .*", PAGE.read_text(), re.MULTILINE)
     with (project.folder / "shop/settings.py").open("a") as settings:
-        settings.write(f"{shown}\nTASKS['bare'] = {{'BACKEND': 'tidelog.django.Backend'}}\n")
+        settings.write(f"{shown}\nTIDELOG['PARTITIONS'] = 1\nfrom tidelog import Retry\n")
+        settings.write("TASKS['once'] = TASKS['default'] | {'OPTIONS': {'RETRY': Retry(1)}}\n")
     project.write(
         "mail/tasks.py",
         """
@@ -280,7 +275,7 @@ def test_a_task_survives_its_worker_with_the_settings_of_the_page(postgres_dsn, 
         from mail.tasks import app, send
 
         with transaction.atomic():
-            results = send.enqueue(), send.using(backend="bare").enqueue()
+            results = send.enqueue(), send.using(backend="once").enqueue()
         client = app.sync_client()
         kept, lost = (client.wait("default/" + each.id.split("-")[1], timeout=200) for each in results)
         assert (kept.state, lost.state) == ("Succeeded", "DeadLettered")

@@ -326,3 +326,18 @@ async def test_a_job_that_began_before_the_edition_finishes(shop, method, is_req
         await h.requeue(JOB)
     new = await h.enqueue("work")
     assert ((await shop.finish()).state, h.job(new).state) == ("Succeeded", "DeadLettered")
+
+
+async def test_a_job_that_the_edition_has_stopped_can_be_undone(shop):
+    def release(name):
+        async def handler(ctx: StrictContext):
+            await ctx.on_cancel("refund", shop.child.job("refund"))
+            await mails(shop, name)(ctx)
+
+        return handler
+
+    h = await shop.start(release("charge"))
+    shop.deploy(release("charge-card"), version=2)
+    assert (await shop.finish()).state == "DeadLettered"
+    await h.cancel(JOB)
+    assert ((await shop.finish()).state, shop.effects) == ("Cancelled", ["charge", "refund"])
