@@ -23,8 +23,9 @@ ON_KAFKA = [page for page in PAGES if page.name in {"kafka.md", "other-languages
 """Pages that need a Kafka broker."""
 
 AGENTS = ROOT / "docs" / "how-to" / "agents.md"
+README = ROOT / "README.md"
 TUTORIAL = ROOT / "docs" / "quick-start.md"
-WITH_OWN_TEST = {*ON_KAFKA, *GENERATED, DJANGO_PAGE, AGENTS, TUTORIAL}
+WITH_OWN_TEST = {*ON_KAFKA, *GENERATED, DJANGO_PAGE, AGENTS, README, TUTORIAL}
 """Pages that `test_page` leaves out. `tests/django_app` follows the page about Django."""
 
 WITH_CODE = [page for page in PAGES if page not in WITH_OWN_TEST and blocks_of(page)]
@@ -38,7 +39,7 @@ def marks_of(page: Path) -> list[pytest.MarkDecorator]:
     """A guide that starts a role takes seconds."""
     if page.parent.name == "how-to" and any(starts_role(block) for block in blocks_of(page)):
         return [pytest.mark.long]
-    return [pytest.mark.main_path] if page == ROOT / "README.md" else []
+    return []
 
 
 @pytest.mark.parametrize("page", [pytest.param(page, marks=marks_of(page)) for page in WITH_CODE], ids=name)
@@ -51,6 +52,29 @@ def test_page(
         words = {"8377": str(free_port)}
     with Page(tmp_path, postgres_dsn, monkeypatch, words=words) as running:
         run_all(page, running)
+
+
+@pytest.mark.main_path
+def test_the_readme_on_postgres(postgres_dsn: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    *blocks, _on_kafka = blocks_of(README)
+    with Page(tmp_path, postgres_dsn, monkeypatch) as running:
+        for block in blocks:
+            running.run(block)
+        running.end()
+
+
+def test_the_readme_on_kafka(
+    kafka: Broker | GivenBroker, postgres_dsn: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    *blocks, on_kafka = blocks_of(README)
+    shop = next(block for block in blocks if block.title == "shop.py")
+    up = next(block for block in blocks if starts_role(block))
+    events = "".join(f'…"type":"{kind}"…"greet"…\n' for kind in ("enqueued", "leased", "succeeded"))
+    with page_on_kafka(kafka, postgres_dsn, tmp_path, monkeypatch) as running:
+        running.run(shop)
+        running.run(replace(up, source=up.source.splitlines()[0]))  # The page shows the output on Postgres.
+        running.run(on_kafka)
+        running.run(replace(on_kafka, language="text", title="Output", source=events))
 
 
 @pytest.mark.long
@@ -112,16 +136,22 @@ def test_page_on_kafka(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    with page_on_kafka(kafka, postgres_dsn, tmp_path, monkeypatch) as running:
+        run_all(page, running)
+
+
+def page_on_kafka(
+    kafka: Broker | GivenBroker, dsn: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> Page:
     prefix = f"docs-{uuid4().hex}"
     settings = {
         "TIDELOG_LOG": f"kafka://{kafka.address}",
         "TIDELOG_PREFIX": prefix,
         "TIDELOG_PARTITIONS": "2",
     }
-    words = {"localhost:9092": kafka.address, "tidelog.commands": f"{prefix}.commands"}
-    words |= {f"tidelog.{topic}": f"{prefix}.{topic}" for topic in ("replies", "transitions")}
-    with Page(tmp_path, postgres_dsn, monkeypatch, settings, words) as running:
-        run_all(page, running)
+    words = {f"localhost:{port}": kafka.address for port in (9092, 19092)}
+    words |= {f"tidelog.{topic}": f"{prefix}.{topic}" for topic in ("commands", "replies", "transitions")}
+    return Page(folder, dsn, monkeypatch, settings, words)
 
 
 @pytest.mark.long
