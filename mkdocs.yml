@@ -100,13 +100,11 @@ nav:
           - how-to/cancel-and-requeue.md
           - how-to/tags.md
           - how-to/history.md
-          - how-to/why-is-my-job-not-running.md
           - how-to/answers.md
           - how-to/changing-handlers.md
           - how-to/logging-and-errors.md
           - how-to/statistics.md
           - how-to/metrics-and-traces.md
-          - how-to/several-hosts.md
           - how-to/moving-to-kafka.md
           - how-to/restoring-kafka.md
   - Production: [production.md, security.md, managed-kafka.md, deploying.md, scale.md, performance.md]
@@ -134,6 +132,7 @@ nav:
       - reference/messages.md
       - reference/tables.md
       - reference/metrics.md
+      - reference/kafka-acls.md
   - Contract:
       - contract.md
       - For everyone:

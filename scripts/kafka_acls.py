@@ -1,7 +1,7 @@
 """The ACLs that each role needs on Kafka: `python -m scripts.kafka_acls`.
 
-It writes the table in `docs/production.md` and `deploy/kafka-acls.sh`. `tests/log/kafka/test_acls.py` applies
-that script to a broker, and runs every role and command.
+It writes the table in `docs/reference/kafka-acls.md`, and `deploy/kafka-acls.sh`.
+`tests/log/kafka/test_acls.py` applies that script to a broker, and runs every role and command.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
-MANUAL: Final = ROOT / "docs" / "production.md"
+MANUAL: Final = ROOT / "docs" / "reference" / "kafka-acls.md"
 SCRIPT: Final = ROOT / "deploy" / "kafka-acls.sh"
 
 _Grants = Mapping[str, str]
@@ -57,7 +57,7 @@ ROLES: Final[Mapping[str, Role]] = {
         {"Read": "projector"},
     ),
     "sweeper": Role(
-        "`projector` with [large values](how-to/large-values.md)",
+        "`projector` with [large values](../how-to/large-values.md)",
         {"Read": "commands links transitions state observer-dead-letters", "Write": "commands"},
         {"Read": "projector", "Describe": "observer-* redrive-*"},
     ),
@@ -67,7 +67,7 @@ ROLES: Final[Mapping[str, Role]] = {
         {"Read": "observer-* redrive-*"},
     ),
     "topics": Role(
-        "`observe` with [sources or sinks](how-to/topics.md#acls)",
+        "`observe` with [sources or sinks](../how-to/topics.md#acls)",
         {
             "Read": "transitions state observer-dead-letters replies",
             "Write": "observer-dead-letters commands",

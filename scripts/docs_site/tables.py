@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 _SCHEMA: Final = Path(__file__).parents[2] / "projections" / "tidelog_projections" / "schema"
+_LOG_FUNCTIONS: Final = Path(__file__).parents[2] / "services/tidelog/log/postgres/schema/functions.sql"
 _INTERNAL: Final = {"worker_shares", "step_notes", "earlier_queue_stats"}
 """Tables that are read through a view."""
 
@@ -75,8 +76,20 @@ def relations() -> dict[str, Relation]:
 
 
 def tables_page() -> str:
-    """Return a section for each table and view."""
-    return "\n".join([_INTRODUCTION, *map(_section, relations().values())])
+    """Return a section for each table and view, and one for `tidelog.enqueue`."""
+    return "\n".join([_INTRODUCTION, *map(_section, relations().values()), _enqueue()])
+
+
+def _enqueue() -> str:
+    [signature] = re.findall(
+        r"REPLACE FUNCTION (tidelog\.enqueue\([^)]+\) RETURNS \w+)",
+        _LOG_FUNCTIONS.read_text(encoding="utf-8"),
+    )
+    return (
+        "## `tidelog.enqueue`\n\nThis function [enqueues in your transaction](../how-to/transactions.md). "
+        "Its parameters have the forms and meanings of the [command's fields](messages.md#enqueue). "
+        f"An absent `key` or `command_id` is generated.\n\n```text\n{signature}\n```\n"
+    )
 
 
 def _relation(match: re.Match[str], known: Mapping[str, Relation]) -> Relation:

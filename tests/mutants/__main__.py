@@ -1,4 +1,14 @@
-"""Plants a sample of small defects, one at a time, and counts those that the tests find."""
+"""Plants a sample of small defects, one at a time, and counts those that the tests find.
+
+It draws a uniform sample of the changes that mutmut's operators can make inside the functions of each subject
+in `subjects.py`. Each mutant gets up to `--seconds` of the tests that run its line. It is *found* if a test
+passes without it, and twice fails or exceeds its CPU limit with it. A test that only waits too long has not
+found it. Tests that start a process or need a server are left out, except for those that run the sweeper,
+sources and sinks in one process, with a real Postgres and a log in memory.
+
+For example, run `make mutants ARGS="--subjects strict large-values --seed 1 --count 40 --seconds 5"`. The
+same seed draws another sample once the code has changed.
+"""
 
 from __future__ import annotations
 
