@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from datetime import UTC, date, datetime
 from pathlib import Path
+from textwrap import indent
 from types import ModuleType
 from typing import Any
 from unittest.mock import AsyncMock
@@ -144,3 +145,34 @@ async def test_the_agent_gets_what_its_tool_has_returned(
     received, _ = support.agent.run.call_args.kwargs["deferred_tool_results"].calls.values()
     assert type(received) is type(result)
     assert received.data == IMAGE.data if result is IMAGE else received == result
+
+
+@pytest.mark.parametrize("is_packed", [False, True], ids=["waiting", "dead-lettered"])
+def test_the_order_in_concepts_is_charged_once_and_refunded_only_by_a_cancellation(is_packed: bool) -> None:
+    app, effects = App(edition=2), []
+
+    @app.job("refund")
+    def refund(order: int) -> None:
+        effects.append(-order)
+
+    def charge(order: int) -> None:
+        effects.append(order)
+
+    def ship(order: int) -> None:
+        raise ConnectionError(order)
+
+    [block] = blocks_of(ROOT / "docs/concepts.md")
+    names = {"StrictContext": StrictContext, "refund": refund, "charge": charge, "ship": ship}
+    exec("async def fulfil(ctx: StrictContext, order: int):\n" + indent(block.source, "    "), names)  # noqa: S102
+    fulfil = app.job("fulfil")(names["fulfil"])
+    with SyncHarness(app, replay=True) as h:
+        job_id = h.enqueue(fulfil.job(42))
+        if is_packed:
+            h.signal_job(job_id, "packed")
+        h.advance(3600)
+        h.assert_state(job_id, "DeadLettered" if is_packed else "Scheduled")
+        assert effects == [42]
+        h.cancel(job_id)
+        h.run_until_idle()
+        h.assert_state(job_id, "Cancelled")
+    assert effects == [42, -42]
