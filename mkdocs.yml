@@ -40,7 +40,10 @@ validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }
   links: { not_found: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn }
 
-plugins: [search]
+plugins:
+  - search:
+      # Punctuation ends a word too, so that a search for `on_cancel` finds `ctx.on_cancel(…)`.
+      separator: '[\s\-,:=@()\[\]"/]+|\.(?!\d)'
 
 hooks: [scripts/docs_site/hooks.py]
 

@@ -23,6 +23,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Called by mkdocs for each page. The site has no source files, so it names a test as pytest does."""
     if page.file.src_uri == "index.md":
+        page.meta["hide"] = ["toc"]  # The code of the README needs the width.
         markdown = f"{_opening()}\n#{markdown}"  # The page's own title becomes that of a section.
     return _LINK_TO_TEST.sub(r"`\g<file>::\g<name>`", markdown).replace("../CHANGELOG.md", "changelog.md")
 

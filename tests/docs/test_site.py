@@ -91,6 +91,12 @@ def test_menu_has_at_most_eight_groups() -> None:
     assert len(groups) <= 8, groups
 
 
+def test_the_search_splits_words_at_punctuation() -> None:
+    separator = load_config(str(ROOT / "mkdocs.yml")).plugins["material/search"].config.separator
+    words = re.split(separator, "(DLQ), @DoNotRetry ctx.on_cancel(name) 0.7.0")
+    assert {"DLQ", "DoNotRetry", "on_cancel", "0.7.0"} <= set(words)
+
+
 def test_site_is_built_and_loads_nothing_from_other_hosts(tmp_path: Path) -> None:
     """The build fails if a page is missing in the navigation or a link is broken."""
     done = subprocess.run(
