@@ -22,6 +22,7 @@ from tidelog_events.codec import decode_transition
 from tidelog_events.identity import Partition
 from tidelog_events.record import JobRecord
 from tidelog_events.wire import WireObject, decode
+from tidelog_projections.tables.fold import Changes
 
 
 def load(folder: Path) -> list[WireObject]:
@@ -132,7 +133,20 @@ def _fault(checks: WireObject, output: Output) -> str | None:
     for pattern in checks.get("order", []):
         if not any(_fits(pattern, line) for line in lines):
             return f"not in this order: {short(pattern)}"
-    return _fault_in_any_order(checks, output) or _fault_of_jobs(checks, output)
+    fault = _fault_in_projection(checks["audit"], output) if "audit" in checks else None
+    return fault or _fault_in_any_order(checks, output) or _fault_of_jobs(checks, output)
+
+
+def _fault_in_projection(audit: list[list[str]], output: Output) -> str | None:
+    changes = Changes({})
+    for event in output.of("transition"):
+        changes.add(decode_transition(msgspec.json.encode(event)))
+    records = (decode(JobRecord, msgspec.json.encode(record)) for record in output.of("job"))
+    folded = {job_id: fields_of(row.record) for job_id, row in changes.jobs.items() if row.record}
+    if folded != {record.job_id: fields_of(record) for record in records}:
+        return f"the projector has other records: {folded}"
+    rows = [[row.action, row.target, row.result] for row in changes.audit]
+    return None if rows == audit else f"audit: expected {short(audit)}, got {short(rows)}"
 
 
 def _fits(pattern: WireObject, line: WireObject) -> bool:

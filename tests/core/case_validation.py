@@ -13,7 +13,7 @@ from tidelog_events.wire import WireObject
 
 _REQUIRED = {"id", "title", "script"}
 _OF_LINES = ("expect", "order", "contains", "never")
-CHECKS = {*_OF_LINES, "count", "history", "state", "absent", "exit", "stderr_contains", "any_of"}
+CHECKS = {*_OF_LINES, "count", "history", "state", "absent", "audit", "exit", "stderr_contains", "any_of"}
 _SCHEMAS = {"transition": "transitions", "reply": "replies", "job": "job-record"}
 _OPERATORS = {"$t", "$any", "$absent", "$re", "$len", "$set"}
 
@@ -53,7 +53,7 @@ def _validate_script(script: list[Any]) -> None:
 def _validate_checks(checks: WireObject, allowed: set[str]) -> None:
     _require(checks and checks.keys() <= allowed, "the checks are missing, unknown or repeated", list(checks))
     _require(checks.get("exit", 0) in (0, 2), "the exit code is neither 0 nor 2", checks.get("exit"))
-    for name in checks.keys() - {"exit"}:
+    for name in checks.keys() - {"exit", "audit"}:
         kind = dict if name in ("history", "state") else list
         _require(
             checks[name] and isinstance(checks[name], kind), "a check is empty or has a wrong type", name

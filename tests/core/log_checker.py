@@ -6,12 +6,15 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
+from math import inf
 from operator import attrgetter
 
+import orjson
 from tests.core import order_checker
 from tests.core.schedule_checker import ScheduleChecker
 from tests.core.step_checker import LoggedSteps
 from tests.fold import Folded
+from tests.torture.undos import begins_undos
 
 from tidelog.core.state.retention import Retention
 from tidelog_events.causes import CancelCause, CancelKind
@@ -28,7 +31,13 @@ from tidelog_events.identity import (
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.record import RECORD_FIELDS, JobRecord
 from tidelog_events.specs import BatchCounts
-from tidelog_events.states import LEGAL_TRANSITIONS, WAITING_STATES, DependencyMode, JobState
+from tidelog_events.states import (
+    LEGAL_TRANSITIONS,
+    REQUEUEABLE_STATES,
+    WAITING_STATES,
+    DependencyMode,
+    JobState,
+)
 from tidelog_events.transitions import (
     BatchClosed,
     Cancelled,
@@ -100,6 +109,11 @@ class LoggedJob:
     @property
     def key(self) -> JobKey:
         return self.record.job_id, self.record.enqueue_sequence
+
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether one of its undos has failed, and no operator has given it up."""
+        return self.record.state in REQUEUEABLE_STATES and self.steps.is_undoing and not self.purge_requested
 
 
 @dataclass(slots=True)
@@ -349,14 +363,10 @@ class LogChecker:
     def _see_fact(self, event: JobEvent) -> None:
         job = self.jobs[event.job_id]
         record = job.record
-        order_checker.check_event(record, event, self.rivals(record))
-        if job.steps.has_work and isinstance(event, Cancelled):
-            cause = CancelCause.parse(event.terminal_cause)
-            is_abandoned = record.caller and cause == (CancelKind.CALLER_ENDED, record.caller.job_id)
-            is_asked = (cause.kind is CancelKind.DEADLINE_PASSED and record.cancel_at_deadline) or (
-                cause.kind is CancelKind.REPLACED and self._may_replace_half_done(cause.detail)
-            )
-            assert is_abandoned or is_asked or not cause.is_automatic, "recorded steps protect a job"
+        must_undo = record.cancel_requested and job.steps.has_undos
+        order_checker.check_event(record, event, self.rivals(record), must_undo=must_undo)
+        if job.steps.has_work and not job.steps.is_undoing:
+            self._check_half_done(job, event)
         may_come_between = (
             self.has_late_timers
             and isinstance(event, CancelRequested | StepRecorded)
@@ -391,6 +401,22 @@ class LogChecker:
             self._check_batch(job, event)
         job.steps.see(event, record)
         record.follow(event)
+
+    def _check_half_done(self, job: LoggedJob, event: JobEvent) -> None:
+        record, has_undos = job.record, job.steps.has_undos
+        if isinstance(event, Cancelled) or begins_undos(event):
+            text = orjson.loads(bytes(event.value)) if begins_undos(event) else event.terminal_cause
+            cause, ends_at_deadline = CancelCause.parse(text), record.cancel_at_deadline or has_undos
+            is_abandoned = record.caller and cause == (CancelKind.CALLER_ENDED, record.caller.job_id)
+            is_asked = (cause.kind is CancelKind.DEADLINE_PASSED and ends_at_deadline) or (
+                cause.kind is CancelKind.REPLACED and self._may_replace_half_done(cause.detail)
+            )
+            assert is_abandoned or is_asked or not cause.is_automatic, "recorded steps protect a job"
+        elif has_undos and isinstance(event, JobTransition) and event.state in REQUEUEABLE_STATES:
+            assert record.state is JobState.LEASED, "a deadline starts the undos of a job that waits"
+            assert not record.cancel_requested, "any end but a success starts the undos"
+        elif has_undos and isinstance(event, Leased):
+            assert not record.cancel_requested, "any end but a success starts the undos"
 
     def _may_replace_half_done(self, job_id: JobId) -> bool:
         """A new job is created after those that it replaces, so its option may only be checked then."""
@@ -450,8 +476,10 @@ class LogChecker:
         assert self._kept_until(job) <= event.at
         assert not self._is_needed(job), "a parent is kept until its dependents have ended"
 
-    def _kept_until(self, job: LoggedJob) -> int:
+    def _kept_until(self, job: LoggedJob) -> float:
         assert job.record.terminal_at is not None
+        if job.record.state in REQUEUEABLE_STATES and job.steps.has_undos and not job.purge_requested:
+            return inf
         kept = 0 if job.purge_requested else self.retention.of(job.record.state)
         return job.record.terminal_at + kept
 
@@ -497,6 +525,8 @@ class LogChecker:
             assert (record.lease_owner is not None, record.lease_expiry is not None) == (leased, leased)
             assert (record.terminal_at is not None) is record.state.is_terminal
             assert not (record.state.is_terminal and record.cancel_requested)
+            if job.steps.is_undoing and not record.state.is_terminal:
+                assert (record.cancel_requested, record.deadline) == (True, None)
 
     def check_after_timers(self, now: Instant) -> None:
         """Check that no timer that was due is missing."""

@@ -22,8 +22,8 @@ def awaits_turn(job: Folded, jobs: Collection[Folded]) -> bool:
     )
 
 
-def check_event(job: Folded, event: JobEvent, jobs: Collection[Folded]) -> None:
-    """Check the next event of a job. `jobs` are all records before it."""
+def check_event(job: Folded, event: JobEvent, jobs: Collection[Folded], *, must_undo: bool) -> None:
+    """Check the next event of a job. `jobs` are all records before it. Undos have no deadline."""
     if isinstance(event, Leased):
         assert not awaits_turn(job, jobs), "the jobs of a key run in order"
         assert not is_overdue(job, event.at), "nothing starts after its deadline"
@@ -31,8 +31,8 @@ def check_event(job: Folded, event: JobEvent, jobs: Collection[Folded]) -> None:
         assert job.state in REQUEUEABLE_STATES
         assert job.order_position is not None
     elif isinstance(event, RetryScheduled | LeaseExpired | Rescheduled) and event.due_time is not None:
-        assert not is_overdue(job, event.due_time), "no retry is due after the deadline"
-    if getattr(event, "terminal_cause", None) == "deadline-passed":
+        assert must_undo or not is_overdue(job, event.due_time), "no retry is due after the deadline"
+    if getattr(event, "terminal_cause", None) == "deadline-passed" and not must_undo:
         assert job.state in WAITING_STATES
         assert is_overdue(job, event.at)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from tests.fold import Folded
+from tests.torture.undos import begins_undos, owed_undos
 
 from tidelog_events.calls import Child
 from tidelog_events.instants import LAST_INSTANT, Instant
@@ -44,6 +45,16 @@ class LoggedSteps:
         return any(step.kind in ("Step", "Call") for step in self.steps)
 
     @property
+    def is_undoing(self) -> bool:
+        """Whether the job has begun its undos."""
+        return any(map(begins_undos, self.steps))
+
+    @property
+    def has_undos(self) -> bool:
+        """Whether the job needs a worker to become Cancelled."""
+        return self.is_undoing or bool(owed_undos(self.steps))
+
+    @property
     def tries(self) -> dict[str, tuple[int, Child]]:
         """The number and the child of the newest try of each call."""
         begun = (
@@ -78,7 +89,7 @@ class LoggedSteps:
                 assert event.worker_id == before.lease_owner
                 self.cursor = event.cursor
             case Returned(wait=wait) if wait is not None:
-                assert not before.cancel_requested
+                assert before.cancel_requested is self.is_undoing
                 assert event.due_time == wait.until
                 self.waits += 1
                 assert all(wait.until <= each.until for each in wait.named)
@@ -100,7 +111,7 @@ class LoggedSteps:
                 has_failure = any(step.kind == "CallFailed" for step in self.steps)
                 self.steps_at_requeue = len(self.steps) if has_failure else 0
         self._see_stopping(event, before)
-        if event.state.is_terminal:
+        if event.state.is_terminal or begins_undos(event):
             self.timeouts.clear()
             self.sleeps.clear()
 
@@ -130,7 +141,8 @@ class LoggedSteps:
         if isinstance(event, StepRecorded) and event.kind == "CallFailed" and stopping != self.stopping:
             self.steps_at_requeue = len(self.steps)
         is_end = event.state.is_terminal and not before.state.is_terminal and event.state != "Succeeded"
-        if event.TYPE == "cancel_requested" or (is_end and (event.state == "Cancelled" or before.deadline)):
+        is_request = event.TYPE == "cancel_requested" and not event.undo
+        if is_request or (is_end and (event.state == "Cancelled" or before.deadline)):
             self.stopping = list(self.open_calls)
 
     def _is_over(self, name: str, wait: JobWait) -> bool:
@@ -171,6 +183,11 @@ class LoggedSteps:
         assert bool(event.child) is (event.kind in ("Call", "Output", "CallFailed"))
         if event.kind in ("Output", "CallFailed"):
             self._see_end(event, before)
+            return
+        if begins_undos(event):
+            assert (before.cancel_requested, before.deadline, event.worker_id) == (True, None, None)
+            assert event.due_time == min(before.due_time, event.at)
+            self.steps.append(event)
             return
         if event.kind == "Call":
             self._see_beginning(event)

@@ -35,6 +35,7 @@ def test_case(case: WireObject) -> None:
         {"state": {"default/a": {"state": "Leased"}}},
         {"state": {"default/none": {}}},
         {"absent": ["default/a"]},
+        {"audit": [["cancel", "default/a", "CancelledImmediately"]]},
         {"any_of": [{"exit": 2}, {"absent": ["default/a"]}]},
     ],
     ids=lambda check: next(iter(check)),

@@ -8,11 +8,19 @@ from dataclasses import dataclass
 
 import orjson
 from tests.simulation.replays import is_race, is_strict
+from tests.torture.undos import begins_undos
 
 from tidelog.core.changelog import positions_in
 from tidelog_events.identity import partition_of, queue_of
 from tidelog_events.states import JobState
-from tidelog_events.transitions import CancelRequested, JobTransition, Requeued, StepRecorded
+from tidelog_events.transitions import (
+    Cancelled,
+    CancelRequested,
+    JobTransition,
+    PurgeRequested,
+    Requeued,
+    StepRecorded,
+)
 
 
 @dataclass(slots=True)
@@ -52,10 +60,15 @@ class CallMessages:
         is_open = self._open[job.key] = job.steps.open_calls
         has_ended = isinstance(event, JobTransition) and event.state.is_terminal
         has_deadline = record.deadline is not None
-        stops = isinstance(event, CancelRequested) or (
-            has_ended
-            and event.state is not JobState.SUCCEEDED
-            and (has_deadline or event.state == "Cancelled")
+        is_request = isinstance(event, CancelRequested) and not event.undo
+        stops = (
+            is_request
+            or begins_undos(event)
+            or (
+                has_ended
+                and event.state is not JobState.SUCCEEDED
+                and (has_deadline or event.state == "Cancelled")
+            )
         )
         for name, child in was_open.items():
             has_lost = is_race(event) and name in orjson.loads(bytes(event.value))["cancelled"]
@@ -76,10 +89,10 @@ class CallMessages:
             yield f"{event.job_id} was refused a valid step: {event.error}"
         if (caller := record.caller) is not None:
             self._created.add((caller.job_id, caller.began))
-            if has_ended:
+            if isinstance(event, Cancelled | PurgeRequested) if job.steps.is_undoing else has_ended:
                 self._owe_end(caller, event)
             is_stopped = getattr(event, "terminal_cause", None) == f"caller-ended:{caller.job_id}" or (
-                isinstance(event, CancelRequested) and event.automatic
+                is_request and event.automatic
             )
             if is_stopped and (caller.job_id, caller.name, event.job_id) not in self._abandoned:
                 yield f"{event.job_id} was cancelled, although its caller may still need it"

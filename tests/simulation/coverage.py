@@ -7,6 +7,7 @@ from textwrap import fill
 
 from tests.simulation.conditions import Fault
 from tests.simulation.replays import FEATURES
+from tests.simulation.sagas import SAGA_FEATURES
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
 from tidelog_events.states import LEGAL_TRANSITIONS
@@ -20,6 +21,7 @@ _POSSIBLE = {
     "commands": list(COMMANDS_BY_TYPE),
     "steps": list(StepKind),
     "strict handlers": FEATURES,
+    "sagas": list(SAGA_FEATURES),
     "faults": list(Fault),
 }
 

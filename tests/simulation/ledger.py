@@ -18,6 +18,7 @@ from tests.core.log_checker import LogChecker, fields_of
 from tests.simulation.calls import CallMessages
 from tests.simulation.promises import Backlog, CallOrder, Cursors
 from tests.simulation.replays import Replays, is_strict
+from tests.simulation.sagas import features_of
 from tests.simulation.waits import Waits
 from tests.torture.audit import Audit
 from tests.torture.prefetched import PrefetchCount
@@ -47,7 +48,7 @@ class Invariant(StrEnum):
     """What must hold in each run."""
 
     AUDIT = "audit"
-    """The torture's audit: leases, handlers, steps, children, parents, limits, ticks and deliveries."""
+    """The torture's audit: leases, handlers, steps, calls, undos, parents, limits, ticks and deliveries."""
     CONTRACT = "contract"
     """Each event follows the rules of the contract, as the checker of the core's tests knows them."""
     TAKEOVER = "takeover"
@@ -165,6 +166,7 @@ class Ledger:
         self.calls = CallMessages(self.folds, links_end)
         self.replays = Replays(partial(self.report, Invariant.REPLAY))
         self.occurred["strict handlers"] = self.replays.occurred
+        self.occurred["sagas"] = set()
         self.waits = Waits(true_time, skew, partial(self.report, Invariant.WAITS))
         self._is_audited = False
         self._records_after = {}
@@ -301,6 +303,7 @@ class Ledger:
         self.report(Invariant.CALLS, *self.calls.check(event, job))
         if is_strict(event):
             self.replays.check(event, job)
+            self.occurred["sagas"].update(features_of(event, job))
 
     def _take_entry(self, record):
         fold, key = self.folds[record.partition], record.key.decode()

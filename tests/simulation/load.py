@@ -12,7 +12,7 @@ from itertools import count
 
 from tests.simulation.jobs import NEVER, scripted
 from tests.simulation.ledger import TICK_SECONDS, Invariant
-from tests.simulation.programs import Programs, strict
+from tests.simulation.programs import Programs, Sagas, strict
 from tests.torture.jobs import SIGNAL, Kind, expected_state
 
 from tidelog import NewJob, Retry, Schedule, Signal
@@ -329,6 +329,57 @@ async def steered_strict_job(actor):
     await _steer_tree(actor, tree, {"retry_failed": True})
 
 
+async def saga(actor):
+    """A strict job with undos. Other jobs wait for it or replace it, and an operator steers its tree."""
+    rng, tree = actor.rng, actor.key(Kind.STEERED)
+    programs = Sagas(actor, tree)
+    payload = {"program": programs.draw(rng.randint(1, 2)), "catches": rng.random() < 0.5, "gambles": True}
+    features = {"expires_in": rng.uniform(0.1, 3), "order_key": tree, "unique_key": tree}
+    options = {name: value for name, value in features.items() if rng.random() < 0.3}
+    options |= {"workflow_id": tree, "retry": Retry(rng.choice([1, 1, 2]), delays=[0.5])}
+
+    async def follow():
+        await asyncio.sleep(rng.choice([0.1, 0.5, 2]))
+        jobs = [
+            actor.child(Kind.STEERED, job.record, mode=rng.choice(_MODES)) for job in _tree(actor, tree)[:1]
+        ]
+        if "order_key" in options:
+            jobs.append(actor.job(Kind.ASYNC, "work", order_key=tree))
+        if "unique_key" in options:
+            on_conflict = rng.choice(["replace", "replace_half_done", "replace_half_done"])
+            jobs.append(actor.steered(unique_key=tree, on_conflict=on_conflict))
+        await actor.enqueue(*jobs)
+
+    start = _start_strict(actor, programs, payload, Kind.STEERED, **options)
+    await asyncio.gather(start, follow(), _steer_saga(actor, tree))
+
+
+def _tree(actor, tree):
+    """The jobs of a workflow, and their undos."""
+    ids = {job.record.job_id for job in actor.ledger.jobs if job.record.workflow_id == tree}
+    return [
+        j for j in actor.ledger.jobs if j.record.job_id in ids or (j.record.caller or j.record).job_id in ids
+    ]
+
+
+async def _steer_saga(actor, tree):
+    client, rng = actor.client, actor.rng
+    for _ in range(rng.randint(1, 7)):
+        await asyncio.sleep(rng.choice([0.02, 0.2, 0.5, 1, 3]))
+        if not (jobs := _tree(actor, tree)):
+            continue
+        is_over = [job.record.state in (JobState.SUCCEEDED, JobState.CANCELLED) for job in jobs]
+        weights = [0.2 if over else 1 + 3 * j.steps.has_undos for j, over in zip(jobs, is_over, strict=True)]
+        [job] = rng.choices(jobs, weights)
+        calls = [*[client.cancel] * 4, client.pause_job, partial(client.reschedule, delay=1)]
+        if job.record.state.is_terminal:
+            step = rng.choice([*(step.name for step in job.steps.steps), "x"])
+            requeues = [{}, {"fresh": True}, {"from_step": step}, {"retry_failed": True}]
+            calls[4:] = [client.skip, client.purge, partial(client.purge, drop_undos=True)]
+            calls += [partial(client.requeue, **options) for options in requeues]
+        await insist(rng.choice(calls), job.record.job_id)
+
+
 async def _start_strict(actor, programs, payload, kind=Kind.ASYNC, **options):
     """Enqueue the job, and send its signals: before its waits, during them, or too late."""
     job = NewJob(strict.wire_name, payload, queue=actor.queue, key=actor.key(kind), **options)
@@ -497,7 +548,7 @@ ACTIONS = {
         *(job_with_steps, job_with_signal, cancelled_job, unroutable_job),
         *(repair, steer, change_queue, change_schedule),
         *(long_line, changed_line, mixed_jobs, tenants, tree_of_calls, steered_calls, awaited_job),
-        *(strict_job, wide_strict_job, steered_strict_job, backlog, killer),
+        *(strict_job, wide_strict_job, steered_strict_job, backlog, killer, saga),
     )
 }
 
@@ -514,6 +565,8 @@ async def tidy_up(actor):
     for job in actor.ledger.jobs:
         if (call := _help_for(client, job, actor.ledger)) is not None:
             calls.append(call)
+        if job.awaits_repair:
+            calls.append(partial(actor.rng.choice([client.requeue, client.cancel]), job.record.job_id))
     await asyncio.gather(*map(insist, calls))
 
 

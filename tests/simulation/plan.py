@@ -123,12 +123,12 @@ def plan_of(seed, size=1):
     `size` multiplies its time and its steps. One plan in 200 is five times as large anyway. One in 16 is
     dense: it has 24 to 36 actions, in two or three bursts. Five plans in six also get strict jobs, and one
     in four gets a backlog for workers that prefetch. In one of four, most hosts have wrong clocks. One in 32
-    has nothing but a job that kills its worker, and that job's neighbours.
+    has nothing but a job that kills its worker, and that job's neighbours. Half of the others get sagas.
     """
     rng = Random(seed)  # noqa: S311 - not for cryptography
     size *= 5 if rng.random() < 0.005 else 1
     setup, seconds = _setup(rng), rng.uniform(1, 8) * size
-    names = [name for name in ACTIONS if name not in (*_STRICT_ACTIONS, "backlog", "killer")]
+    names = [name for name in ACTIONS if name not in (*_STRICT_ACTIONS, "backlog", "killer", "saga")]
     names = rng.sample(names, rng.randint(2, len(names)))
     weights = [_ACTION_WEIGHTS.get(name, 1) for name in names]
     bursts, actions = rng.randint(2, 6), rng.randint(2, 6)
@@ -157,6 +157,9 @@ def plan_of(seed, size=1):
         steps += _wrong_clocks(rng, setup, seconds)
     if rng.random() < 1 / 32:
         steps = [Action(times[0], "killer", 0)]
+    else:
+        for number in range(rng.choice([0, 0, 1, 2]) * size):
+            steps += _strict_job(rng, rng.choice(times), (actions + 3) * size + 2 + number, {"saga": 1})
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 
@@ -225,9 +228,9 @@ def _wrong_clocks(rng, setup, seconds):
         yield Injection(round(rng.uniform(0, seconds + 2), 2), Fault.CLOCK_JUMP, host, rng.choice(choices), 0)
 
 
-def _strict_job(rng, at, number):
+def _strict_job(rng, at, number, actions=_STRICT_ACTIONS):
     """Two jobs in three get a fault of their own, since most other faults begin before the first step."""
-    [name] = rng.choices(list(_STRICT_ACTIONS), list(_STRICT_ACTIONS.values()))
+    [name] = rng.choices(list(actions), list(actions.values()))
     yield Action(at, name, number)
     if rng.random() < 2 / 3:
         host, fault = rng.choice(_STRICT_FAULTS)

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count
+from random import Random
 
 from tests.simulation.jobs import NEVER, RETRY, TIMEOUT_SECONDS, app, hang_if_due, scripted
+from tests.simulation.ledger import Invariant
 from tests.simulation.replays import WIRE_NAME
 from tests.torture.journal import recorded
 
-from tidelog import CallFailed, Retry, SignalTimeout, Step, StepFailed, StrictContext
+from tidelog import CallFailed, CancelJob, JobContext, Retry, SignalTimeout, Step, StepFailed, StrictContext
+from tidelog.client.building.job_request import JobRequest
 
 _PAUSE_SECONDS = 0.2
 _LEAVES = {"step": 5, "sleep": 1.5, "wait": 1.5, "call": 2}
@@ -67,6 +70,50 @@ class Programs:
         return payload, options | {"timeout": self._rng.choice([None, None, None, 0.5])}
 
 
+class Sagas(Programs):
+    """Any node may have an undo before it, and a point of no return or a `CancelJob` after it."""
+
+    def __init__(self, actor, tree, *, has_saga_children=True):
+        super().__init__(actor, tree)
+        self._has_saga_children = has_saga_children
+
+    def draw(self, depth, kinds=_FORKS):
+        rng, node = self._rng, super().draw(depth, kinds)
+        if list(kinds) == ["call"]:  # a bare call
+            return node
+        nodes, number = [node], next(self._numbers)
+        if rng.random() < (0.85 if kinds is _FORKS else 0.4):
+            options = rng.choice(self._actor.queues), rng.choice([0, 0, 0.3, 2]), rng.random() < 0.3
+            nodes.insert(0, ("on_cancel", f"work-{number}", *options))
+        if rng.random() < 0.05:
+            nodes.append(("no_return", f"point-{number}"))
+        if rng.random() < 0.06:
+            nodes.append(("cancel_job", f"end-{number}", rng.random() < 0.5))
+        return "in_turn", f"part-{number}", nodes
+
+    def _child(self, depth):
+        payload, options = super()._child(0)
+        if self._has_saga_children and (depth or self._rng.random() < 0.5):
+            child = Sagas(self._actor, self._tree, has_saga_children=self._rng.random() < 0.2)
+            payload = {"program": child.draw(1), "catches": False}
+            options.pop("order_key", None)
+        return payload, options
+
+
+@app.job("undoing", retry=Retry(max_attempts=1), timeout=TIMEOUT_SECONDS)
+async def undo(ctx: JobContext, saga: str, name: str, seconds: float, gambles: bool) -> int:
+    ledger = ctx.state.ledger
+    with recorded(ledger.handlers, ctx):
+        for caller in (job.record.caller for job in ledger.jobs if job.record.job_id == ctx.job_id):
+            if (caller.job_id, caller.name) != (saga, f"undo:{name}"):
+                ledger.report(Invariant.CALLS, f"{caller} runs the undo {name} of {saga}")
+        await hang_if_due(ctx.state.conditions)
+        await asyncio.sleep(seconds)
+        if gambles and Random(ctx.lease).random() < 0.6:  # noqa: S311 - not for cryptography
+            raise RuntimeError("so that its saga needs a repair")
+        return ctx.attempt
+
+
 @app.job(WIRE_NAME, retry=RETRY, timeout=TIMEOUT_SECONDS)
 async def strict(ctx: StrictContext, program: list, catches: bool, gambles: bool = False) -> int:
     """Run a program. Unless the handler `catches` them, failed steps and calls dead-letter the job."""
@@ -113,6 +160,21 @@ class _Interpreter:
 
         step = Step(name, retry=Retry(max_attempts=tries, delays=[_PAUSE_SECONDS]), timeout=2)
         self._checks.got(name, await self._ctx.step(step, work))
+
+    async def on_cancel(self, name, queue, seconds, gambles):
+        job = undo.job(self._ctx.job_id, name, seconds, gambles)
+        await self._ctx.on_cancel(name, JobRequest(job.wire_name, job.payload, queue, job.retry))
+        self._checks.got(f"on-cancel:{name}", None)
+
+    async def no_return(self, name):
+        await self._ctx.on_cancel(name, None)
+        self._checks.got(f"on-cancel:{name}", None)
+
+    async def cancel_job(self, name, is_in_step):
+        async def give_up() -> None:
+            raise CancelJob(name)
+
+        await (self._ctx.step(name, give_up) if is_in_step else give_up())
 
     async def sleep(self, name, seconds):
         self._waits.begin(self._ctx, name, seconds)

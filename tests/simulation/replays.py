@@ -12,6 +12,7 @@ from itertools import takewhile
 
 import orjson
 from tests.torture.history import check_steps
+from tests.torture.undos import is_on_cancel
 
 from tidelog import StepFailed
 from tidelog_events.transitions import Leased, LeaseExpired, Requeued, StepRecorded, StepsDropped
@@ -95,7 +96,7 @@ class AttemptChecks:
         self._records[step.name] = step
         if is_race(step):
             self._replays.occurred.add("race")
-        elif step.kind == "Step" and not step.name.startswith("failed#"):
+        elif step.kind == "Step" and not (step.name.startswith("failed#") or is_on_cancel(step)):
             value = _result_in(step)
             self.expect(
                 (step.name, value) in self._returned.items(),
@@ -103,7 +104,7 @@ class AttemptChecks:
             )
 
     def got(self, name, result):
-        """The handler has got a value, a race's winner, or None for the end of a sleep or a timeout."""
+        """The handler has got a value, a race's winner, or None from a sleep, a timeout or `on_cancel`."""
         step = self._records.get(name)
         self._follow(name, result, step if step and _result_in(step) == result else None)
 
@@ -126,5 +127,7 @@ class AttemptChecks:
 
 
 def _result_in(step):
+    if is_on_cancel(step):
+        return None
     value = None if step.kind in ("Sleep", "Timeout") else orjson.loads(bytes(step.value))
     return value["winner"] if is_race(step) else value

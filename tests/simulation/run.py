@@ -208,6 +208,9 @@ class _Run(logging.Handler):
         if not ledger.audit.is_settled:
             yield ledger.audit.unsettled
         yield from ledger.calls.unsettled()
+        yield from (
+            f"{job.record.job_id} has not undone its work" for job in ledger.jobs if job.awaits_repair
+        )
         if any(process.frozen_until > self._scheduler.now for process in installation.processes.values()):
             yield "a process is frozen"
         if installation.busy:

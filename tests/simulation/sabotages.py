@@ -24,6 +24,7 @@ from tidelog.core.state.retention import RetainedJobs
 from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import KeyBuckets
 from tidelog.handler.durable.step_records import StepRecords
+from tidelog.handler.durable.strict import undo
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.branches import RaceDecision
 from tidelog.handler.durable.strict.steps import StrictSteps
@@ -292,6 +293,12 @@ async def children_of_losers_are_not_cancelled(real, attempt, name, *args, cance
 @_sabotage(StrictAttempt, "record", {Invariant.CALLS})
 async def timeout_of_a_call_does_not_cancel_its_child(real, attempt, name, *args, cancels=(), **options):
     await real(attempt, name, *args, cancels=() if name.startswith("retry#") else cancels, **options)
+
+
+@_sabotage(undo, "failure_name", {Invariant.AUDIT})
+def undos_do_not_wait_for_children(real, name, number):
+    """The beginning of a call is taken for its end."""
+    return real(name, number) if name.startswith("undo:") else f"call#{number}:{name}"
 
 
 @_sabotage(Engines, "note_grant", {Invariant.WAITS})

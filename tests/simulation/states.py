@@ -120,7 +120,8 @@ def _copy(state, fold):
         if job.record.state.is_terminal:
             if job_id not in copy.jobs:
                 copy.jobs[job_id] = decode_job(fold.entries[job_id])
-            copy.retained.add_timer(copy.jobs[job_id], copy.retained.retained_until(copy.jobs[job_id]))
+            if (until := copy.retained.retained_until(copy.jobs[job_id])) is not None:
+                copy.retained.add_timer(copy.jobs[job_id], until)
     return copy
 
 

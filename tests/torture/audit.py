@@ -10,14 +10,17 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from math import inf
 from typing import Final, TypeAlias
 
+from tests.torture.books import Books
 from tests.torture.calls import CallAudit
 from tests.torture.history import History, check_handlers, check_parents, check_steps
 from tests.torture.jobs import OBSERVED_STATES, PIPED, Kind, expected_state, is_poison
 from tests.torture.journal import Journal, Line, runs_of
 from tests.torture.limits import Limits
 from tests.torture.tables import Tables
+from tests.torture.undos import begins_undos, check_undos
 
 from tidelog.log.port import Isolation, Log, LogUnavailable, Reader, TopicPartition
 from tidelog_events.causes import CancelCause, CancelKind
@@ -94,6 +97,7 @@ class Audit:
         self._handlers = handlers
         self._observers = observers
         self._calls = CallAudit()
+        self._books = Books(self.counts)
         self._sent: set[JobId] = set()
         self._acknowledged: set[JobId] = set()
         self._events: dict[JobId, list[JobEvent]] = {}
@@ -137,6 +141,10 @@ class Audit:
         """Whether all acknowledged jobs are in the log and have ended, and the observer has their events."""
         return not (self.unended or self._acknowledged or any(self._undelivered.values()))
 
+    def has_started(self, job_id: JobId) -> bool:
+        """Whether the job has had a lease."""
+        return job_id in self._last_events and self._last_events[job_id].attempt > 0
+
     def is_observed(self, job_id: JobId) -> bool:
         """Whether the job has ended, and the observer has that event."""
         last = self._last_events.get(job_id)
@@ -173,7 +181,10 @@ class Audit:
     def take(self, events: Iterable[Transition]) -> None:
         """Check the next events. The handlers have already written to their journal what led to them."""
         for line in self._handlers.read():
-            self._handler_lines[JobId(line["job_id"])].append(line)
+            if "saga" in line:
+                self._books.enter(line)
+            else:
+                self._handler_lines[JobId(line["job_id"])].append(line)
         for event in events:
             self._report(self._check_position(event))
             self._report(self.limits.check(event))
@@ -193,6 +204,7 @@ class Audit:
         """Check all jobs that are not purged, and the tables if there are any. The log has ended."""
         histories = {job_id: self._check_job(job_id) for job_id in list(self._events)}
         self._report(self._calls.finish())
+        self._report(self._books.finish())
         self._report(f"{job_id} was acknowledged, but is not in the log" for job_id in self._acknowledged)
         self._report(
             f"{job_id} was run by a handler, but is not in the log"
@@ -238,6 +250,7 @@ class Audit:
     def _take_job_event(self, event: JobEvent) -> None:
         job_id = event.job_id
         self._calls.take(event)
+        self._books.take(event)
         if isinstance(event, Enqueued):
             # A purge may free an id. `piping` checks the jobs of the source, and `calls` the children.
             is_known = job_id in self._sent or job_id in self._last_events
@@ -285,6 +298,7 @@ class Audit:
             del self._last_events[job_id]
             self._first_ends.pop(job_id, None)
             self._report(self._calls.forget(job_id))
+            self._report(self._books.forget(job_id))
 
     def _check_job(self, job_id: JobId) -> History:
         history = History(job_id, self._events[job_id])
@@ -293,8 +307,11 @@ class Audit:
         if history.state is not expected and not (expected is None and history.state.is_terminal):
             self._report([f"{job_id} ended as {history.state}, not as {expected}"])
         self._report(check_parents(history, self._members.pop(job_id, ()), self._first_ends, self._skew))
-        for life, lines, kept_steps in history.lives(self._handler_lines.pop(job_id, [])):
-            self._report(check_handlers(life, runs_of(lines)))
+        journal = self._handler_lines.pop(job_id, [])
+        self._report(check_undos(history.events, (line["lease"] for line in journal)))
+        undoes_from = next((event.sequence for event in history.events if begins_undos(event)), inf)
+        for life, lines, kept_steps in history.lives(journal):
+            self._report(check_handlers(life, runs_of(lines), undoes_from))
             self._report(check_steps(life, lines, kept_steps))
         self.counts[f"jobs: {history.state}"] += 1
         self.counts.update(f"leases: {end.TYPE}" for lease in history.leases for end in lease.ended_by)

@@ -11,10 +11,19 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import orjson
+from tests.torture.undos import begins_undos
 
 from tidelog_events.calls import CALL_NAME
 from tidelog_events.identity import JobId
-from tidelog_events.transitions import Enqueued, JobEvent, JobTransition, StepRecorded, Succeeded
+from tidelog_events.transitions import (
+    Cancelled,
+    Enqueued,
+    JobEvent,
+    JobTransition,
+    PurgeRequested,
+    StepRecorded,
+    Succeeded,
+)
 
 
 @dataclass(slots=True)
@@ -25,12 +34,22 @@ class _AuditedCall:
         begun, created: how often each child was named by a beginning, and enqueued.
         ends: the children's states, each with the output of a success.
         results: the steps with which the caller has recorded ends.
+        undoing: the children that have begun their undos. A failed undo is no end for the caller.
     """
 
     begun: Counter[JobId] = field(default_factory=Counter)
     created: Counter[JobId] = field(default_factory=Counter)
     ends: set[tuple[JobId, str, bytes | None]] = field(default_factory=set)
     results: list[tuple[JobId, StepRecorded]] = field(default_factory=list)
+    undoing: set[JobId] = field(default_factory=set)
+
+    def follow_child(self, event: JobEvent) -> None:
+        if begins_undos(event):
+            self.undoing.add(event.job_id)
+        endings = Cancelled | PurgeRequested if event.job_id in self.undoing else JobTransition
+        if isinstance(event, endings) and event.state.is_terminal:
+            output = bytes(event.output) if isinstance(event, Succeeded) else None
+            self.ends.add((event.job_id, event.state.value, output))
 
     def check(self) -> Iterator[str]:
         for child_id in self.created - self.begun:
@@ -39,7 +58,10 @@ class _AuditedCall:
             if not self.begun[child_id]:
                 yield f"it has ended with {child_id}, which is not its child"
             elif step.kind == "Output":
-                if (child_id, "Succeeded", bytes(step.value)) not in self.ends:
+                outputs = {end[2] for end in self.ends if end[:2] == (child_id, "Succeeded")}
+                if outputs and step.name.startswith("undo:"):
+                    outputs = {b"null"}  # that of an undo is not recorded
+                if bytes(step.value) not in outputs:
                     yield f"it has an output that {child_id} did not return"
             elif (state := orjson.loads(bytes(step.value)).get("state")) is not None and not any(
                 end[:2] == (child_id, state) for end in self.ends
@@ -61,15 +83,15 @@ class CallAudit:
             if event.caller is not None:
                 call = self._of_child[event.job_id] = self._call(event.caller.job_id, event.caller.name)
                 call.created[event.job_id] += 1
+                call.undoing.discard(event.job_id)
         elif isinstance(event, StepRecorded) and event.child:
             call = self._call(event.job_id, call_of(event))
             if event.kind == "Call":
                 call.begun[event.child.job_id] += 1
             else:
                 call.results.append((event.child.job_id, event))
-        if isinstance(event, JobTransition) and event.state.is_terminal and event.job_id in self._of_child:
-            output = bytes(event.output) if isinstance(event, Succeeded) else None
-            self._of_child[event.job_id].ends.add((event.job_id, event.state.value, output))
+        if event.job_id in self._of_child:
+            self._of_child[event.job_id].follow_child(event)
 
     def forget(self, job_id: JobId) -> Iterator[str]:
         """Check the calls of a job that was purged long ago."""

@@ -12,6 +12,7 @@ from tests.torture.calls import call_of
 from tests.torture.encrypted import plain
 from tests.torture.jobs import RACE, SIGNAL, Kind
 from tests.torture.journal import Ending, Line, Run
+from tests.torture.undos import begins_undos, is_on_cancel
 
 from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant, Micros
@@ -191,7 +192,8 @@ def check_steps(history: History, lines: Iterable[Line], kept: Collection[str] =
         if name in kept or (name in recorded and attempt > recorded[name].attempt):
             yield f"{job_id}: the step {name} ran again in attempt {attempt}"
     for name, step in recorded.items():
-        has_run = step.kind == "Step" and not FAILURE_NAME.fullmatch(name) and name != RACE
+        is_note = FAILURE_NAME.fullmatch(name) or name == RACE or is_on_cancel(step) or begins_undos(step)
+        has_run = step.kind == "Step" and not is_note
         if has_run and (
             (name, step.attempt) not in runs
             or int(plain(step.value, f"step:{name}", step.queue, step.wire_name)) != step.attempt
@@ -201,8 +203,8 @@ def check_steps(history: History, lines: Iterable[Line], kept: Collection[str] =
         yield f"{job_id} has not got its signal"
 
 
-def check_handlers(history: History, runs: Iterable[Run]) -> Iterator[str]:
-    """Compare the leases of a job with the calls of its handler."""
+def check_handlers(history: History, runs: Iterable[Run], undoes_from: float) -> Iterator[str]:
+    """Compare the leases of a job with the calls of its handler. Those after `undoes_from` need none."""
     by_attempt: defaultdict[int, list[Run]] = defaultdict(list)
     for run in runs:
         by_attempt[run.attempt].append(run)
@@ -216,7 +218,7 @@ def check_handlers(history: History, runs: Iterable[Run]) -> Iterator[str]:
                 yield f"{history.job_id}: process {run.pid} ran a lease of {lease.granted.worker_id}"
         for end in lease.ended_by:
             is_forced = getattr(end, "error", "").startswith(_FORCED_ERRORS)
-            ending = None if is_forced else _ENDINGS.get(type(end))
+            ending = None if is_forced or end.sequence > undoes_from else _ENDINGS.get(type(end))
             if ending is not None and ending not in {run.ending for run in of_lease}:
                 yield f"{history.job_id}: attempt {attempt} {end.TYPE}, but no handler {ending}"
             if (

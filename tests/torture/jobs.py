@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
@@ -19,6 +20,7 @@ from tests.torture.journal import Journal, record_step, recorded
 from tidelog import (
     App,
     CallFailed,
+    CancelJob,
     CatchUp,
     GiveUp,
     JobContext,
@@ -54,6 +56,11 @@ PIPING: Final = "TORTURE_PIPING"
 SIGNAL: Final = "go"
 RACE: Final = "race"
 
+BOOKINGS: Final = ("flight", "hotel", "car")
+NO_RETURN: Final = "paid"
+LAST_BOOKING: Final = "dinner"
+"""A saga books it after its point of no return."""
+
 OBSERVED_STATES: Final = frozenset({JobState.SUCCEEDED, JobState.DEAD_LETTERED, JobState.CANCELLED})
 
 app = App(encryption=encrypted.encryption() if encrypted.SWITCH in os.environ else None)
@@ -84,6 +91,11 @@ class Kind(StrEnum):
     """It calls jobs side by side, in its own queue and the next. One fails, and one calls jobs itself."""
     STRICT = "strict"
     """A strict handler with a fallback, many branches that share a list, a race and calls behind a limit."""
+    SAGA = "saga"
+    """It records undos. The client or its handler may cancel it."""
+    BOOKING = "booking"
+    """The child of a saga. Once it runs, it books, even if it is cancelled."""
+    UNDO = "undo"
     STEERED = "steered"
     """An operator may do anything to it. Only the simulation has such jobs."""
 
@@ -93,6 +105,7 @@ _END_STATES: Final = {
     Kind.CANCELLED: JobState.CANCELLED,
     Kind.ORPHANED: JobState.CANCELLED,
     Kind.HURRIED: None,
+    Kind.SAGA: None,
     Kind.STEERED: None,
 }
 
@@ -261,6 +274,54 @@ async def run_strictly(ctx: StrictContext, seconds: float) -> int:
         await ctx.gather(
             *(ctx.call(f"part-{n}", run_async.job(seconds), queue=q) for n, q in queues), limit=2
         )
+        return ctx.attempt
+
+
+def _enter(ctx: JobContext, saga: str, item: str, *, is_undo: bool = False) -> None:
+    _journal().write(job_id=ctx.job_id, attempt=ctx.attempt, saga=saga, item=item, is_undo=is_undo)
+
+
+@app.job(Kind.BOOKING, queue=QUEUES[0], retry=RETRY)
+def book_late(ctx: JobContext, saga: str, item: str, seconds: float) -> int:
+    with recorded(_journal(), ctx):
+        time.sleep(seconds)
+        _enter(ctx, saga, item)
+        return ctx.attempt
+
+
+@app.job(Kind.UNDO, queue=encrypted.QUEUE if encrypted.SWITCH in os.environ else QUEUES[1], retry=RETRY)
+async def unbook(ctx: JobContext, saga: str, item: str) -> int:
+    with recorded(_journal(), ctx):
+        if ctx.attempt == 1 and ctx.lease % 4 == 0:
+            raise RuntimeError("the earlier undos must wait for the retry")
+        _enter(ctx, saga, item, is_undo=True)
+        return ctx.attempt
+
+
+@app.job(Kind.SAGA, queue=QUEUES[0], retry=RETRY)
+async def run_saga(ctx: StrictContext, seconds: float) -> int:
+    async def book(item: str) -> int:
+        _enter(ctx, ctx.job_id, item)
+        return await _step(ctx, item, seconds / 4)
+
+    async def in_step(item: str) -> None:
+        await ctx.on_cancel(item, unbook.job(ctx.job_id, item))
+        await ctx.step(item, book, item)
+
+    async def in_child(item: str) -> None:
+        await ctx.on_cancel(item, unbook.job(ctx.job_id, item))
+        await ctx.call(item, book_late.job(ctx.job_id, item, seconds / 2), queue=_next_queue(ctx.queue))
+
+    with recorded(_journal(), ctx):
+        flight, hotel, car = BOOKINGS
+        await in_step(flight)
+        await ctx.gather(in_step(hotel), in_child(car))
+        await ctx.sleep("nap", 0.5)
+        if crc32(ctx.job_id.encode()) % 4 == 0:
+            raise CancelJob("the trip is off")
+        await ctx.on_cancel(NO_RETURN, None)
+        await in_step(LAST_BOOKING)
+        await ctx.sleep("rest", 0.5)
         return ctx.attempt
 
 

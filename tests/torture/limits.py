@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from fractions import Fraction
 
 from msgspec.structs import replace
+from tests.torture.undos import begins_undos
 
 from tidelog_events.causes import is_dropped
 from tidelog_events.identity import JobId, QueueName
@@ -43,6 +44,7 @@ class Limits:
         self._jobs: dict[JobId, Enqueued] = {}
         self._lines: dict[Key, list[JobId]] = {}
         self._running: set[JobId] = set()
+        self._undoing: set[JobId] = set()
         self._leased: Counter[Key] = Counter()
         self._key_limits: dict[QueueName, int | None] = {}
         self._rates: dict[QueueName, KeyRateLimitSet] = {}
@@ -61,6 +63,7 @@ class Limits:
             case JobEvent() if event.job_id in self._jobs:
                 yield from self._check_job(self._jobs[event.job_id], event)
             case Purged():
+                self._undoing.discard(event.job_id)
                 if event.job_id in self.stopping:
                     yield f"{event.job_id} was purged while it stopped its key"
                 if (job := self._jobs.pop(event.job_id, None)) is not None:
@@ -88,12 +91,13 @@ class Limits:
 
     def _check_job(self, job: Enqueued, event: JobEvent) -> Iterator[str]:
         job_id, key = job.job_id, (job.queue, job.concurrency_key)
-        is_overdue = job.deadline is not None and job.deadline <= event.at
+        if job_id not in self._undoing:
+            yield from _check_deadline(job, event)
+        if begins_undos(event):
+            self._undoing.add(job_id)
         if isinstance(event, Leased):
             self._running.add(job_id)
             self._leased[key] += 1
-            if is_overdue:
-                yield f"{job_id} started after its deadline"
             if job.queue in self._paused:
                 yield f"{job_id} started in a paused queue"
             if job.order_key is not None and self._lines.get((job.queue, job.order_key), [])[:1] != [job_id]:
@@ -105,8 +109,6 @@ class Limits:
             self._leased[key] -= 1
             if not self._leased[key]:
                 del self._leased[key]
-        if is_dropped(event) and not is_overdue:
-            yield f"{job_id} was dropped before its deadline"
         if (
             job.order_key is not None
             and event.state.is_terminal
@@ -132,3 +134,11 @@ class Limits:
         self._lines[key] = [job_id for job_id in self._lines.get(key, ()) if job_id != event.job_id]
         if not self._lines[key]:
             del self._lines[key]
+
+
+def _check_deadline(job: Enqueued, event: JobEvent) -> Iterator[str]:
+    if job.deadline is not None and job.deadline <= event.at:
+        if isinstance(event, Leased):
+            yield f"{job.job_id} started after its deadline"
+    elif is_dropped(event) or (begins_undos(event) and bytes(event.value) == b'"deadline-passed"'):
+        yield f"{job.job_id} was dropped before its deadline"

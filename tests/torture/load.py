@@ -54,6 +54,7 @@ _OWN_HANDLERS: Final = {
     Kind.STEPPED,
     Kind.CALLING,
     Kind.STRICT,
+    Kind.SAGA,
 }
 
 
@@ -103,6 +104,10 @@ class LoadClient:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Enqueue jobs until `stop` is set, and return when all of them are acknowledged."""
+        async with asyncio.TaskGroup() as cancellations:
+            await self._run(stop, cancellations)
+
+    async def _run(self, stop: asyncio.Event, cancellations: asyncio.TaskGroup) -> None:
         next_at = time.monotonic()
         while not stop.is_set():
             batch = self._new_batch()
@@ -114,6 +119,10 @@ class LoadClient:
                     await self._control(self._client.close_batch, job.job_id)
                 elif f"/{Kind.STEPPED}." in job.job_id:
                     self._signals[job.job_id] = time.monotonic() + self._rng.uniform(-1, 3)
+                elif f"/{Kind.SAGA}." in job.job_id and self._rng.random() < 0.7:
+                    cancellations.create_task(
+                        self._cancel_saga(job.job_id, 4 * self._rng.random() ** 2, stop)
+                    )
             await self._send_signals(until=time.monotonic())
             if self._rate is not None:
                 now = time.monotonic()
@@ -121,6 +130,13 @@ class LoadClient:
                 await pause(stop, max(0.0, next_at - now))
 
         await self._send_signals(until=inf)
+
+    async def _cancel_saga(self, job_id: str, seconds: float, stop: asyncio.Event) -> None:
+        """The seconds count from its start, since faults would keep most sagas from starting in time."""
+        while not (stop.is_set() or self._audit.has_started(JobId(job_id))):
+            await pause(stop, _RETRY_SECONDS)
+        await pause(stop, seconds)
+        await self._control(self._client.cancel, job_id)
 
     async def _send_signals(self, *, until: float) -> None:
         for job_id in [job_id for job_id, at in self._signals.items() if at <= until]:
@@ -194,6 +210,8 @@ class LoadClient:
             batch.append(self._job(queue, Kind.CALLING))
         if self._rng.random() < 0.1:
             batch.append(self._job(queue, Kind.STRICT))
+        if self._rng.random() < 0.3:
+            batch.append(self._job(queue, Kind.SAGA))
         return batch
 
     def _burst(self) -> list[NewJob]:

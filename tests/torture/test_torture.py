@@ -27,6 +27,7 @@ async def check_run(options: Options, folder: Path, postgres: Postgres, broker: 
     assert outcome.exits == {}, "roles wait for whatever is away"
     assert outcome.counts["jobs enqueued"] >= 100
     assert outcome.counts["children"] > 0
+    assert outcome.counts["sagas"] > 0
     assert outcome.counts["results compared"] > 0
     return outcome
 
