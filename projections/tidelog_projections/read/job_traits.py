@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import asyncpg
 
 from tidelog_events.identity import JobId
+from tidelog_events.states import JobState
+from tidelog_events.steps import StepMark
 from tidelog_projections.postgres.lookups import select
 from tidelog_projections.read.access import READABLE_STEPS, Readable
-from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan
+from tidelog_projections.read.jobs import JobCount, JobFilter, plan_scan, possible_states
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
@@ -18,9 +21,16 @@ if TYPE_CHECKING:
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
 # Unlike EXISTS, a subquery with a limit is never planned as a scan of all steps.
-_STEP: Final = "(SELECT true FROM tidelog.job_steps s WHERE s.job_id = j.job_id AND {} LIMIT 1) IS NOT NULL"
+_HAS_STEPS: Final = """(
+    SELECT true FROM tidelog.job_steps s WHERE s.job_id = j.job_id AND s.kind IN ('Step', 'Call') LIMIT 1
+) IS TRUE"""
+_HAS_UNDOS: Final = f"""(
+    SELECT s.marks::jsonb ? '{StepMark.ON_CANCEL}' FROM tidelog.job_steps s WHERE s.job_id = j.job_id
+    AND s.marks::jsonb ?| '{{{StepMark.ON_CANCEL},{StepMark.NO_RETURN}}}' ORDER BY s.position DESC LIMIT 1
+) IS TRUE"""
 _TRIES: Final = f"""
-SELECT j.job_id, j.returned > 0, n.name, coalesce(n.error, j.last_error)
+SELECT j.job_id, j.returned > 0, n.name,
+    CASE WHEN j.terminal_at IS NULL THEN coalesce(n.error, j.last_error) END
 FROM ({select("job_id, returned, last_error, terminal_at", "tidelog.jobs", "job_id", "$1::text[]")}) j
 LEFT JOIN LATERAL (
     SELECT name, error FROM tidelog.step_notes
@@ -34,8 +44,9 @@ class Trait(Enum):
 
     CHILD = "j.caller IS NOT NULL"
     STARTED_BY_JOB = "j.caller IS NOT NULL OR j.is_follow_up"
-    HAS_STEPS = _STEP.format("s.kind IN ('Step', 'Call')")
-    HALF_DONE = HAS_STEPS
+    HAS_STEPS = _HAS_STEPS
+    HAS_UNDOS = _HAS_UNDOS
+    LACKS_UNDOS = f"{_HAS_STEPS} AND NOT {_HAS_UNDOS}"
 
 
 class JobTries(NamedTuple):
@@ -49,6 +60,10 @@ class JobTries(NamedTuple):
 
 async def count_with(connection: Connection, filters: JobFilter, trait: Trait) -> JobCount:
     """How many jobs of a filter have a trait. It checks as many jobs as a page of a list does."""
+    if trait is Trait.HAS_UNDOS:
+        if not (states := possible_states(filters) - {JobState.SUCCEEDED, JobState.CANCELLED}):
+            return JobCount(0)
+        filters = replace(filters, states=tuple(states))
     scan = await plan_scan(connection, filters)
     scan.rest.append(f"({trait.value})")
     count = await scan.count(connection, scan.max_scanned)

@@ -19,7 +19,7 @@ from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_events.step_notes import OperationKind as Kind
-from tidelog_events.steps import FAILURE_NAME, StepKind, StepRecord, WaitKind
+from tidelog_events.steps import FAILURE_NAME, StepKind, StepMark, StepRecord, WaitKind
 from tidelog_projections.tables.step_notes import StoredNote
 
 _MAX_DEPTH: Final = 3
@@ -29,12 +29,19 @@ _KINDS: Final = {
     StepKind.SIGNAL: Kind.SIGNAL,
     StepKind.TIMEOUT: Kind.SIGNAL,
 }
+_MARKED_KINDS: Final[dict[str, str]] = {
+    StepMark.ON_CANCEL: "undo",
+    StepMark.NO_RETURN: "point of no return",
+    StepMark.CANCELLED: "cancellation",
+}
+"""The kinds of the records that are stored as steps, but have done no work."""
 
 
 class OperationState(StrEnum):
     """Where an operation stands. The values are words for people."""
 
     DONE = "done"
+    RECORDED = "recorded"
     RUNNING = "running"
     WAITING = "waiting"
     RETRYING = "retrying"
@@ -61,7 +68,8 @@ class JobOperation:
     """A step, a wait, a call or a race. A time is None unless it was measured.
 
     Attributes:
-        kind: an `OperationKind`. It is empty for the loser of a race of which only the name is known.
+        kind: an `OperationKind`, or one of `_MARKED_KINDS`. It is empty for the loser of a race of which only
+            the name is known.
         records, positions: its records in their order, and their positions among those of the job.
         result: the record with its value.
         failures: its failed tries, without those that the job has dropped.
@@ -116,12 +124,14 @@ def program(
 ) -> list[JobOperation]:
     """The operations of a job in the order in which they began, with the members of each race after it."""
     found: dict[str, JobOperation] = {}
+    cancelled_at = None
     for position, step in enumerate(steps):
         name, number = step.origin
         _add_record(found.setdefault(name, JobOperation(name)), step, number)
         found[name].positions.append(position)
+        cancelled_at = step.at if StepMark.CANCELLED in (step.marks or ()) else cancelled_at
     # A note from before a requeue counts only for what the requeue has kept.
-    has_failed = job.state.is_terminal and job.state is not JobState.SUCCEEDED
+    has_failed = cancelled_at or (job.state.is_terminal and job.state is not JobState.SUCCEEDED)
     noted = {each.name: each for each in notes if each.attempt or each.name in found or has_failed}
     for each in list(found.values()):
         if each.name not in noted or noted[each.name].kind == Kind.RACE:
@@ -138,10 +148,15 @@ def program(
     starts = sorted(_start(each, now) for each in found.values() if each.began or each.kind != Kind.SIGNAL)
     for each in found.values():
         _end_sleep(each, starts, job.terminal_at or now)
-        if each.state is not State.LOST:
-            each.state = _state(each, noted.get(each.name), job)
+        marks = (each.result and each.result.marks) or ()
+        if kind := next((_MARKED_KINDS[mark] for mark in marks if mark in _MARKED_KINDS), None):
+            each.kind, each.state, each.began = kind, State.RECORDED, None
+        elif each.state is not State.LOST:
+            # A job that undoes still waits for its calls.
+            is_live = not job.state.is_terminal and bool(each.child_id or not cancelled_at)
+            each.state = _state(each, noted.get(each.name), job, is_live=is_live)
         if each.state is State.UNFINISHED and each.kind != Kind.STEP:
-            each.ended = each.ended or job.terminal_at
+            each.ended = each.ended or (None if each.child_id else cancelled_at) or job.terminal_at
         each.tries += each.kind == Kind.STEP and bool(each.result or each.state is State.RUNNING)
     return _in_order(found, now)
 
@@ -208,9 +223,9 @@ def _end_sleep(each: JobOperation, starts: list[Instant], latest: Instant) -> No
         each.ended = min(each.until, latest, *starts[bisect(starts, record.at) :][:1])
 
 
-def _state(each: JobOperation, note: StoredNote | None, job: JobRecord) -> State:
+def _state(each: JobOperation, note: StoredNote | None, job: JobRecord, *, is_live: bool) -> State:
     """Until now, the state says only whether the job is suspended for the operation."""
-    is_awaited, is_live = each.state is State.WAITING, not job.state.is_terminal
+    is_awaited = each.state is State.WAITING
     last = each.failures[-1].record if each.failures else None
     if each.result and not (is_awaited and (each.until or 0) > (each.ended or 0)):
         return State.TIMED_OUT if each.result.kind is StepKind.TIMEOUT else State.DONE

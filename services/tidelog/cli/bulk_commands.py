@@ -49,6 +49,7 @@ _ONLY_FOR: Final = {
     "app": "rerun",
     "from_step": "requeue",
     "fresh": "requeue",
+    "drop_undos": "purge",
     "retry_failed": "requeue",
 }
 """The options that only one of the commands has."""
@@ -98,6 +99,9 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
         retry_failed: Annotated[
             bool, typer.Option("--retry-failed", help="Run the failed steps again, and keep the others.")
         ] = False,
+        drop_undos: Annotated[
+            bool, typer.Option("--drop-undos", help="Delete a dead letter although its undos have not run.")
+        ] = False,
         app: AppOption = None,
         timeout: TimeoutOption = 10.0,
         as_json: JsonOption = False,
@@ -113,7 +117,14 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
                 f"{suggest(name)} needs either a job id, or filters such as --queue mail. --limit"
                 f"{'' if name == 'rerun' else ', --dry-run'} and --snapshot need filters."
             )
-        given = {"from_step": from_step, "fresh": fresh, "retry_failed": retry_failed}
+        if drop_undos and job_id is None:
+            raise UsageError("--drop-undos needs a job id.")
+        given = {
+            "from_step": from_step,
+            "fresh": fresh,
+            "retry_failed": retry_failed,
+            "drop_undos": drop_undos,
+        }
         steps = {option: value for option, value in given.items() if value not in (None, False)}
         if steps and (job_id is None or len(steps) > 1):
             raise UsageError("--from-step, --fresh and --retry-failed need a job id, and exclude each other.")
@@ -132,11 +143,13 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
             )
             return
         async with open_client(settings) as client:
-            # The other commands drop records. A cancellation is urgent, and does not wait for Postgres.
-            said = None if name == "cancel" else await _consequence(settings, job_id, name, steps)
+            drops = name == "requeue" or drop_undos
+            said = await _consequence(settings, job_id, name, steps) if drops else ""
             reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps)
         print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
-        if said := await _consequence(settings, job_id, name, steps) if said is None else said:
+        if name == "cancel":  # it is urgent, so it has not waited for Postgres
+            said = await _consequence(settings, job_id, "cancelled", {})
+        if said:
             print_message(f"tidelog: {said}")
 
     command.__doc__ = description
@@ -152,6 +165,7 @@ cancel = _for_many(
     """Cancel a job, or all jobs that match the filters.
 
     If a job is running, its worker is asked to stop it. Jobs that change meanwhile are not touched.
+    To run the undos of dead letters, name only their states with --state.
     """,
 )
 requeue = _for_many(
@@ -184,8 +198,8 @@ rerun = _for_many(
 )
 
 
-async def _consequence(settings: Settings, job_id: str, name: _Action, options: Mapping[str, object]) -> str:
-    """Say what a command does to a job's steps. It needs only the log, so this does not wait long."""
+async def _consequence(settings: Settings, job_id: str, name: str, options: Mapping[str, object]) -> str:
+    """What a method of `Repairs` says. Most commands need only the log, so this does not wait long."""
     from tidelog.client.building.checking import check_job_id
     from tidelog.explain.repairs import Repairs
     from tidelog_events.identity import queue_of

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidelog.cli.common import catch_up, read_settings
-from tidelog.cli.console import format_time, print_json, print_result, print_table, truncate
+from tidelog.cli.console import format_time, print_json, print_message, print_result, print_table, truncate
 from tidelog.cli.encryption import AppOption
 from tidelog.cli.exits import CommandFailed
 from tidelog.cli.job import job_not_found
@@ -32,6 +32,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
     """Show the steps, waits, calls and races of a job. With --app, their values are decrypted."""
     from tidelog.client.building.checking import check_job_id
     from tidelog.client.sending.encoding import open_codec
+    from tidelog.explain.repairs import Repairs
     from tidelog.values.failures import redacted_step
     from tidelog_events.identity import queue_of
     from tidelog_projections.read.access import readable_notes
@@ -58,7 +59,7 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
         print_json({"job_id": valid_id, "steps": found})
         return
     rows, now = [], wall_clock()
-    for each in program(job, found, notes, now):
+    for each in (operations := program(job, found, notes, now)):
         start = [f"{'. ' * each.depth}{each.name}", each.kind, each.state, str(each.tries or "")]
         times = [format_time(each.began) if each.began else "", duration(each.duration(now))]
         child = tries.get(each.child_id) if each.child_id and each.is_open else None
@@ -66,6 +67,8 @@ async def steps(job_id: JobIdArgument, app: AppOption = None, as_json: JsonOptio
         rows.append([*start, *times, each.child_id or "", truncate(outcome)])
     columns = ("name", "kind", "state", "tries", "began", "took", "child", "value")
     print_table(columns, rows, right=("tries", "took"))
+    if undoing := Repairs(job, operations, may_lack_steps=False).undoing:
+        print_message(undoing)
 
 
 def _outcome(operation: JobOperation) -> str:

@@ -13,7 +13,10 @@ if TYPE_CHECKING:
     from tidelog_projections.projection import Projection
 
 WARNINGS: Final[dict[str, dict[Trait, str]]] = {
-    "cancel": {Trait.HALF_DONE: "A job with recorded steps undoes nothing when it is cancelled."},
+    "cancel": {
+        Trait.LACKS_UNDOS: "A job with steps but without recorded undos undoes nothing.",
+        Trait.HAS_UNDOS: "A job with recorded undos runs them before it ends as Cancelled.",
+    },
     "requeue": {
         Trait.CHILD: "The caller of a child may have done the work in another way. If the caller has failed "
         "too, requeue the caller instead."
@@ -24,7 +27,9 @@ WARNINGS: Final[dict[str, dict[Trait, str]]] = {
         Trait.HAS_STEPS: "The copy of a job with steps repeats every step and call, with new "
         "idempotency keys.",
     },
-    "purge": {},
+    "purge": {
+        Trait.HAS_UNDOS: "A dead letter is not deleted if its undos would be lost. Cancel it to run them."
+    },
 }
 
 
@@ -40,6 +45,8 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
     if filters.since and filters.until and filters.since >= filters.until:
         return ["No job can match, because the period does not begin before its end."]
     warnings = []
+    if action == "cancel" and all(state.is_terminal for state in filters.states):
+        warnings.append("A dead letter without undos cannot be cancelled.")
     for trait, warning in WARNINGS[action].items():
         try:
             count = await projection.read(count_with, filters, trait)

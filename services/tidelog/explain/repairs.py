@@ -17,6 +17,7 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.step_notes import OperationKind
 from tidelog_events.steps import FAILURE_NAME, StepKind, StepMark, StepRecord, WaitKind
+from tidelog_events.undos import Undos
 from tidelog_projections.read.program import JobOperation, OperationState
 
 _MAX_DROPPED: Final = 20
@@ -51,6 +52,7 @@ class Repairs:
 
     Attributes:
         cleaned_up_after: the failed step or call because of which the engine refuses a plain requeue.
+        undos: what the job has to undo. It is empty if the job has succeeded or is Cancelled.
     """
 
     def __init__(self, job: JobRecord, operations: Sequence[JobOperation], *, may_lack_steps: bool) -> None:
@@ -64,13 +66,32 @@ class Repairs:
             s.name: StoredStep(s.kind, s.value, s.attempt, s.at, s.child or None) for s in self._records
         }
         self._journal = Journal(steps=stored)  # it has the engine's rules for what a requeue drops
+        undos = Undos.of(self._records)
+        self.undos = Undos() if job.state in (JobState.SUCCEEDED, JobState.CANCELLED) else undos
+        self._has_undone = undos.cancellation is not None
         work = [each for each in operations if each.kind in (OperationKind.STEP, OperationKind.CALL)]
-        self._done = [each.name for each in work if each.result]
+        self._done = [each.name for each in work if each.result and not undos.is_call(each.name)]
+        last = max((at for at, step in placed.items() if StepMark.NO_RETURN in (step.marks or ())), default=0)
+        self._final = [each.name for each in work if each.result and each.positions[0] < last]
         self._failed = [each.name for each in work if each.state is OperationState.FAILED]
-        self._has_children = any(each.child_id for each in work)
+        self._calls = {each.name for each in work if each.child_id and not undos.is_call(each.name)}
         fatal = next((each for each in work if each.is_undone and job.state is JobState.DEAD_LETTERED), None)
         self.cleaned_up_after = fatal.name if fatal else None
         self._clean_up = dict(_clean_up(self._records, self.cleaned_up_after))
+
+    @property
+    def undoing(self) -> str:
+        """How far a cancelled job has come with its undos. It is empty for other jobs."""
+        if self.undos.cancellation is None:
+            return ""
+        failed = (name for name in self.undos.pending if self.undos.call_name(name) in self._failed)
+        stop = _about("its undo {} has failed", failed) or "its undos have stopped"
+        now = (
+            f"The job was cancelled, but {stop}."
+            if self._job.state.is_terminal
+            else "The job is undoing its work."
+        )
+        return _joined(now, _about("These undos are left, in this order: {}.", self.undos.pending))
 
     def requeue(
         self, *, from_step: str | None = None, fresh: bool = False, retry_failed: bool = False
@@ -79,26 +100,19 @@ class Repairs:
         if fresh or from_step is not None:
             return self._dropping(0 if from_step is None else self._journal.position_of(from_step))
         kept = _about("Finished work does not run again: {}.", self._done)
-        if retry_failed:
+        if retry_failed and not self._has_undone:
             again = _about("Failed work runs again: {}.", self._failed)
             return self._repair(again, kept, condition=self._is_intact(0))
         if self._job.state not in REQUEUEABLE_STATES:
             return Repair(obstacle="Only dead-lettered and quarantined jobs can be requeued.")
+        if self._has_undone:
+            return Repair("The undos go on, and the job ends as Cancelled. Its handler never runs again.")
         if self.cleaned_up_after:
-            return Repair(
-                obstacle=_about(
-                    "It has run further steps after {} failed, so a plain requeue is refused.",
-                    [self.cleaned_up_after],
-                )
-            )
-        again = _about(
-            "Failed work runs again, unless the handler has dealt with the failure: {}.", self._failed
-        )
-        return self._repair(
-            again,
-            kept,
-            condition="its caller has not done the work in another way" if self._job.caller else "",
-        )
+            text = "It has run further steps after {} failed, so a plain requeue is refused."
+            return Repair(obstacle=_about(text, [self.cleaned_up_after]))
+        text = "Failed work runs again, unless the handler has dealt with the failure: {}."
+        awaited = "its caller has neither gone on without it nor undone its work" if self._job.caller else ""
+        return self._repair(_about(text, self._failed), kept, condition=awaited)
 
     def rerun(self) -> Repair:
         """A copy of the job starts from the beginning."""
@@ -112,19 +126,35 @@ class Repairs:
             if self._records or not self._is_known
             else "",
             _about("That includes {}.", done),
-            "It starts new children." if self._has_children else "",
+            _about("The undos of the original have not run: {}.", self.undos.pending),
+            "It starts new children." if self._calls else "",
             "The caller does not get its result." if self._job.caller else "",
             condition="all its earlier work was undone" if has_given_up else "",
         )
 
     def cancel(self) -> Repair:
-        """The job is given up."""
-        repair = self._repair(_about("Finished work is not undone: {}.", self._done))
-        return repair._replace(obstacle="It has ended." if self._job.state.is_terminal else "")
+        """The job is given up, after its undos."""
+        may_undo = self.undos.are_unfinished or (not self._is_known and self._job.state in REQUEUEABLE_STATES)
+        if self._job.state.is_terminal and not may_undo:
+            return Repair(obstacle="It has ended.")
+        return self.cancelled()
 
-    def purge(self) -> Repair:
-        """The job is deleted."""
-        return Repair()
+    def cancelled(self) -> Repair:
+        """What a cancellation does, in words that also hold once it has begun."""
+        text = "Its undos run in this order, and it then ends as Cancelled: {}. No other step is undone."
+        failed = (name for name in self._failed if name in self._calls)
+        has_undos = self.undos.pending or self._has_undone
+        return self._repair(
+            _about(text, self.undos.pending) or ("Its undos have run." if has_undos else ""),
+            _about("Finished work is not undone: {}.", self._final if has_undos else self._done),
+            "Children that have not ended are cancelled too." if self._calls else "",
+            _about("If the failed child of {} has undos, it needs its own cancellation.", failed),
+            "Its call fails, which may dead-letter its caller." if self._job.caller else "",
+        )
+
+    def purge(self, *, drop_undos: bool) -> Repair:
+        """The job is deleted. Without `drop_undos`, the engine refuses that if it has undos."""
+        return self._repair(_about("These undos never run: {}.", self.undos.pending if drop_undos else ()))
 
     def reschedule(self) -> Repair:
         """The job is made due now, which ends its first sleep."""
@@ -136,6 +166,8 @@ class Repairs:
     def _dropping(self, position: int | None) -> Repair:
         if position is None:
             return self._repair()
+        if position < self.undos.pinned:
+            return Repair(obstacle="A requeue from this step would lose an undo, and is refused.")
         # A call that has begun earlier keeps its child, and only asks for the result again.
         later = zip(self._names[position:], self._records[position:], strict=True)
         dropped = (name for name, step in later if step.kind not in _CALL_ENDS)

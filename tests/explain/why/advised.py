@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from dataclasses import replace
 from pathlib import Path
 
 from tidelog import App, GiveUp, JobContext, Retry, SignalTimeout, Snooze, Step, StepFailed, StrictContext
@@ -91,6 +92,36 @@ async def ships(ctx: StrictContext, reports: bool = False) -> None:
             await ctx.step("ticket", effect, ctx, "ticket")
         raise
     await ctx.step("ship", effect, ctx, "ship")
+
+
+@app.job("unbook", retry=Retry(1))
+def unbook(ctx: JobContext, part: str, trouble: str) -> None:
+    if trouble == "slow" and ctx.attempt == 1:
+        raise Snooze(3_600)
+    if trouble == "fails":
+        check(ctx)
+    effect(ctx, f"un{part}")
+
+
+@app.job("trip", retry=Retry(1))
+async def trip(ctx: StrictContext, trouble: str = "") -> None:
+    def undo(part, trouble=""):
+        return replace(unbook.job(part, trouble), queue=ctx.queue)
+
+    await ctx.on_cancel("flight", undo("flight"))
+    await ctx.step("flight", effect, ctx, "flight")
+    await ctx.on_cancel("hotel", undo("hotel", trouble))
+    if trouble:
+        await ctx.wait_for("paid", timeout=3_600)
+    await ctx.step("hotel", check, ctx)
+
+
+@app.job("tour")
+async def tour(ctx: StrictContext) -> None:
+    await ctx.step("visa", str)
+    await ctx.on_cancel("visa", None)
+    await ctx.on_cancel("guide", replace(unbook.job("guide", ""), queue=ctx.queue))
+    await ctx.call("trip", trip.job("fails"), queue=ctx.queue, key="child")
 
 
 @app.job("expires", retry=Retry(1))

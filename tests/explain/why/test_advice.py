@@ -191,8 +191,42 @@ def erased(q):
     q.deploy("ENCRYPTED")
 
 
+def cancelled_trip(q, trouble):
+    q.enqueue("trip", {"trouble": trouble})
+    q.until_waiting()
+    assert "undos run in this order" in q.installation.run("cancel", q.id()).stderr
+
+
+def cancelled_tour(q):
+    q.enqueue("tour")
+    q.until_waiting("child")
+    assert "Finished work is not undone: 'visa'." in q.installation.run("cancel", q.id()).stderr
+    q.until("DeadLettered", "child")
+    assert "being retried" not in q.run("steps Q/job")
+
+
+def wake_undo(q):
+    assert "is undoing" in (shown := q.installation.run("steps", q.id())).stderr
+    assert re.search(r"on-cancel:hotel +undo +recorded.*\npaid +signal +unfinished", shown.stdout)
+    child = q.client.steps(q.id())[-1].child_id
+    q.until_waiting(child.partition("/")[2])
+    q.client.reschedule(child)
+
+
+def erased_trip(q):
+    q.deploy("ENCRYPTED")
+    with encrypting(q) as client:
+        client.enqueue("trip", queue=q.name, key="job", data_key="bob")
+        q.until("DeadLettered")
+        assert "dealt with the failure: 'hotel'" in q.run("why Q/job")
+        client.erase("bob", actor="desk")
+    q.deploy("ENCRYPTED")
+    q.run("cancel Q/job")
+
+
 APPROVE = "signal-job Q/job approval --payload JSON"
 NOW, TRACEBACK, REQUEUE = "reschedule Q/job", "job Q/job", "requeue Q/job"
+UNDONE = {"ends": {"job": "Cancelled"}, "effects": "flight unhotel unflight"}
 CASES = {
     "signal": Case(lambda q: q.enqueue("approves"), "waits for the signal", [APPROVE], effects="ask ship"),
     "wrong-signal": Case(
@@ -310,6 +344,38 @@ CASES = {
         ends={"*": "DeadLettered"},
         effects="charge refund charge refund",
     ),
+    "forward": Case(
+        lambda q: q.enqueue("trip"), "To go forward", [TRACEBACK, REQUEUE, "-cancel Q/job"], effects="flight"
+    ),
+    "back": Case(
+        lambda q: q.enqueue("trip"), "To go back", [TRACEBACK, f"-{REQUEUE}", "cancel Q/job"], **UNDONE
+    ),
+    "failed-undo": Case(
+        lambda q: cancelled_trip(q, "fails"), "its undo 'hotel' has failed", ["why *", REQUEUE], **UNDONE
+    ),
+    "undoing": Case(
+        lambda q: cancelled_trip(q, "slow"),
+        "left, in this order: 'hotel', 'flight'. The handler waits for 1 call",
+        ["why *"],
+        fix=wake_undo,
+        **UNDONE,
+    ),
+    "stuck-child": Case(
+        cancelled_tour,
+        "must be repaired or purged first: 'trip'",
+        ["why Q/child"],
+        then=["requeue Q/child"],
+        ends={"job": "Cancelled"},
+        effects="flight unhotel unflight unguide",
+    ),
+    "erased-undos": Case(
+        erased_trip,
+        "These undos never run: 'hotel', 'flight'.",
+        ["purge Q/job --drop-undos"],
+        ends={"job": None},
+        effects="flight",
+        has_worker=False,
+    ),
     "called-saga": Case(
         lambda q: q.enqueue("calls", {"path": ["calls", "saga"]}),
         "have failed because of it",
@@ -371,6 +437,12 @@ PAGES = {
         "Retry failed steps": ("Failed work runs again: 'pack'.", "Succeeded", "charge ticket ship"),
         "Rerun": ("That includes 'charge'.", "Succeeded", "charge ticket charge ship"),
     }),
+    "trip": ("trip", None, "DeadLettered", {
+        "Requeue": ("Finished work does not run again: 'flight'.", "Succeeded", "flight"),
+        "Rerun": ("The undos of the original have not run", "Succeeded", "flight flight"),
+        "Cancel and undo": ("Cancelled: 'hotel', 'flight'.", "Cancelled", "flight unhotel unflight"),
+        "hotel": ("drops the records of 'hotel',", "Succeeded", "flight"),
+    }),
     "asleep": ("escrow", None, "Scheduled", {
         "Run now": ("ends the sleep 'returns'", "Succeeded", "charge pay"),
         "Pause": ("", "Scheduled", "charge"),
@@ -378,7 +450,7 @@ PAGES = {
     }),
 }  # fmt: skip
 PRESSES = {f"{name}-{label.replace(' ', '-')}": (name, label) for name in PAGES for label in PAGES[name][-1]}
-OTHER_QUEUES = ("bulk", "said", "failing")
+OTHER_QUEUES = ("bulk", "said", "trips", "failing")
 
 
 @contextmanager
@@ -441,7 +513,9 @@ def suggestions(q, key, says):
     return re.findall(r"`tidelog ([^`]*)`", answer())
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.long] * (name == "erased-undos")) for name in CASES]
+)
 def test_the_job_ends_rightly_after_the_suggested_commands(installation, name):
     case = CASES[name]
     with opened(installation, name) as q:
@@ -529,6 +603,22 @@ def test_bulk_actions_warn_only_of_what_concerns_their_jobs(installation, browse
         assert "caller" not in warned("requeue")
         q.until("Succeeded", q.enqueue("falls-back", key="other").partition("/")[2])
         assert "in another way" in warned("requeue")
+
+
+def test_dead_letters_with_undos_are_not_purged_and_are_cancelled_only_by_their_state(installation):
+    with opened(installation, "trips") as q:
+        for key in ("trip", "ships"):
+            q.enqueue(key, key=key)
+            q.until("DeadLettered", key)
+        assert "undos would be lost" in installation.run("purge", "--queue", q.name, "--dry-run").stderr
+        assert installation.run("purge", "--queue", q.name, "--drop-undos").exit_code == 2
+        assert q.run("cancel --queue Q") == "0 cancelled, 0 had changed, 0 refused\n"
+        done = installation.run("cancel", "--queue", q.name, "--state", "DeadLettered")
+        assert done.stdout == "1 cancelled, 0 had changed, 1 refused\n"
+        assert done.stderr.count("match 1 such job.") == 2
+        q.until("Cancelled", "trip")
+        assert q.effects == "flight charge unhotel unflight"
+        assert "undos" not in installation.run("purge", "--queue", q.name, "--dry-run").stderr
 
 
 def test_a_failing_step_is_seen_in_lists_from_its_caller_and_by_doctor(installation, browser):

@@ -480,6 +480,8 @@ def narrow(filters: JobFilter, action: BulkAction, *, oldest_first: bool = False
     states = tuple(
         sorted(action.states.intersection(filters.states or action.default_states or action.states))
     )
+    if action is CANCEL and not states:  # dead letters run their undos, but only if they were asked for
+        states = tuple(sorted(REQUEUEABLE_STATES.intersection(filters.states)))
     if not states:
         raise InvalidCommand(
             "states",

@@ -83,6 +83,8 @@ class ReasonCode(StrEnum):
     """The lease expired, and no engine has processed that yet. Details as for `running`."""
     CANCEL_REQUESTED = "cancel_requested"
     """The worker was asked to stop the job. `actor`, `at`."""
+    UNDOING = "undoing"
+    """The job was cancelled, and runs its undos first. `undos`: the names of those that are left."""
     ENDED = "ended"
     """The job has ended. `state`, `terminal_at`, `terminal_cause`."""
     CLOCK_AHEAD = "clock_ahead"

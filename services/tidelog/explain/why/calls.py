@@ -8,6 +8,7 @@ from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.util.formatting import first_few, plural
 from tidelog.util.shell import plain, suggest
 from tidelog_events.jsontext import Json
+from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_projections.read.calls import CallLink, CallTree
 from tidelog_projections.read.diagnostics import MAX_HOLDERS
 
@@ -19,6 +20,10 @@ def awaiting_calls(children: Sequence[CallLink], deadline: str) -> Reason:
         count, first = plural(len(children), "call"), children[0].job_id
         sentence = (
             f"The handler waits for {count}: {named(children)}{deadline}. Next: {suggest('why', first)}."
+        )
+    if stuck := [each for each in children if each.state in REQUEUEABLE_STATES]:
+        sentence += (
+            f" A child that has failed while undoing must be repaired or purged first: {named(stuck)}."
         )
     calls: list[Json] = [_details(child) for child in children[:MAX_HOLDERS]]
     return Reason(ReasonCode.AWAITING_CALLS, sentence, {"left": len(children), "calls": calls})

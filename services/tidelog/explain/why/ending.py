@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidelog.explain.repairs import Repair
+from tidelog.explain.repairs import Repair, Repairs
 from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.explain.why.calls import named
 from tidelog.explain.why.waits import repairs_of, waiting_again, wrong_signal
@@ -100,12 +100,32 @@ def _details(job: JobRecord) -> dict[str, Json]:
 
 
 def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
+    repairs = repairs_of(diagnostics, job)
     if job.state is JobState.QUARANTINED and is_erasure(job.terminal_cause):
-        return f" No worker can read it any more. To delete it: {suggest('purge', job.job_id)}."
+        purge = (
+            suggest("purge", job.job_id, drop_undos=True)
+            if repairs.undos.pending
+            else suggest("purge", job.job_id)
+        )
+        return f" No worker can read it any more. {repairs.purge(drop_undos=True).advice('delete it', purge)}"
+    if repairs.undoing:
+        undos = [
+            each for each in diagnostics.calls.children if each.state and repairs.undos.is_call(each.name)
+        ]
+        look = f" Next: {suggest('why', undos[0].job_id)}." if undos else ""
+        again = repairs.requeue().advice("try again after a fix", suggest("requeue", job.job_id))
+        return f" {repairs.undoing}{look} {again}"
+    advice = _going_forward(diagnostics, job, repairs)
+    if repairs.undos.pending:
+        advice += f" {repairs.cancel().advice('go back instead', suggest('cancel', job.job_id))}"
+    return advice
+
+
+def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs) -> str:
     calls = diagnostics.calls
     repair = suggest("requeue", calls.topmost or job.job_id)
     above = f" Its callers up to {calls.topmost} have failed because of it." if calls.topmost else ""
-    advice, requeue = "", repairs_of(diagnostics, job).requeue()
+    advice, requeue = "", repairs.requeue()
     if special := _beyond_a_requeue(diagnostics, job, repair, above and f"{above} Then run {repair}."):
         advice = special
     elif calls.children and is_call_failure(job.terminal_cause):
@@ -114,15 +134,16 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
         look = next((f" Next: {suggest('why', each.job_id)}." for each in failed if each.state), "")
         advice = (
             f" Failed calls: {named(failed)}.{look}{above} After a fix, one requeue runs callers and failed "
-            f"children again, unless a child has undone its work: {repair}."
-        )
+            f"children again, unless a child has undone its work: {repair}. {requeue.consequence}"
+        ).rstrip()
     elif above and job.state is JobState.QUARANTINED:
         advice = f"{above} Deploy a worker that can run it, then run {repair}."
     elif above:
         advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
     elif job.state is JobState.DEAD_LETTERED:
+        aim = "go forward" if repairs.undos.pending else "run it again"
         alone = " Its caller may have gone on without it." if job.caller else ""
-        advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice('run it again', repair)}"
+        advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice(aim, repair)}"
     elif job.state is JobState.QUARANTINED:
         advice = (
             f" Deploy a worker that can run it, then run {suggest('requeue', job.job_id)}. If the payload is "

@@ -11,7 +11,14 @@ from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.explain.why.calls import around
 from tidelog.explain.why.ending import ended, purged, traceback_hint
 from tidelog.explain.why.gates import closed_gates, order_reason
-from tidelog.explain.why.waits import deadline_before, failing_steps, waiting, waiting_again, wrong_signal
+from tidelog.explain.why.waits import (
+    deadline_before,
+    failing_steps,
+    repairs_of,
+    waiting,
+    waiting_again,
+    wrong_signal,
+)
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
 from tidelog.util.formatting import ago, at, first_few, optional, plural, span, when
@@ -65,6 +72,10 @@ def explain(snapshot: Evidence) -> list[Reason]:
     job = snapshot.diagnostics.job
     if job is not None:
         reasons = list(_reasons(snapshot, job))
+        repairs = repairs_of(snapshot.diagnostics, job)
+        if repairs.undoing and not job.state.is_terminal:
+            undoing = Reason(ReasonCode.UNDOING, repairs.undoing, {"undos": list(repairs.undos.pending)})
+            reasons = [undoing, *(each for each in reasons if each.code is not ReasonCode.CANCEL_REQUESTED)]
         reasons += *failing_steps(snapshot.diagnostics, reasons), *around(snapshot.diagnostics.calls)
         return [*reasons, *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
     if snapshot.diagnostics.archived is not None:

@@ -90,6 +90,8 @@ def wrong_signal(diagnostics: JobDiagnostics, cause: str | None) -> JobOperation
 def waiting_again(diagnostics: JobDiagnostics, job: JobRecord, signal: JobOperation) -> str:
     """The command that lets a job wait for a signal again, and the work that this repeats."""
     repair = repairs_of(diagnostics, job).requeue(from_step=signal.name)
+    if repair.obstacle:
+        return f"{suggest('cancel', job.job_id)}, and then rerun the job. {repair.obstacle}"
     return f"{suggest('requeue', job.job_id, from_step=signal.name)}. {repair}".rstrip()
 
 

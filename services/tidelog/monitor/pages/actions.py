@@ -30,7 +30,7 @@ _COMMANDS: Final = {cls.TYPE: cls for cls in OPERATIONS}
 _NOTICES: Final = {
     Result.OK: "Done.",
     Result.CANCELLED_IMMEDIATELY: "Cancelled.",
-    Result.CANCELLATION_REQUESTED: "The worker has been asked to stop this job.",
+    Result.CANCELLATION_REQUESTED: "The job has been asked to stop, and to run its undos if it has any.",
 }
 
 

@@ -57,6 +57,8 @@ _CSRF: Final = secrets.token_hex(16)
 
 _CODE: Final = re.compile(r"`([^`\s](?:[^`]*[^`\s])?)`")
 """Code in backticks. It has no blanks at its ends, so a user's stray backtick does not pair with ours."""
+_CHOICE: Final = re.compile(r"(?<=\.) (?=(?:To|If) [^`.]{1,500}: `tidelog (?!job ))")
+"""Where advice gets a new paragraph: before a sentence that suggests a repair."""
 _GENERATED: Final = re.compile(r"[0-9a-f]{32}")
 _INSTANT: Final = re.compile(r"\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z")
 _BIDI_CONTROL: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")
@@ -138,6 +140,7 @@ _environment: Final = Environment(
 )
 _environment.filters |= {
     "cause": _cause,
+    "choices": _CHOICE.split,
     "code": _with_code,
     "duration": duration,
     "iso": format_instant,
