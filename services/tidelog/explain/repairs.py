@@ -25,7 +25,7 @@ _CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
 _CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
 
 
-class Repair(NamedTuple):
+class JobRepair(NamedTuple):
     """What a command does to a job. A part is empty if there is nothing to say.
 
     Attributes:
@@ -95,7 +95,7 @@ class Repairs:
 
     def requeue(
         self, *, from_step: str | None = None, fresh: bool = False, retry_failed: bool = False
-    ) -> Repair:
+    ) -> JobRepair:
         """The job goes on under its id."""
         if fresh or from_step is not None:
             return self._dropping(0 if from_step is None else self._journal.position_of(from_step))
@@ -104,17 +104,17 @@ class Repairs:
             again = _about("Failed work runs again: {}.", self._failed)
             return self._repair(again, kept, condition=self._is_intact(0))
         if self._job.state not in REQUEUEABLE_STATES:
-            return Repair(obstacle="Only dead-lettered and quarantined jobs can be requeued.")
+            return JobRepair(obstacle="Only dead-lettered and quarantined jobs can be requeued.")
         if self._has_undone:
-            return Repair("The undos go on, and the job ends as Cancelled. Its handler never runs again.")
+            return JobRepair("The undos go on, and the job ends as Cancelled. Its handler never runs again.")
         if self.cleaned_up_after:
             text = "It has run further steps after {} failed, so a plain requeue is refused."
-            return Repair(obstacle=_about(text, [self.cleaned_up_after]))
+            return JobRepair(obstacle=_about(text, [self.cleaned_up_after]))
         text = "Failed work runs again, unless the handler has dealt with the failure: {}."
         awaited = "its caller has neither gone on without it nor undone its work" if self._job.caller else ""
         return self._repair(_about(text, self._failed), kept, condition=awaited)
 
-    def rerun(self) -> Repair:
+    def rerun(self) -> JobRepair:
         """A copy of the job starts from the beginning."""
         cause = self._job.terminal_cause
         has_given_up = (
@@ -132,14 +132,14 @@ class Repairs:
             condition="all its earlier work was undone" if has_given_up else "",
         )
 
-    def cancel(self) -> Repair:
+    def cancel(self) -> JobRepair:
         """The job is given up, after its undos."""
         may_undo = self.undos.are_unfinished or (not self._is_known and self._job.state in REQUEUEABLE_STATES)
         if self._job.state.is_terminal and not may_undo:
-            return Repair(obstacle="It has ended.")
+            return JobRepair(obstacle="It has ended.")
         return self.cancelled()
 
-    def cancelled(self) -> Repair:
+    def cancelled(self) -> JobRepair:
         """What a cancellation does, in words that also hold once it has begun."""
         text = "Its undos run in this order, and it then ends as Cancelled: {}. No other step is undone."
         failed = (name for name in self._failed if name in self._calls)
@@ -152,22 +152,24 @@ class Repairs:
             "Its call fails, which may dead-letter its caller." if self._job.caller else "",
         )
 
-    def purge(self, *, drop_undos: bool) -> Repair:
+    def purge(self, *, drop_undos: bool) -> JobRepair:
         """The job is deleted. Without `drop_undos`, the engine refuses that if it has undos."""
         return self._repair(_about("These undos never run: {}.", self.undos.pending if drop_undos else ()))
 
-    def reschedule(self) -> Repair:
+    def reschedule(self) -> JobRepair:
         """The job is made due now, which ends its first sleep."""
         waits = self._job.wait.named if self._job.wait else ()
         first = [each.name for each in waits if each.kind is WaitKind.SLEEP][:1]
         own = (name for name in first if not FAILURE_NAME.fullmatch(name))
-        return Repair(_about("That ends the sleep {}, and the job goes on as if its time had passed.", own))
+        return JobRepair(
+            _about("That ends the sleep {}, and the job goes on as if its time had passed.", own)
+        )
 
-    def _dropping(self, position: int | None) -> Repair:
+    def _dropping(self, position: int | None) -> JobRepair:
         if position is None:
             return self._repair()
         if position < self.undos.pinned:
-            return Repair(obstacle="A requeue from this step would lose an undo, and is refused.")
+            return JobRepair(obstacle="A requeue from this step would lose an undo, and is refused.")
         # A call that has begun earlier keeps its child, and only asks for the result again.
         later = zip(self._names[position:], self._records[position:], strict=True)
         dropped = (name for name, step in later if step.kind not in _CALL_ENDS)
@@ -179,9 +181,9 @@ class Repairs:
         names = (name for at, name in self._clean_up.items() if at >= position)
         return _about("no work was undone or replaced by {}", names)
 
-    def _repair(self, *sentences: str, condition: str = "") -> Repair:
+    def _repair(self, *sentences: str, condition: str = "") -> JobRepair:
         unknown = "" if self._is_known else "The full effect is unknown, because not all steps can be read."
-        return Repair(_joined(*sentences, unknown), condition)
+        return JobRepair(_joined(*sentences, unknown), condition)
 
 
 def _clean_up(records: Sequence[StepRecord], fatal: str | None) -> Iterable[tuple[int, str]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidelog.explain.repairs import Repair, Repairs
+from tidelog.explain.repairs import JobRepair, Repairs
 from tidelog.explain.why.answer import Reason, ReasonCode
 from tidelog.explain.why.calls import named
 from tidelog.explain.why.waits import repairs_of, waiting_again, wrong_signal
@@ -181,13 +181,13 @@ def _beyond_a_requeue(diagnostics: JobDiagnostics, job: JobRecord, repair: str, 
     return anew and f"{traceback_hint(diagnostics, job)}{first}{anew}"
 
 
-def _starting_over(rerun: Repair, job: JobRecord, topmost: str | None, then: str) -> str:
+def _starting_over(rerun: JobRepair, job: JobRecord, topmost: str | None, then: str) -> str:
     """Advice for a dead letter that may have undone its work. Otherwise it is empty."""
     if job.state is not JobState.DEAD_LETTERED or not rerun.condition:
         return ""
     if not (topmost and job.caller):
         return f" {rerun.advice('start over', suggest('rerun', job.job_id))}"
-    rerun = Repair(
+    rerun = JobRepair(
         "The caller goes back to that call, and its new child repeats every step.", rerun.condition
     )
     command = suggest("requeue", job.caller.job_id, from_step=job.caller.name)
