@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from io import BytesIO
+
 import pytest
 
 from tidelog.cli import console
@@ -62,3 +65,33 @@ def test_a_wrong_query_names_its_cause_and_changes_nothing(installation):
         result = installation.run("sql", query)
         assert (result.exit_code, cause in result.stderr) == (2, True), result.output
     assert lines(installation.run("sql", "SELECT count(*) FROM tidelog.audit")) == [["count"], ["0"]]
+
+
+def test_a_large_result_is_not_held_in_memory(installation, monkeypatch):
+    lines(installation.run("sql", "SELECT 1"))  # imports what the command needs
+    lengths = []
+    monkeypatch.setattr("tidelog.cli.sql.print_line", lambda line: lengths.append(len(line)))
+    tracemalloc.start()
+    try:
+        lines(installation.run("sql", "SELECT repeat('x', 30000) FROM generate_series(1, 1000)"))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 30_000_000 < sum(lengths)
+
+
+@pytest.mark.parametrize("room", [None, 0, 1_001])
+def test_a_query_needs_no_room_on_disk(installation, monkeypatch, room):
+    class Small(BytesIO):
+        def __init__(self, **_):
+            if room is None:
+                raise FileNotFoundError
+
+        def write(self, data):
+            if self.tell() == room:
+                raise OSError("no space left")
+            return super().write(data[: room - self.tell()])
+
+    monkeypatch.setattr("tidelog_projections.read.adhoc.TemporaryFile", Small)
+    result = installation.run("sql", "SELECT repeat('é', 20000) AS a FROM generate_series(1, 20)")
+    assert lines(result) == [["a", "é" * 20_000], []] * 20

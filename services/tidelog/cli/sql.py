@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import islice
 from typing import Annotated, Final
 
 import typer
@@ -24,22 +27,25 @@ async def sql(
     ],
 ) -> None:
     """Run a SELECT on Postgres, and print its first 1,000 rows. It may take a minute at most."""
-    from tidelog_projections.read.adhoc import first_rows
+    from tidelog_projections.read.adhoc import SpooledRows, first_rows
 
     settings = read_settings()
-    async with open_projection(settings) as projection:
-        await catch_up(settings, projection, None)
-        names, *rows = await projection.read(first_rows, query, _MAX_ROWS + 1)
-    _print_rows(names, rows[:_MAX_ROWS])
-    if len(rows) > _MAX_ROWS:
+    with closing(SpooledRows()) as rows:
+        async with open_projection(settings) as projection:
+            await catch_up(settings, projection, None)
+            await projection.read(first_rows, query, _MAX_ROWS + 1, rows)
+        lengths = [[*map(len, row)] for row in rows]
+        width = sum(max(column) + _GAP for column in zip(*lengths[: _MAX_ROWS + 1], strict=True))
+        _print_rows(islice(rows, _MAX_ROWS + 1), width)
+    if (count := len(lengths) - 1) > _MAX_ROWS:
         print_message(f"These are the first {_MAX_ROWS:,} rows. For more, use LIMIT and OFFSET.")
-    elif not rows:
+    elif not count:
         print_message("The query returned no rows.")
 
 
-def _print_rows(names: list[str], rows: list[list[str]]) -> None:
+def _print_rows(rows: Iterator[list[str]], width: int) -> None:
     """Print a table, or a line for each value if the table would be too wide."""
-    width = sum(max(map(len, column)) + _GAP for column in zip(names, *rows, strict=True))
+    names = next(rows)
     if width <= console().width:
         print_table(names, rows)
         return
