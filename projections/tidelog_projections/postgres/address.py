@@ -87,6 +87,8 @@ class PostgresAddress:
     is_ambiguous: bool
     """Whether a piece of the password may have been read as something else, which the server would quote."""
     text: str = field(repr=False)
+    is_host_replaced: bool = False
+    """Whether `hostaddr` has replaced a host name."""
     """The address as it was given."""
 
     @classmethod
@@ -140,6 +142,7 @@ class PostgresAddress:
             settings,
             is_ambiguous or not _KNOWN.issuperset(after_secret),
             text,
+            {"host", "hostaddr"} <= given.keys(),
         )
 
     @property

@@ -108,6 +108,11 @@ def _driver_options(address: PostgresAddress) -> dict[str, str]:
             authorities = "system"
     if authorities == "system":
         options |= {"sslmode": "verify-full", "sslrootcert": _system_authorities()}
+    if address.is_host_replaced and options.get("sslmode", os.environ.get("PGSSLMODE")) == "verify-full":
+        _warn_once(
+            f"The certificate of Postgres at {address.shown} is verified for hostaddr, and not for the"
+            " host's name as in libpq. Remove hostaddr to verify the name, or host to verify the address."
+        )
     for name in _UNSUPPORTED_VARIABLES:
         if os.environ.get(name, "") not in {"", "disable", "prefer"}:
             _warn_once(f"{name} has no effect on Tidelog, whose driver cannot honour it.")

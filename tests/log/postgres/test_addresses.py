@@ -23,6 +23,7 @@ from tidelog.log.address import open_log
 from tidelog.log.port import LogError
 from tidelog_projections.errors import InvalidAddress, ProjectionError
 from tidelog_projections.postgres.address import PostgresAddress, shown
+from tidelog_projections.postgres.connector import Connector
 from tidelog_projections.projection import Projection
 
 
@@ -294,3 +295,15 @@ def test_a_missing_grant_is_named(postgres_dsn, tmp_path):
     finally:
         admin.execute(f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
         admin.close()
+
+
+@pytest.mark.parametrize("host", ["host=localhost", ""])
+async def test_a_host_whose_name_is_not_verified_gets_a_warning(host, caplog):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        place = f"{host} hostaddr=127.0.0.1 port={closed.getsockname()[1]} dbname={uuid4().hex}"
+        address = PostgresAddress.parse(f"{place} sslrootcert=system")
+        for _ in range(2):
+            with pytest.raises(ConnectionRefusedError):
+                await Connector(address, timeout=60).connect()
+    assert caplog.text.count("Remove hostaddr") == bool(host)
