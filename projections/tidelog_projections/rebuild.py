@@ -22,6 +22,7 @@ from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
 from tidelog_projections.postgres.exclusive import SILENT_SECONDS, ExclusiveLock, exclusive
 from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.read import lost_jobs
+from tidelog_projections.read.lost_changes import Forks
 from tidelog_projections.swap import NEW_SCHEMA, TABLE_SECONDS, prepare, swap
 from tidelog_projections.tables.fold import Changes, QueueRow
 from tidelog_projections.tables.history import History
@@ -90,6 +91,9 @@ class Rebuild:
         self._due_or_leased_at: dict[JobId, Instant] = {}
         self._names = NameLimit()
         self._lacks_events: dict[int, bool] = {}
+        self.forks = Forks()
+        self.lost_changes: dict[str, int] = {}
+        """After `finish`, how many rows the table of that name has for each action."""
 
     @classmethod
     @asynccontextmanager
@@ -124,7 +128,10 @@ class Rebuild:
             async with _fenced(connection, lock):
                 await prepare(connection, postgres.address)
             try:
-                yield cls(connection, lock, postgres.address, history, now, archive=archive)
+                rebuild = cls(connection, lock, postgres.address, history, now, archive=archive)
+                async with _unless_damaged(connection):
+                    await rebuild.forks.read_ends(connection, TABLE_SECONDS)
+                yield rebuild
             finally:
                 await _drop_schema(connection, lock)
 
@@ -181,6 +188,7 @@ class Rebuild:
         for job_id in job_ids:
             self._due_or_leased_at.pop(job_id, None)
         self._due_or_leased_at |= times
+        self.forks.add(batch)
         return position
 
     async def count_jobs(self) -> int:
@@ -210,6 +218,8 @@ class Rebuild:
                     await catch_up()
                     await end_batches(connection)
                 saved = await self._save_dropped(is_lost or {})
+                async with _unless_damaged(connection):
+                    self.lost_changes = await self.forks.save(connection, TABLE_SECONDS)
                 await swap(connection, self._address)
         except asyncpg.LockNotAvailableError as error:
             raise ProjectionRefused(
@@ -257,6 +267,16 @@ async def _fenced(connection: Connection, lock: ExclusiveLock) -> AsyncIterator[
         await connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{SILENT_SECONDS}s'")
         yield
         await lock.check()
+
+
+@asynccontextmanager
+async def _unless_damaged(connection: Connection) -> AsyncIterator[None]:
+    """Go on if a table, a column or a grant is missing, because only a rebuild repairs the schema."""
+    try:
+        async with connection.transaction():
+            yield
+    except asyncpg.SyntaxOrAccessError as error:
+        _logger.warning("If the log lacks changes, they are not saved in tidelog.lost_changes: %s", error)
 
 
 async def _drop_schema(connection: Connection, lock: ExclusiveLock) -> None:

@@ -37,6 +37,7 @@ _NOT_IN_THE_LOG: Final = (
     "data_keys",
     "erasures",
     "lost_jobs",
+    "lost_changes",
     "large_values",
 )
 _BEHIND_THE_HISTORY_VIEW: Final = frozenset({STORED_TRANSITIONS, "write_transition"})

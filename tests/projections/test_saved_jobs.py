@@ -16,6 +16,7 @@ from tidelog_projections.projection import Projection
 from tidelog_projections.tables.history import History
 
 SAVED = "SELECT job_id, may_have_ended FROM lost_jobs ORDER BY 1"
+ONLY_ALL = "only `tidelog enqueue-lost --all` brings it back"
 
 
 def run(story: Story, job_id: str, **fields) -> None:
@@ -93,6 +94,7 @@ async def test_a_job_that_ended_while_the_tables_were_behind_does_not_run_again(
     await rebuild(log, TOPICS, projection)
     assert await tables.tuples("TABLE jobs") == []
     doubt = {"default/job": "it may have ended while the tables were behind the log"}
+    doubt["default/job"] += f". If it has not, {ONLY_ALL}"
     assert await enqueue_again(projection) == ({} if gone == "nothing" else doubt)
 
 
@@ -108,10 +110,12 @@ async def test_jobs_that_tidelog_creates_again_are_left_out(history: History, po
         await projection.apply(batch_of(story.events))
         await rebuild(await log_of(Story()), TOPICS, projection)
         assert await enqueue_again(projection) == {
-            unkeyed: "it is a follow-up, which gets a new id when the job before it runs again",
+            unkeyed: "it is a follow-up, which comes back with a new id if the job before it runs again. If"
+            f" that job does not, for example because it had ended and is lost too, {ONLY_ALL}",
             keyed: None,
             plain.job_id: None,
-            of_source: "it is the job of a record, which its source reads again",
+            of_source: "it is the job of a record. If its source does not read that record again,"
+            f" {ONLY_ALL}",
         }
         assert await enqueue_again(projection, everything=True) == {unkeyed: None, of_source: None}
 

@@ -195,3 +195,14 @@ async def locked_steps(owner, postgres_dsn):
 def test_reading_one_job_reads_none_of_its_steps(postgres_dsn, tmp_path):
     for command in ("job plain/waiting", "batch billing/open-batch"):
         succeeds(Installation(tmp_path).having(postgres=postgres_dsn), command)
+
+
+@pytest.mark.parametrize("revoked", ["job_steps", "queues"])
+async def test_lost_changes_are_closed_to_roles_without_the_steps(revoked, role, owner, postgres_dsn):
+    await owner.connection.execute(
+        f"GRANT SELECT ON {ALL_TABLES} TO {role}; REVOKE ALL ON {revoked} FROM {role};"  # noqa: S608
+        f"ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO {role}"
+    )
+    await upgrade(postgres_dsn)
+    query = "SELECT has_table_privilege($1, 'lost_changes', 'SELECT')"
+    assert await owner.tuples(query, role) == [(revoked == "queues",)]

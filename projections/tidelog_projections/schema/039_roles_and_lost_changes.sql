@@ -52,3 +52,41 @@ BEGIN
         EXECUTE statement;
     END LOOP;
 END $$;
+
+-- The commands, steps and ends of jobs that the tables had, and the log lacked, at a restore or a rebuild.
+-- `tidelog repeat-lost` removes the commands that it has repeated. Delete the other rows when you have dealt with them.
+CREATE TABLE lost_changes (
+    partition   integer NOT NULL,
+    at          timestamptz NOT NULL,
+    sequence    bigint NOT NULL,  -- in the lost log; -1 for a step
+    action      text NOT NULL,    -- as in `audit`, or step, or end
+    target      text COLLATE "C" NOT NULL, -- a job, a queue or a schedule
+    name        text NOT NULL,    -- of a step or a handler's signal; the state of an end; otherwise empty
+    value       json,             -- of a step or a signal, as it was stored; otherwise the `detail` of `audit`
+    actor       text,
+    command_id  text,
+    enqueued_at timestamptz,      -- of the job; null if it had been purged
+    saved_at    timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (partition, at, sequence, action, target, name)
+);
+
+-- It has rows of three tables, so it gets the grants that all of them have, in place of default privileges.
+-- Row security has no policy here, and hides all rows.
+DO $$
+DECLARE
+    sources oid[] := ARRAY[to_regclass('jobs'), to_regclass('job_steps'), to_regclass('audit')];
+    statement text;
+BEGIN
+    FOR statement IN
+        SELECT 'REVOKE ALL ON lost_changes FROM ' || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+        FROM pg_class, aclexplode(relacl) WHERE oid = to_regclass('lost_changes') AND grantee <> relowner
+        UNION
+        SELECT format('GRANT %s ON lost_changes TO %s', privilege_type, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC'))
+        FROM pg_class, aclexplode(relacl) WHERE oid = ANY(sources) GROUP BY privilege_type, grantee HAVING count(DISTINCT oid) = 3
+        UNION
+        SELECT 'ALTER TABLE lost_changes ENABLE ROW LEVEL SECURITY' FROM pg_class WHERE oid = ANY(sources) AND relrowsecurity
+        ORDER BY 1 DESC -- revokes first
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END $$;

@@ -182,6 +182,7 @@ _PANELS: dict[str, dict[str, Callable[..., Coroutine[None, None, None] | None]]]
         "move-log": move.move_log,
         "restore": restore.restore,
         "enqueue-lost": restore.enqueue_lost,
+        "repeat-lost": restore.repeat_lost,
         "replay": admin.replay,
     },
 }

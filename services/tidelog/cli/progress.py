@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Self
 
-from tidelog.cli.console import console
+from tidelog.cli.console import console, print_message
 from tidelog.cli.logs import json_handler
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class ProgressBar:
 async def rebuild_with_bar(
     log: Log, settings: Settings, projection: Projection, *, is_restored: bool = False
 ) -> RebuildProgress:
-    """Rebuild the tables, and show the progress."""
+    """Rebuild the tables, show the progress, and say which changes are lost."""
     from tidelog.roles.projector.rebuild import rebuild
 
     with ProgressBar("partitions") as bar:
@@ -70,4 +70,10 @@ async def rebuild_with_bar(
         def show(now: RebuildProgress) -> None:
             bar.show(f"Rebuilding: {now.jobs} jobs, {now.transitions} events", now.done, now.partitions)
 
-        return await rebuild(log, settings.topics, projection, progress=show, is_restored=is_restored)
+        done = await rebuild(log, settings.topics, projection, progress=show, is_restored=is_restored)
+    if counts := ", ".join(f"{action} {count}" for action, count in done.lost_changes.items()):
+        print_message(
+            f"Changes that the log lacks, saved in tidelog.lost_changes: {counts}. Before you start workers,"
+            " run `tidelog repeat-lost` as docs/runbooks/kafka-was-lost.md shows."
+        )
+    return done

@@ -1,4 +1,4 @@
-"""The commands `restore` and `enqueue-lost`."""
+"""The commands `restore`, `enqueue-lost` and `repeat-lost`."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def restore(
     """Restore an installation on Kafka from a mirror, or after partitions were added.
 
     Copies it into new topics with TIDELOG_PREFIX, and rebuilds the tables. Stop all processes first. Jobs
-    that only the tables have are saved for `tidelog enqueue-lost`.
+    and changes that only the tables have are saved for `tidelog enqueue-lost` and `tidelog repeat-lost`.
     """
     from tidelog.admin.move.restore import Restore
     from tidelog.admin.move.target import CopyTarget, copy_lock
@@ -139,5 +139,27 @@ async def enqueue_lost(
                 left += 1
                 print_message(f"tidelog: {job_id} stays in tidelog.lost_jobs, because {obstacle}.")
     print_line(f"Enqueued {plural(enqueued, 'job')} again.")
+    if left:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+async def repeat_lost(timeout: TimeoutOption = 10.0) -> None:
+    """Repeat the cancellations, pauses, resumes, signals and limits in tidelog.lost_changes.
+
+    Run it after `enqueue-lost`, and before workers start. The commands keep their order and their actors.
+    Names those that it leaves out, and exits with 1. Safe to repeat.
+    """
+    from tidelog.admin.move.repeat import repeat_saved
+
+    settings = read_settings()
+    repeated = left = 0
+    async with open_log(settings) as log, open_projection(settings) as projection:
+        async for what, obstacle in repeat_saved(log, settings.topics, projection, timeout):
+            if obstacle is None:
+                repeated += 1
+            else:
+                left += 1
+                print_message(f"tidelog: {what} stays in tidelog.lost_changes, because {obstacle}.")
+    print_line(f"Repeated {plural(repeated, 'command')}.")
     if left:
         raise typer.Exit(ExitCode.FAILED)

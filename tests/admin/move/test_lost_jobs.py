@@ -104,3 +104,71 @@ def test_lost_jobs_run_again_with_their_encrypted_payloads(tmp_path, postgres_ds
         ("work/ended",),
         ("work/paused",),
     ]
+
+
+SIGNALS = """\
+import sys
+
+from tidelog import App, JobContext, Signal, StrictContext
+from tidelog.encryption import Encryption, Keys
+
+app = App(encryption=Encryption(Keys({"one": bytes(32)}, current="one")))
+
+
+@app.job("wait", queue="work")
+async def wait(ctx: StrictContext) -> None:
+    assert await ctx.wait_for("approval", str, timeout=86_400) == "secret"
+
+
+@app.job("gated", queue="work")
+async def gated(ctx: JobContext) -> None:
+    assert ctx.signal == "secret"
+
+
+if __name__ == "__main__":
+    client = app.sync_client()
+    if sys.argv[1] == "enqueue":
+        client.pause_queue("work")
+        client.enqueue(gated.job(), key="gated", signal=Signal())
+        for key in ("ann", "bob"):
+            client.enqueue(wait.job(), key=key)
+    else:
+        client.signal("work/gated", "secret", queue="work")
+        for key in ("ann", "bob"):
+            client.signal_job(f"work/{key}", "approval", "secret", data_key=key)
+    client.get("work/bob")
+"""
+
+
+@pytest.mark.long
+def test_lost_signals_stay_encrypted_and_erasable(tmp_path, postgres_dsn, kafka) -> None:
+    def work(part: str) -> None:
+        with old.start(*up) as running:
+            running.expect("Tidelog is up")
+            command = [sys.executable, "shop.py", part]
+            subprocess.run(command, cwd=tmp_path, env=os.environ | old.variables, check=True)
+            running.stop()
+
+    (tmp_path / "shop.py").write_text(SIGNALS, encoding="utf-8")
+    up, prefix, mirror = ("up", "shop:app", "--no-monitor"), uuid4().hex, uuid4().hex
+    site = Installation(tmp_path).having(
+        log=f"kafka://{kafka.address}", postgres=postgres_dsn, partitions="1"
+    )
+    old, new = site.having(prefix=prefix), site.having(prefix=uuid4().hex)
+    work("enqueue")
+    assert "lost_changes" not in site.having(prefix=mirror).run("restore", prefix).output
+    assert old.run("rebuild").exit_code == 0
+    work("signal")
+
+    for target in (site.having(prefix=uuid4().hex), new):
+        assert "lost_changes: signal 1, signal_job 2." in target.run("restore", mirror).output
+    saved = new.run("sql", "TABLE tidelog.lost_changes").stdout
+    assert ("approval" in saved, "secret" in saved) == (True, False)
+    assert new.run("erase", "bob").exit_code == 0
+    with new.start(*up) as running:
+        running.expect("Tidelog is up")
+        assert new.run("repeat-lost").output == "Repeated 3 commands.\n"
+        new.run("resume", "work")
+        states = [new.ended(f"work/{key}")["state"] for key in ("gated", "ann", "bob")]
+        running.stop()
+    assert states == ["Succeeded", "Succeeded", "Quarantined"]

@@ -70,6 +70,12 @@ async def ship(ctx: JobContext, parcel: dict) -> None:
     note("parcels", parcel["version"], ctx.job_id)
 
 
+@app.job("refund", queue="refunds")
+async def refund(ctx: StrictContext) -> None:
+    approver = await ctx.wait_for("approval", str, timeout=86_400)
+    await ctx.step("pay", note, "refunds", ctx.job_id, approver)
+
+
 @app.job("tick", queue="ticks")
 async def tick() -> None:
     pass
@@ -234,7 +240,10 @@ async def another_dsn(postgres_server: str) -> AsyncIterator[str]:
 
 
 def work_until_the_loss(shop: Shop) -> None:
-    """The orders 0 to 2 are paid. The mirror has 3 to 5 as waiting, and lacks their payouts and 6 to 8."""
+    """The orders 0 to 2 are paid. The mirror has 3 to 5 as waiting, and lacks their payouts and 6 to 8.
+
+    It also lacks all that becomes of three refunds.
+    """
     running = shop.up()
     shop.order(0, 3)
     shop.send(1)
@@ -243,8 +252,16 @@ def work_until_the_loss(shop: Shop) -> None:
     for queue in ("orders", "payouts"):
         shop.run("pause", queue)
     shop.order(3, 6)
+    for key in ("approved", "cancelled", "paused"):
+        shop.run("enqueue", "refund", "--queue", "refunds", "--key", key, "--payload", "{}")
+        wait_until(lambda key=key: shop.site.job(f"refunds/{key}").get("wait"))
     shop.mirror()
 
+    shop.run("cancel", "refunds/cancelled")
+    shop.run("pause", "refunds/paused")
+    for key in ("approved", "paused"):
+        shop.run("signal-job", f"refunds/{key}", "approval", "--payload", '"ann"')
+    shop.wait_for("refunds", Succeeded=1, Cancelled=1, Scheduled=1)
     shop.run("resume", "orders")
     shop.send(2, 3)
     shop.wait_for("payouts", Succeeded=3, Scheduled=3)
@@ -287,22 +304,38 @@ def test_every_job_is_finished_or_named_and_no_work_has_two_ids(shop: Shop) -> N
     assert "saved for `tidelog enqueue-lost`" in shop.follow(rebuild)
     engine.stop()
     shop.delete_topics()
-    export, restore, seek, enqueue_lost, doctor = commands_of("Restore")
+    export, restore, seek, enqueue_lost, repeat_lost, list_changes, doctor = commands_of("Restore")
     shop.follow(export)
     report = shop.follow(restore)
     assert re.search(r"idempotency_key.* 0-\d+, 1-\d+", report)
     earliest = datetime.fromisoformat(min(re.findall(r"\d{4}-\d\d-\d\dT\S+Z", report)))
     shop.follow(seek, **{seek.split()[-1]: (earliest - timedelta(minutes=2)).isoformat()})
-    running = shop.up()
+    assert re.search(
+        r"cancel 1, end \d+, pause_job 1, pause_queue 2, resume_queue 1, signal_job 2, step 1\.", report
+    )
+    roles = shop.start("engine"), shop.start("projector")
+    shop.run("resume", "unused", "--timeout", "120")  # waits for the engine
     named = set(re.findall(r"(\S+) stays in tidelog\.lost_jobs", shop.follow(enqueue_lost, exit_code=1)))
-    for queue in ("orders", "payouts"):  # they were paused in the mirror
-        shop.run("resume", queue)
+    assert shop.follow(repeat_lost) == "Repeated 7 commands.\n"
+    done = [line.split() for line in shop.follow(list_changes).splitlines() if "refunds/approved" in line]
+    assert [words[1:] for words in done] == [["step", "pay"], ["end", "Succeeded"]]
+    shop.run("pause", "refunds/approved")  # it must not pay again
+    for role in roles:
+        role.stop()
+    running = shop.up()
+    paused = {each["queue"] for each in shop.site.json("queues")["queues"] if each["paused"]}
+    assert paused == {"payouts", "prices", "parcels"}
+    assert shop.site.job("refunds/paused")["paused"]
+    for target in (*paused, "refunds/paused"):
+        shop.run("resume", target)
 
+    shop.wait_for("refunds", Succeeded=1, Cancelled=1, Scheduled=1)
+    assert shop.notes("refunds") == [["refunds/approved", "ann"], ["refunds/paused", "ann"]]
     shop.wait_for("orders", Succeeded=10)
     shop.wait_for("prices", Succeeded=10)
     shop.wait_for("payouts", Succeeded=10)
     shop.wait_for("parcels", Succeeded=5)
-    unfinished = {job_id for job_id, state in known.items() if state != "Succeeded"}
+    unfinished = {job_id for job_id, state in known.items() if state not in ("Succeeded", "Cancelled")}
     assert {job_id.partition("/")[0] for job_id in named} - {"ticks"} == {"payouts", "prices", "parcels"}
     wait_until(lambda: all(shop.jobs().get(job_id) == "Succeeded" for job_id in unfinished - named))
     paid = sorted(tuple(map(int, words[:3])) for words in {*map(tuple, shop.notes("payouts"))})
@@ -330,7 +363,7 @@ def test_without_a_mirror_the_unfinished_jobs_come_from_the_tables(shop: Shop) -
     running = shop.up()
     named = re.findall(r"(\w+)/\S+ stays", shop.run("enqueue-lost", "--all", exit_code=1).output)
     # The schedule and the source may have been quicker to create their jobs again, with the same ids.
-    assert [queue for queue in named if queue not in {"ticks", "parcels"}] == ["prices"] * 3
+    assert [queue for queue in named if queue not in {"ticks", "parcels"}] == ["refunds", *["prices"] * 3]
     shop.wait_for("payouts", Succeeded=6)
     assert sorted(int(words[0]) for words in shop.notes("payouts")) == list(range(9))
     running.stop()

@@ -109,6 +109,7 @@ outbox
 observers
 observers redrive watch
 enqueue-lost
+repeat-lost
 """
 """Commands that the role `operator` runs. An engine may refuse them; the broker must not."""
 ELSEWHERE = {"engine", "worker", "projector", "observe", "monitor", "up", "check"}

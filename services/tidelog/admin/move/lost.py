@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from contextlib import nullcontext
 from hashlib import sha256
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tidelog.admin.move.copying import records_of
 from tidelog.client.sending.dispatcher import Dispatcher
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from tidelog_events.instants import Instant
     from tidelog_events.record import JobRecord
     from tidelog_projections.projection import Projection
+
+_ONLY_ALL: Final = "only `tidelog enqueue-lost --all` brings it back"
 
 
 async def find_lost(
@@ -82,21 +84,26 @@ async def enqueue_saved(
 
 def _obstacle(job: JobRecord) -> str | None:
     if job.caller is not None:
-        return "it is the child of a call, which its caller makes again"
+        return f"it is the child of a call. It comes back only if {job.caller.job_id} makes that call again"
     if job.batch is not None or job.signal is not None:
         return "it is a batch or has a signal, which only your application can set up again"
     if job.cancel_requested or job.paused:
-        return "it was paused or about to be cancelled"
+        return "it was paused or about to be cancelled. It runs only if your application enqueues it again"
     return None
 
 
 def _doubt(saved: lost_jobs.LostJob) -> str | None:
     """Why its work may be done twice. A follow-up with a key of its own would get the same id again."""
     if OF_SOURCE.search(saved.job.job_id):
-        return "it is the job of a record, which its source reads again"
+        return f"it is the job of a record. If its source does not read that record again, {_ONLY_ALL}"
     if saved.is_follow_up and is_generated(saved.job.job_id.partition("/")[2]):
-        return "it is a follow-up, which gets a new id when the job before it runs again"
-    return "it may have ended while the tables were behind the log" if saved.may_have_ended else None
+        return (
+            "it is a follow-up, which comes back with a new id if the job before it runs again. If that job"
+            f" does not, for example because it had ended and is lost too, {_ONLY_ALL}"
+        )
+    if saved.may_have_ended:
+        return f"it may have ended while the tables were behind the log. If it has not, {_ONLY_ALL}"
+    return None
 
 
 def _command(saved: lost_jobs.LostJob, actor: str | None) -> Enqueue:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from tidelog.inspection.mismatches import foreign_partitions
@@ -72,6 +72,7 @@ class RebuildProgress:
     jobs: int = 0
     transitions: int = 0
     lost: int = 0
+    lost_changes: dict[str, int] = field(default_factory=dict)
 
 
 async def rebuild(
@@ -138,6 +139,7 @@ async def rebuild(
                     is_lost.setdefault(number, is_foreign)
         await catch_up()  # so that little is left while projectors wait
         written.lost = await new.finish(catch_up, is_lost)
+        written.lost_changes = new.lost_changes
     with suppress(ProjectionError):  # the tables are in place, and projectors try again
         await projection.delete_old(clock())  # the log may go back for years
     return written
@@ -183,6 +185,8 @@ async def _restore(
 ) -> None:
     """Write the state, without the jobs that `find_reused_ids` found."""
     state = snapshot.state
+    if position.sequence >= 0:
+        new.forks.add_expired(state.partition, state.now, state.last_sequence)
     queues = [
         QueueRow(
             queue=settings.name,

@@ -1,0 +1,117 @@
+"""A rebuild saves the changes that the log lacks, and no others. Their commands can be repeated."""
+
+from __future__ import annotations
+
+import pytest
+from tests.at_work import at_work
+from tests.projections.log import BOUND, TOPICS, ExpiringStore, log_of, write
+from tests.projections.story import JOB, Story, batch_of
+from tests.projections.test_saved_jobs import enqueue_again, run
+
+from tidelog.admin.move.repeat import repeat_saved
+from tidelog.roles.engine import Engine
+from tidelog.roles.projector import rebuild
+
+SAVED = "SELECT action, target, name FROM lost_changes ORDER BY at, sequence"
+LOST = [("pause_queue", "mail", ""), ("step", JOB, "ship"), ("end", JOB, "Succeeded")]
+
+
+def record(story, name):
+    story.do("record_step", job_id=JOB, worker_id="worker-1", attempt=1, name=name, value=1)
+
+
+def mirrored():
+    story = Story()
+    run(story, "done/early")
+    story.do("pause_queue", queue="early")
+    story.enqueue()
+    story.claim()
+    record(story, "charge")
+    return story
+
+
+def original():
+    story = mirrored()
+    story.do("pause_queue", queue="mail")  # at the time of the mirror's last event
+    story.pass_time(1)
+    record(story, "ship")
+    story.report()
+    return story
+
+
+@pytest.mark.parametrize(
+    "case", ["plain", "expired", "empty topics", "empty topics, expired", "engine went on"]
+)
+async def test_only_the_changes_after_the_end_of_the_mirror_are_saved(case, projection, tables):
+    await projection.apply(batch_of(original().events))
+    story, store, expected = mirrored(), ExpiringStore(), LOST
+    log = await log_of(story, store=store)
+    if "empty topics" in case:
+        interim = Story()
+        interim.pass_time(60)
+        interim.do("pause_queue", queue="interim")
+        await rebuild(await log_of(interim), TOPICS, projection)
+        expected = [*LOST, ("pause_queue", "interim", "")]
+    if "expired" in case:
+        log.store.append(story.changelog(TOPICS))
+        store.expire()
+    if case == "engine went on":
+        story.pass_time(60)
+        for key in "abc":
+            run(story, f"later/{key}")
+        write(log, story)
+
+    for _ in range(2):
+        done = await rebuild(log, TOPICS, projection)
+        assert await tables.tuples(SAVED) == expected
+        assert done.lost_changes == {"end": 1, "pause_queue": len(expected) - 2, "step": 1}
+
+
+@pytest.mark.parametrize("is_expired", [False, True])
+async def test_tables_that_were_behind_have_lost_nothing(is_expired, projection):
+    story, store = original(), ExpiringStore()
+    await projection.apply(batch_of(story.events))
+    story.pass_time(400 * 86_400)
+    log = await log_of(story, store=store)
+    log.store.append(story.changelog(TOPICS))
+    if is_expired:
+        store.expire()
+    assert (await rebuild(log, TOPICS, projection, is_restored=True)).lost_changes == {}
+
+
+async def test_commands_are_repeated_in_order_unless_they_may_reach_another_job(projection, tables):
+    story = Story()
+    story.enqueue("default/reused")
+    for command in ("cancel", "purge"):
+        story.do(command, job_id="default/reused")
+    story.enqueue("default/reused")
+    story.enqueue("default/shared", signal={"key": "all"})
+    story.do("signal", key="all")
+    story.enqueue()
+    story.do("reschedule", job_id=JOB)
+    story.do("signal_job", job_id=JOB, name="ok", payload={"text": "x\0y", "big": 10**30}, actor="ann")
+    for command in ("pause_job", "resume_job"):
+        story.do(command, job_id=JOB)
+    for command in ("pause_queue", "resume_queue", "pause_queue"):
+        story.do(command, queue="mail", actor="bob")
+    story.do("pause_queue", queue="timed", duration_seconds=5)
+    story.do("set_rate_limit", queue="mail", limit=3, window_seconds=0.5)
+    for command in ("set_key_rate_limit", "set_key_limit", "set_concurrency_limit"):
+        story.do(command, queue="mail", limit=None)
+    story.do("set_fairness", queue="mail", fair=True)
+    await projection.apply(batch_of(story.events))
+    shown = """SELECT paused, paused_by, rate_limit, rate_window, fair, name, value::text
+        FROM queues, job_steps WHERE queue = 'mail'"""
+    (before,), log = await tables.tuples(shown), await log_of(Story())
+    await rebuild(log, TOPICS, projection)
+    await enqueue_again(projection, log)
+
+    left = ["cancel default/reused", "purge default/reused", "signal default/shared", f"reschedule {JOB}"]
+    async with at_work(Engine(log, TOPICS)):
+        for repeated in (12, 0):
+            results = [each async for each in repeat_saved(log, TOPICS, projection, BOUND)]
+            assert [what for what, obstacle in results if obstacle] == left
+            assert len(results) == len(left) + repeated
+    await rebuild(log, TOPICS, projection)
+    assert await tables.tuples(shown) == [before]
+    assert await tables.tuples("SELECT DISTINCT state, paused FROM jobs") == [("Scheduled", False)]
