@@ -103,7 +103,7 @@ def test_a_reader_of_single_columns_keeps_its_commands_and_pages(hidden, role_ds
             succeeds(reader, command)
         assert "effect is unknown" in succeeds(reader, "why plain/failed")
         warned = succeeds(reader, "cancel --queue plain --dry-run")
-        assert ("It is unknown whether" in warned) == (hidden == "job_steps")
+        assert ("It is unknown whether" in warned) == (hidden != "nothing")
         assert (reader.run("steps", "plain/waiting").exit_code == 0) == (hidden == "nothing")
     asyncio.run(browse())
 
