@@ -364,6 +364,10 @@ def _tree(actor, tree):
 
 async def _steer_saga(actor, tree):
     client, rng = actor.client, actor.rng
+    for _ in range(60):  # busy workers and faults would keep most sagas from starting before their cancel
+        if any(job.record.attempt for job in _tree(actor, tree)):
+            break
+        await asyncio.sleep(0.25)
     for _ in range(rng.randint(1, 7)):
         await asyncio.sleep(rng.choice([0.02, 0.2, 0.5, 1, 3]))
         if not (jobs := _tree(actor, tree)):
@@ -371,7 +375,9 @@ async def _steer_saga(actor, tree):
         is_over = [job.record.state in (JobState.SUCCEEDED, JobState.CANCELLED) for job in jobs]
         weights = [0.2 if over else 1 + 3 * j.steps.has_undos for j, over in zip(jobs, is_over, strict=True)]
         [job] = rng.choices(jobs, weights)
-        calls = [*[client.cancel] * 4, client.pause_job, partial(client.reschedule, delay=1)]
+        calls = [*[client.cancel] * 4, client.pause_job]
+        if f"/{Kind.STEERED}." in job.record.job_id:  # the sleeps of other jobs must not end early
+            calls.append(partial(client.reschedule, delay=1))
         if job.record.state.is_terminal:
             step = rng.choice([*(step.name for step in job.steps.steps), "x"])
             requeues = [{}, {"fresh": True}, {"from_step": step}, {"retry_failed": True}]

@@ -18,6 +18,7 @@ from tests.simulation.plan import Action, Injection, Plan, Setup, plan_of
 from tests.simulation.replays import FEATURES
 from tests.simulation.run import simulate
 from tests.simulation.sabotages import SABOTAGES
+from tests.simulation.sagas import SAGA_FEATURES
 from tests.simulation.search import PLANS, command_for, find_sabotage, read_plan, shrink
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
@@ -78,7 +79,8 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
     assert sum(result.prefetched for result in results.values()) >= 20
     assert set(FEATURES).isdisjoint(coverage.missing)
-    assert len(coverage.missing) <= 6, (
+    assert {"undone work", "failed undo", "undos behind open children"}.isdisjoint(coverage.missing)
+    assert len(coverage.missing - SAGA_FEATURES.keys()) <= 6, (
         "so few seeds may lack only some rare events, changes of state and faults"
     )
 
