@@ -135,3 +135,12 @@ def test_a_failed_job_that_stops_its_order_key_is_counted_once_and_kept(partitio
     assert partition.state.failed[QueueName("q"), JobState.DEAD_LETTERED] == 1
     partition.advance_to(1_000)
     assert list(partition.state.jobs) == ["q/a"]
+
+
+def test_a_batch_is_not_revived_in_the_transaction_that_purges_its_member(partition: _Partition) -> None:
+    partition.play(enqueue("q/batch", batch=True), enqueue("q/member", member_of="q/batch"))
+    partition.play(
+        {"type": "close_batch", "job_id": "q/batch"}, claim("q", "w"), report("w", dead("q/member"))
+    )
+    partition.play({"type": "purge", "job_id": "q/member"}, revive("q/batch"))
+    assert partition.state.jobs.load(JobId("q/batch")).state is JobState.CANCELLED

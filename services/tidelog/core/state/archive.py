@@ -154,7 +154,8 @@ class JobTable(Table[JobId, Job]):
                 yield job
         if self.archive is not None:
             for job in self.archive.members(batch.job_id):
-                if job.job_id not in self and batch.enqueue_sequence < job.enqueue_sequence:
+                is_current = job.job_id not in self and job.job_id not in self.changed
+                if is_current and batch.enqueue_sequence < job.enqueue_sequence:
                     yield job
 
     def evict(self, saved: Iterable[JobId], is_needed: Callable[[Job], bool]) -> None:
