@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import count
 from typing import Final, NamedTuple
 
+from tidelog_events.calls import start_name
 from tidelog_events.jsontext import dumps
 from tidelog_events.steps import StepMark, StepValue
 
@@ -26,8 +27,8 @@ UNDO_MARKS: Final = frozenset({StepMark.ON_CANCEL, StepMark.NO_RETURN, StepMark.
 _CANCELLED: Final = "cancelled"
 _CALL_STEP_BYTES: Final = 350
 """A step of a call without its name, with the longest names of a queue and a job type."""
-_SPARE_PLACES, _SPARE_BYTES = 21, 16_384
-"""For the cancellation, and for ten failed tries of undos."""
+_SPARE_PLACES, _SPARE_BYTES = 23, 16_384
+"""For the cancellation, and for about ten further tries of undos."""
 
 
 class Undos(NamedTuple):
@@ -78,6 +79,20 @@ class Undos(NamedTuple):
         """Whether a step belongs to such a call."""
         return self.cancellation is not None and self.call_name("") in step
 
+    def room(self, new: Collection[str] = ()) -> tuple[int, int]:
+        """The places and the bytes that `new` steps must leave free, so that a full job can still undo.
+
+        Each undo has room for a try that fails, and for its success after an operator has requeued it.
+        """
+        if not self.pending:
+            return 0, 0
+        places = 3 * len(self.pending)
+        size = 3 * len(dumps(list(self.pending))) + places * _CALL_STEP_BYTES
+        if self.cancellation is None:
+            return places + _SPARE_PLACES, size + _SPARE_BYTES
+        call = self.call_name(self.pending[0])
+        return (0, 0) if call in new or start_name(call, 1) in new else (places, size)
+
 
 NO_UNDOS: Final = Undos()
 
@@ -86,11 +101,3 @@ def cancellation_name(taken: Collection[str]) -> str:
     """A name for a job's cancellation with which neither it nor the calls of the undos take one of these."""
     names = (f"{_CANCELLED}{number if number > 1 else ''}" for number in count(1))
     return next(n for n in names if n not in taken and not any(map(Undos(cancellation=n).is_call, taken)))
-
-
-def room_for(undos: Collection[str]) -> tuple[int, int]:
-    """The places and the bytes that are kept free among a job's steps, so that a full job can still undo."""
-    if not undos:
-        return 0, 0
-    size = len(dumps(list(undos))) + len(undos) * _CALL_STEP_BYTES
-    return 2 * len(undos) + _SPARE_PLACES, 2 * size + _SPARE_BYTES

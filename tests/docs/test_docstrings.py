@@ -36,6 +36,7 @@ MOST_USED = [
     "Step",
     "StrictContext",
     "StrictContext.call",
+    "StrictContext.on_cancel",
     "StrictContext.step",
     "TryAgain",
     "testing.Harness",

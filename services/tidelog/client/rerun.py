@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from hashlib import blake2b
 from typing import Final
 
@@ -25,7 +26,10 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_events.record import JobRecord
 from tidelog_events.replies import EnqueueReply, Result
 from tidelog_events.specs import JobSpec
+from tidelog_events.states import REQUEUEABLE_STATES
+from tidelog_events.undos import Undos
 from tidelog_events.wire import Tags
+from tidelog_projections.errors import ProjectionRefused
 
 MAX_GENERATION: Final = 999_999
 _COPY: Final = re.compile(r"rerun-([0-9a-f]{32})-([0-9]{1,6})")
@@ -33,7 +37,7 @@ _TAG: Final = "rerun_of"
 
 
 async def checked_copy(
-    job: JobRecord, codec: ValueCodec, *, actor: str | None, generation: int | None
+    job: JobRecord, model: ReadModel, codec: ValueCodec, *, actor: str | None, generation: int | None
 ) -> Enqueue:
     """The command that creates the copy of a job. By default its generation is the one after the job's.
 
@@ -41,7 +45,7 @@ async def checked_copy(
         InvalidCommand: the job cannot be rerun.
         KeyStoreUnavailable: it is not known whether its data key is erased.
     """
-    obstacle = _obstacle(job)
+    obstacle = await _obstacle(job, model)
     if obstacle is None and (erased := await codec.find_erased({job.job_id: job.payload})):
         obstacle = data_key_erased(erased[job.job_id])
         if codec.key is None:
@@ -85,7 +89,7 @@ def check_generation(generation: int) -> int:
     return generation
 
 
-def _obstacle(job: JobRecord) -> str | None:
+async def _obstacle(job: JobRecord, model: ReadModel) -> str | None:
     if not job.state.is_terminal:
         return f"it is {job.state}, and has not ended"
     if job.is_revivable:
@@ -94,6 +98,11 @@ def _obstacle(job: JobRecord) -> str | None:
         return "it is a batch, and a copy would have no members"
     if job.signal is not None:
         return "it has waited for a signal, which a copy would not get"
+    with suppress(ProjectionRefused):  # a rerun needs no right to read steps
+        if job.state in REQUEUEABLE_STATES and Undos.of(await model.steps(job.job_id)).pending:
+            return (
+                f"its undos have not run. Use {suggest('cancel', job.job_id)}, and wait until it is Cancelled"
+            )
     return None
 
 
@@ -131,7 +140,7 @@ async def rerun_all(
     `KeyStoreUnavailable`.
     """
     results = dict.fromkeys(job_ids, Result.INVALID)
-    jobs = [job for job_id in job_ids if (job := await model.job(job_id)) and _obstacle(job) is None]
+    jobs = [job for job_id in job_ids if (job := await model.job(job_id)) and not await _obstacle(job, model)]
     erased = await dispatcher.codec.find_erased({job.job_id: job.payload for job in jobs}, timeout)
     copies = {job.job_id: _copy(job, actor, generation, bulk_id) for job in jobs if job.job_id not in erased}
     if dry_run:

@@ -91,10 +91,10 @@ async def prepare_rerun(
     known = check_job_id(job_id)
     if not access.allows(Scope.RERUN, queue_of(known)):
         refuse(access, Scope.RERUN, [queue_of(known)])
-    job = await (await connections.projection()).job(known)
-    if job is None:
+    projection = await connections.projection()
+    if (job := await projection.job(known)) is None:
         raise Problem(404, f"There is no job {job_id}. It may have been deleted after its retention time.")
-    return await checked_copy(job, connections.codec, actor=access.actor, generation=generation)
+    return await checked_copy(job, projection, connections.codec, actor=access.actor, generation=generation)
 
 
 def prepare(access: Access, cls: type[CommandT], fields: Mapping[str, Json]) -> CommandT:

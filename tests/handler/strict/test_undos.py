@@ -13,6 +13,7 @@ from tidelog import (
     CallFailed,
     CancelJob,
     GiveUp,
+    InvalidCommand,
     NotCancellable,
     NotPurgeable,
     NotRequeueable,
@@ -21,7 +22,7 @@ from tidelog import (
 )
 from tidelog.encryption import Encryption, Keys
 from tidelog.testing import Harness
-from tidelog_events.commands import CancelledOutcome, Claim, Failure, Report, Success
+from tidelog_events.commands import Cancel, CancelledOutcome, Claim, Failure, RecordStep, Report, Success
 
 BOOKED = ["+flight", "+hotel"]
 UNDONE = [*BOOKED, "-hotel", "-flight"]
@@ -182,10 +183,29 @@ async def test_a_handler_cancels_its_own_job(a, where):
         elif where == "group":
             raise ExceptionGroup("several", [ValueError(), CancelJob("sold out")])
         else:
-            await (refuse() if where == "handler" else ctx.gather(refuse(), ctx.sleep("z", 1)))
+            await (refuse() if where == "handler" else ctx.gather(refuse(), ctx.sleep("z", 900)))
 
     a.body = body
     await a.expect(await a.start(), cause="tidelog.CancelJob: sold out")
+
+
+@pytest.mark.parametrize("interruption", ["suspension", "timeout"])
+async def test_an_interrupted_branch_does_not_cancel_its_job(interruption):
+    a = Agency()
+
+    async def branch(ctx):
+        try:
+            await ctx.step("slow", asyncio.sleep, 9 * (interruption == "timeout" and ctx.attempt == 1))
+            await ctx.sleep("z", 1)
+        except asyncio.CancelledError:
+            raise CancelJob("it has lost") from None
+
+    @a.app.job("racing", timeout=5)
+    async def racing(ctx: StrictContext) -> None:
+        await ctx.race("r", work=branch(ctx), limit=ctx.sleep("limit", 900))
+
+    async with Harness(a.app) as a.h:
+        await a.expect(await a.start(racing.job()), "Succeeded", [])
 
 
 async def test_plain_handlers_undo_and_cancel():
@@ -198,7 +218,7 @@ async def test_plain_handlers_undo_and_cancel():
         raise CancelJob
 
     async with Harness(a.app, raise_failures=True) as a.h:
-        await a.expect(await a.start(plain.job(False)), effects=[])
+        await a.expect(await a.start(plain.job(False)), effects=[], cause="tidelog.CancelJob")
         await a.expect(await a.start(plain.job(True)), effects=["-car"])
 
 
@@ -239,6 +259,41 @@ async def test_undos_before_a_point_of_no_return_never_run(a, later):
     await a.expect(job_id, "Cancelled" if later else "DeadLettered", BOOKED + later)
 
 
+async def test_a_cancellation_that_comes_just_before_a_point_of_no_return_undoes(a):
+    execute = a.h.client.execute
+
+    async def overtaken(command, **options):
+        if isinstance(command, RecordStep) and "no_return" in command.marks:
+            both = [Cancel(job_id=command.job_id), command]
+            return (await a.h.client.execute_in_order(both, 10))[1]
+        return await execute(command, **options)
+
+    async def body(ctx):
+        await a.book(ctx)
+        await ctx.on_cancel("departed", None)
+        await ctx.sleep("z", 900)
+
+    a.body, a.h.client.execute = body, overtaken
+    await a.expect(await a.start(), cause="operator-cancel")
+
+
+async def test_no_edition_lets_a_deploy_put_a_point_of_no_return_into_the_past(shop):
+    async def first(ctx: StrictContext) -> None:
+        await ctx.on_cancel("charge", shop.child.job("refund"))
+        await ctx.sleep("z", 5)
+
+    async def second(ctx: StrictContext) -> None:
+        await ctx.on_cancel("begun", None)
+        await first(ctx)
+
+    h = await shop.start(first)
+    shop.deploy(second, 2)
+    job = await shop.finish()
+    assert "ctx.first_version" in job.terminal_cause
+    await h.cancel(job.job_id)
+    assert ((await shop.finish()).state, shop.effects) == ("Cancelled", ["refund"])
+
+
 async def test_dependents_and_the_order_key_wait_for_the_undos(a):
     job_id = await a.start(order_key="k")
     await a.h.enqueue(a.act.job("next"), queue="default", order_key="k")
@@ -275,6 +330,35 @@ async def test_a_dead_letter_outlasts_its_retention_and_goes_forward_or_back(a, 
     )
     await a.h.advance(timedelta(days=2))
     assert not a.h.jobs()
+
+
+async def test_a_dead_letter_is_rerun_only_after_its_undos(a):
+    job_id = await a.dead_letter()
+    with pytest.raises(InvalidCommand, match="undos have not run"):
+        await a.h.client.rerun(job_id)
+    await a.h.client.jobs(wire_name="trip", states=["DeadLettered"]).rerun()
+    await a.h.cancel(job_id)
+    await a.h.advance(10)
+    await a.h.client.rerun(job_id)
+    await a.expect(job_id, effects=["+flight", *UNDONE[2:], *BOOKED])
+
+
+async def test_an_undo_whose_output_cannot_be_stored_has_succeeded():
+    a = Agency()
+
+    @a.app.job("refund")
+    async def refund():
+        a.effects.append("refund")
+        return object()
+
+    async def body(ctx):
+        await a.book(ctx)
+        await ctx.on_cancel("pay", refund.job())
+        raise CancelJob
+
+    a.body = body
+    async with Harness(a.app) as a.h:
+        await a.expect(await a.start(), effects=[*BOOKED, "refund", *UNDONE[2:]], cause="tidelog.CancelJob")
 
 
 async def test_a_requeue_may_drop_steps_but_no_undo(a):
@@ -446,7 +530,7 @@ async def test_no_name_of_a_signal_keeps_an_undo_from_running(a, name):
 
 
 @pytest.mark.parametrize("filling", ["places", "bytes", "undos"])
-async def test_a_full_job_still_undoes_after_ten_failures(a, filling):
+async def test_a_full_job_still_undoes_however_often_that_fails(a, filling):
     async def body(ctx):
         await a.book(ctx)
         for number in range(1_000):
@@ -460,12 +544,17 @@ async def test_a_full_job_still_undoes_after_ten_failures(a, filling):
     await a.expect(job_id, "DeadLettered", BOOKED, "cannot be stored")
     more = ["-more" for step in await a.h.steps(job_id) if "𝄞" in step.name]
     a.down |= {"-more", "-hotel"}
-    for _ in range(10):
+    for _ in range(80):
         await a.h.cancel(job_id)
-        await a.expect(job_id, "DeadLettered", BOOKED, "down")
-    a.down.clear()
-    await a.h.cancel(job_id)
-    await a.h.advance(1_000)
+        await a.expect(job_id, "DeadLettered", BOOKED)
+    assert "Requeue the undo's own job" in a.h.job(job_id).terminal_cause
+    a.down = {"-flight"}
+    for _ in range(2):
+        await a.h.requeue((await a.h.steps(job_id))[-1].child_id)
+        await a.h.advance(10)
+        await a.h.requeue(job_id)
+        await a.h.advance(1_000)
+        a.down.clear()
     await a.expect(job_id, effects=[*BOOKED, *more, *UNDONE[2:]])
 
 
@@ -477,6 +566,7 @@ async def test_a_full_job_still_undoes_after_ten_failures(a, filling):
         (lambda a, ctx: ctx.on_cancel("x", a.act.job("x" * 65_500)), "cannot be stored"),
         (lambda a, ctx: ctx.on_cancel("x", a.secret.job(SecretStr("pin"))), "encrypt"),
         (lambda a, ctx: ctx.on_cancel("taken", a.act.job("x")), "not of an undo"),
+        (lambda _, ctx: ctx.gather(ctx.on_cancel("x", None)), "undos of other branches"),
         (lambda _, ctx: ctx.on_cancel("flight", None), "used twice"),
         (lambda _, ctx: ctx.on_cancel("x", None) and ctx.sleep("z", 1), "never awaited ctx.on_cancel"),
     ],

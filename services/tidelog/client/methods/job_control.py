@@ -134,7 +134,7 @@ class JobMethods(ClientBase):
         model = await self.reads.current(self._partition_of(known), timeout)
         if (job := await model.job(known)) is None:
             raise InvalidCommand("job_id", f"{known} does not exist, or was purged")
-        copy = await checked_copy(job, self.codec, actor=actor, generation=generation)
+        copy = await checked_copy(job, model, self.codec, actor=actor, generation=generation)
         is_new = await enqueue_copy(self._dispatcher, model, copy, dry_run=dry_run, timeout=timeout)
         if not is_new and on_duplicate == "raise":
             raise Duplicate(str(copy.job_id))

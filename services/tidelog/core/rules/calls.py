@@ -29,7 +29,7 @@ from tidelog_events.bounds import (
     cut_text,
 )
 from tidelog_events.calls import CALL_NAME, Caller, CallFailure, Child, failure_name, last_try, start_name
-from tidelog_events.causes import CancelCause, CancelKind
+from tidelog_events.causes import CancelCause, CancelKind, is_unstored_success
 from tidelog_events.commands import Enqueue, RecordStep, Report, ReturnedOutcome
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.jsontext import NULL, JsonBytes
@@ -184,8 +184,10 @@ def child_ended(decision: Decision, message: ChildEnded) -> None:
         return
     if (child := journal.child_of(name)) is None or child.began != message.caller.began:
         return  # a requeue has dropped the call
-    failure = message.failure
-    output = NULL if journal.undos.is_call(name) else message.output  # it would take the room of other undos
+    failure, output = message.failure, message.output
+    if journal.undos.is_call(name):  # nobody reads its output, which would take the room of other undos
+        output = NULL
+        failure = None if failure and failure.lost and is_unstored_success(failure.cause) else failure
     if failure is None and (bound := journal.exceeded_bound({name: output}, child)) is not None:
         cause = f"its output does not fit: {bound}"
         failure = CallFailure(state=JobState.SUCCEEDED, cause=cause, lost=True, has_worked=True)

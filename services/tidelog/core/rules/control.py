@@ -71,7 +71,7 @@ def cancel(decision: Decision, command: Cancel) -> None:
     if job.state.is_terminal and not job.undos.are_unfinished:
         decision.reply(command, Result.NOT_CANCELLABLE)
     elif job.state.is_terminal and (hindrance := requeue_job(decision, job, command, None)):
-        message = f"cannot run its undos, since {hindrance}. Try again when that job has ended."
+        message = f"cannot run its undos, since {hindrance}. Let that job end or cancel it, and try again."
         decision.reply(command, Result.NOT_CANCELLABLE, ControlReply, message=message)
     elif job.state is JobState.LEASED and not job.is_undoing:
         request_cancellation(decision, job, command)
@@ -121,7 +121,7 @@ def requeue(decision: Decision, command: Requeue) -> None:
         return
     if kept_steps is not None and kept_steps < job.undos.pinned:
         message = (
-            "would lose the record of an undo. Requeue it without this option, or cancel it and rerun it."
+            "would lose the record of an undo. To start over, cancel it, and rerun it once it is Cancelled."
         )
         decision.reply(command, Result.NOT_REQUEUEABLE, RequeueReply, message=message)
         return

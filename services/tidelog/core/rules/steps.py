@@ -25,7 +25,15 @@ from tidelog_events.instants import LAST_INSTANT, Instant, parse_instant
 from tidelog_events.jsontext import NULL, JsonBytes, loads
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import REQUEUEABLE_STATES
-from tidelog_events.steps import MAX_WAIT_NAMES_BYTES, JobWait, NamedWait, StepKind, WaitKind, WaitSpec
+from tidelog_events.steps import (
+    MAX_WAIT_NAMES_BYTES,
+    JobWait,
+    NamedWait,
+    StepKind,
+    StepMark,
+    WaitKind,
+    WaitSpec,
+)
 from tidelog_events.transitions import JobSignalled, StepRecorded, StepsDropped
 from tidelog_events.wire import derive, encode
 
@@ -82,6 +90,8 @@ def record_value(
 ) -> StepRefusal | None:
     """Record a new step, unless it does not fit. A call also needs room for its end."""
     journal, name = job.journal or Journal(), command.name
+    if job.cancel_requested and StepMark.NO_RETURN in command.marks:
+        return Result.CANCELLATION_REQUESTED, "the cancellation came before this point of no return"
     values = (
         {name: value} if child is None else {name: value, name.replace("call", "ended", 1): SHORTEST_FAILURE}
     )

@@ -42,7 +42,7 @@ from tidelog_events.transitions import (
     StepRecorded,
     StepsDropped,
 )
-from tidelog_events.undos import NO_UNDOS, UNDO_MARKS, Undos, room_for
+from tidelog_events.undos import NO_UNDOS, UNDO_MARKS, Undos
 from tidelog_events.wire import Message, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
@@ -211,9 +211,8 @@ class Journal(Message, omit_defaults=True):
             return f"the value has {size} bytes of compact JSON; at most {MAX_STEP_BYTES} are allowed"
         places = {**dict.fromkeys(self.timeouts, NULL), **dict.fromkeys(self.sleeps, _LONGEST_TIME), **values}
         ended = [call for name in values if (call := self.ended_call(name)) is not None]
-        undos = self.undos
-        pending = (*undos.pending, *values) if StepMark.ON_CANCEL in marks else undos.pending
-        kept, size = room_for(() if any(map(undos.is_call, values)) else pending)
+        undos = Undos((*values, *self.undos.pending)) if StepMark.ON_CANCEL in marks else self.undos
+        kept, size = undos.room(values)
         if len(self.steps) + len(places) + len(self.calls) - len(ended) + kept > MAX_STEPS:
             return f"the job has {MAX_STEPS} steps already, which is the limit"
         size += self.size + sum(starmap(_size_of, places.items())) + self.reserved
@@ -225,7 +224,7 @@ class Journal(Message, omit_defaults=True):
     def has_room(self, *, steps: int, size: int) -> bool:
         """Whether the journal has room for `steps` more steps with a total of `size` bytes."""
         places = {**dict.fromkeys(self.timeouts, NULL), **dict.fromkeys(self.sleeps, _LONGEST_TIME)}
-        kept, kept_bytes = room_for(self.undos.pending)
+        kept, kept_bytes = self.undos.room()
         size += self.size + sum(starmap(_size_of, places.items())) + self.reserved + kept_bytes
         return (
             len(self.steps) + len(places) + len(self.calls) + kept + steps <= MAX_STEPS

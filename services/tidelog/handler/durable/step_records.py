@@ -14,6 +14,7 @@ from tidelog.client.building.job_request import JobRequest
 from tidelog.client.building.newjob import NewJob, follow_up_entry
 from tidelog.handler.durable.errors import SignalTimeout, StepChanged
 from tidelog.handler.durable.step_port import StepHost, StepOwner, UnsentStep
+from tidelog.handler.durable.waits import Snooze
 from tidelog.values.errors import StoreUnavailable, ValueUnreadable
 from tidelog.values.rows import attempt_refusal, raise_error
 from tidelog.values.typed.hints import UnfitValue, ValueType
@@ -25,11 +26,13 @@ from tidelog_events.identity import JobId, Sequence
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Grant, Result, StepReply
 from tidelog_events.steps import StepKind, StepMark, StepValue
+from tidelog_events.undos import Undos
 
 FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
 _FEWER_CALLS: Final = (
     "Each call takes two steps. Call jobs that each make a part of the calls, or use a batch."
 )
+_REQUEUE_UNDO: Final = "Requeue the undo's own job, and this one after that has succeeded."
 
 
 class StepRecords:
@@ -121,10 +124,13 @@ class StepRecords:
     async def accept(self, sent: UnsentStep, reply: StepReply) -> None:
         """Add a record in place of its `drops`, after the records that this attempt had missed before it."""
         self._forget(sent.drops)
+        if reply.result is Result.CANCELLATION_REQUESTED:
+            self._owner.end_with(Snooze(0))  # the engine cancels a job that waits
         if reply.result in (Result.PAYLOAD_TOO_LARGE, Result.CALL_REFUSED):
             if not sent.known.child:
                 self._refuse_size(sent.known.name, reply.message)
-            remedy = f" {_FEWER_CALLS}" * (reply.result is Result.PAYLOAD_TOO_LARGE)
+            remedy = _REQUEUE_UNDO if Undos.of(self.steps.values()).cancellation else _FEWER_CALLS
+            remedy = f" {remedy}" * (reply.result is Result.PAYLOAD_TOO_LARGE)
             self._owner.refuse(f"The call {sent.known.origin[0]!r} is refused: {reply.message}.{remedy}")
         async with self._adding:
             await self._add_stored(reply.missed if reply.step is None else (*reply.missed, reply.step))

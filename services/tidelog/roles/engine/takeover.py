@@ -255,8 +255,8 @@ async def _update(
 def _check_not_suspended(read_at: float) -> float:
     """Return the time. Raises `StoreFailed` if the log may have deleted tombstones since the last read."""
     now = time.time()
-    if now - read_at > MAX_AGE:
-        raise StoreFailed(f"The engine was suspended for {now - read_at:.0f} s while it read the state.")
+    if (gap := abs(now - read_at)) > MAX_AGE:  # a clock that was set back may hide a suspension
+        raise StoreFailed(f"The engine was suspended for {gap:.0f} s while it read the state.")
     return now
 
 

@@ -157,6 +157,8 @@ class Endings:
             )
             return stopped_outcome(run, error)
         if issubclass(type(reason), CancelJob):
+            if run.stop is not None:  # it may only be the handler's answer to the interruption
+                return stopped_outcome(run, error)
             return replace(outcomes.cancelled(run.grant), cause=text.error)
         self._executor.raised(run.grant, error)
         log_failure(run.grant, text.error, due=due, exception=error, redact=run.redact)
@@ -245,7 +247,7 @@ def forecast(ctx: JobContext[Any], error: BaseException | None, rules: Retry) ->
         if wait_in(error) is not None:
             if stop is not StopReason.TIMED_OUT:
                 return Forecast.IS_RETURNED
-        elif stop is None or not issubclass(type(error), asyncio.CancelledError):
+        elif stop is None or not issubclass(type(error), asyncio.CancelledError | CancelJob):
             due = verdict_on(error, grant, now, rules if stop is None else None).due
         if stop is StopReason.SHUT_DOWN and due is BY_POLICY:
             return Forecast.IS_RETURNED

@@ -16,7 +16,7 @@ from tidelog.handler.durable.step_records import StepRecords
 from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEPS
 from tidelog_events.replies import Grant
 from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, is_failure_record
-from tidelog_events.undos import room_for
+from tidelog_events.undos import NO_UNDOS, Undos
 
 _SNOOZE_NAME: Final = re.compile("snooze#[0-9]+")
 _SPARE_PLACES: Final = 100
@@ -48,7 +48,7 @@ class Room:
         self._newest_failures: dict[str, str] = {}
         self._superseded: dict[str, int] = {}
         self._messages: dict[str, int] = {}
-        self._undos: list[str] = []
+        self._undos = NO_UNDOS
 
     def add(self, step: StepValue) -> None:
         """Count a record. Repeats are ignored."""
@@ -58,9 +58,9 @@ class Room:
         sizes[step.name] = len(step.name) + self._records.stored_size(step.value)
         self._open_waits.discard(step.name)
         if StepMark.ON_CANCEL in (marks := step.marks or ()):
-            self._undos.append(name)
+            self._undos = Undos((name, *self._undos.pending))
         elif StepMark.NO_RETURN in marks:
-            self._undos.clear()
+            self._undos = NO_UNDOS
         is_failure = is_failure_record(step.name, step.kind)
         if step.child:
             self._calls[name] = step.kind is StepKind.CALL
@@ -124,11 +124,11 @@ class Room:
     @property
     def _reserved(self) -> int:
         running = len(self._open_waits) + sum(self._calls.values()) + sum(self.claims.values())
-        return running + room_for(self._undos)[0]
+        return running + self._undos.room()[0]
 
     @property
     def _is_over_half_of_bytes(self) -> bool:
-        return sum(self._sizes.values()) + room_for(self._undos)[1] > MAX_ALL_STEPS_BYTES // 2
+        return sum(self._sizes.values()) + self._undos.room()[1] > MAX_ALL_STEPS_BYTES // 2
 
     def _is_short(self, places: int) -> bool:
         return len(self._sizes) + self._reserved + places > MAX_STEPS - _SPARE_PLACES or (

@@ -30,7 +30,7 @@ from math import inf
 from types import coroutine
 from typing import Final, NoReturn
 
-from tidelog.handler.durable.errors import InvalidStep
+from tidelog.handler.durable.errors import CancelJob, InvalidStep
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.branches import Branch, Fork, RaceDecision
 from tidelog.handler.durable.strict.calls import CallOperation, wait_with_next_calls
@@ -124,6 +124,8 @@ class BranchScheduler:
             branch.error = raised
             if not isinstance(raised, Exception | asyncio.CancelledError):
                 self._attempt.check_snooze(raised)
+                self._attempt.end(raised)
+            elif isinstance(raised, CancelJob) and self._attempt.ending is None:  # no sibling may hide it
                 self._attempt.end(raised)
         else:
             self._block(branch, awaited)

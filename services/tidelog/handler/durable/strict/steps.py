@@ -130,6 +130,11 @@ class StrictSteps:
 
     def _new_undo(self, name: str, job: object, options: CallOptions) -> UndoOperation:
         self._admit(f"The undo {name!r}")
+        if job is None and self._scheduler.current.parent is not None:
+            self.refuse(
+                f"The point of no return {name!r} could drop the undos of other branches. "
+                "Move it before or after ctx.gather or ctx.race."
+            )
         self._handle_failures()
         return self._marked(UndoOperation(self._attempt, name, job, options))
 

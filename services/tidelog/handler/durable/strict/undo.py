@@ -65,6 +65,15 @@ class UndoOperation(StrictOperation):
         )
         return JsonBytes(encode(undo))
 
+    def check_begin(self) -> None:
+        """Undos count in the order of their records, so no edition lets one be added to a job's past."""
+        if self.attempt.past.skipped is None and (unmet := self.attempt.past.left_out()):
+            self.attempt.refuse(
+                f"The handler records {self.name!r} without having met the step {unmet[0]!r}. "
+                "Keep the old path for older jobs with `ctx.first_version`. Then deploy and requeue."
+            )
+        super().check_begin()
+
     async def advance(self) -> None:
         if not await self.attempt.host.engine_undoes():
             self.attempt.end_with(Snooze(_OLD_ENGINE_SECONDS))
