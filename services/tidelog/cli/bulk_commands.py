@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
@@ -142,13 +143,14 @@ def _for_many(name: _Action, done: str, description: str) -> Callable[..., Corou
                 settings, encryption, job_id, actor, generation, timeout, dry_run=dry_run, as_json=as_json
             )
             return
+        is_watched = sys.stderr.isatty()  # a script's loop must not wait for tables that lag or are down
         async with open_client(settings) as client:
-            drops = name == "requeue" or drop_undos
+            drops = from_step or drop_undos or (name == "requeue" and is_watched)
             said = await _consequence(settings, job_id, name, steps) if drops else ""
             reply = await getattr(client, name)(job_id, actor=actor, timeout=timeout, **steps)
         print_result(done.capitalize() if reply is None else reply.value, {"job_id": job_id}, as_json=as_json)
-        if name == "cancel":  # it is urgent, so it has not waited for Postgres
-            said = await _consequence(settings, job_id, "cancelled", {})
+        if name == "cancel" and is_watched:  # it is urgent, so it has not waited for Postgres
+            said = await _consequence(settings, job_id, name, {})
         if said:
             print_message(f"tidelog: {said}")
 

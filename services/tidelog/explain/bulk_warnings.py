@@ -16,6 +16,8 @@ WARNINGS: Final[dict[str, dict[Trait, str]]] = {
     "cancel": {
         Trait.LACKS_UNDOS: "A job with steps but without recorded undos undoes nothing.",
         Trait.HAS_UNDOS: "A job with recorded undos runs them before it ends as Cancelled.",
+        Trait.CHILD: "Cancelling a child fails its call. If it is an undo, that stops the undos of its "
+        "caller.",
     },
     "requeue": {
         Trait.CHILD: "The caller of a child may have done the work in another way. If the caller has failed "
@@ -46,7 +48,10 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
         return ["No job can match, because the period does not begin before its end."]
     warnings = []
     if action == "cancel" and all(state.is_terminal for state in filters.states):
-        warnings.append("A dead letter without undos cannot be cancelled.")
+        warnings.append(
+            "A dead letter without undos cannot be cancelled. Cancel children first, and their callers once "
+            "they are Cancelled."
+        )
     for trait, warning in WARNINGS[action].items():
         try:
             count = await projection.read(count_with, filters, trait)

@@ -31,7 +31,7 @@ class JobRepair(NamedTuple):
     Attributes:
         consequence: whole sentences about what runs again, what is dropped, and what is undone.
         condition: a clause that must hold for the repair to be right, and that Tidelog cannot check.
-        obstacle: why the engine would refuse the command.
+        obstacle: why the command would be refused, or what to do first.
     """
 
     consequence: str = ""
@@ -42,9 +42,9 @@ class JobRepair(NamedTuple):
         return _joined(self.condition and f"This is right only if {self.condition}.", self.consequence)
 
     def advice(self, aim: str, command: str) -> str:
-        """Suggest the repair. `aim` is a phrase such as `start over`."""
+        """Suggest the repair, unless it would be refused. `aim` is a phrase such as `start over`."""
         lead = f"If {self.condition}, {aim}" if self.condition else f"To {aim}"
-        return _joined(f"{lead}: {command}.", self.consequence)
+        return self.obstacle or _joined(f"{lead}: {command}.", self.consequence)
 
 
 class Repairs:
@@ -111,8 +111,12 @@ class Repairs:
             text = "It has run further steps after {} failed, so a plain requeue is refused."
             return JobRepair(obstacle=_about(text, [self.cleaned_up_after]))
         text = "Failed work runs again, unless the handler has dealt with the failure: {}."
-        awaited = "its caller has neither gone on without it nor undone its work" if self._job.caller else ""
-        return self._repair(_about(text, self._failed), kept, condition=awaited)
+        return self._repair(
+            _about(text, self._failed),
+            kept,
+            "A caller that has failed needs its own requeue." if self._job.caller else "",
+            condition="its caller still needs this work" if self._job.caller else "",
+        )
 
     def rerun(self) -> JobRepair:
         """A copy of the job starts from the beginning."""
@@ -126,30 +130,32 @@ class Repairs:
             if self._records or not self._is_known
             else "",
             _about("That includes {}.", done),
-            _about("The undos of the original have not run: {}.", self.undos.pending),
             "It starts new children." if self._calls else "",
             "The caller does not get its result." if self._job.caller else "",
             condition="all its earlier work was undone" if has_given_up else "",
+            obstacle="To start over, cancel it, wait until it is Cancelled, and then rerun it."
+            if self.undos.pending
+            else "",
         )
 
     def cancel(self) -> JobRepair:
-        """The job is given up, after its undos."""
-        may_undo = self.undos.are_unfinished or (not self._is_known and self._job.state in REQUEUEABLE_STATES)
-        if self._job.state.is_terminal and not may_undo:
-            return JobRepair(obstacle="It has ended.")
-        return self.cancelled()
-
-    def cancelled(self) -> JobRepair:
-        """What a cancellation does, in words that also hold once it has begun."""
+        """The job is given up, after its undos. The words also hold once that has begun."""
+        has_undos, has_ended = self.undos.pending or self._has_undone, self._job.state.is_terminal
+        may_undo = self._job.state in REQUEUEABLE_STATES and (has_undos or not self._is_known)
         text = "Its undos run in this order, and it then ends as Cancelled: {}. No other step is undone."
         failed = (name for name in self._failed if name in self._calls)
-        has_undos = self.undos.pending or self._has_undone
+        first = (
+            "the failed child of {} has no undos, or you have cancelled it first and waited until it is "
+            "Cancelled"
+        )
+        is_awaited = self._job.caller and self._job.state not in REQUEUEABLE_STATES
         return self._repair(
             _about(text, self.undos.pending) or ("Its undos have run." if has_undos else ""),
             _about("Finished work is not undone: {}.", self._final if has_undos else self._done),
             "Children that have not ended are cancelled too." if self._calls else "",
-            _about("If the failed child of {} has undos, it needs its own cancellation.", failed),
-            "Its call fails, which may dead-letter its caller." if self._job.caller else "",
+            "Its call fails, which may dead-letter its caller." if is_awaited else "",
+            condition=_about(first, failed),
+            obstacle="It has ended." if has_ended and not may_undo else "",
         )
 
     def purge(self, *, drop_undos: bool) -> JobRepair:
@@ -169,7 +175,8 @@ class Repairs:
         if position is None:
             return self._repair()
         if position < self.undos.pinned:
-            return JobRepair(obstacle="A requeue from this step would lose an undo, and is refused.")
+            text = "A requeue from {} is refused, because it would lose an undo or a point of no return."
+            return JobRepair(obstacle=_about(text, [self._names[position]]))
         # A call that has begun earlier keeps its child, and only asks for the result again.
         later = zip(self._names[position:], self._records[position:], strict=True)
         dropped = (name for name, step in later if step.kind not in _CALL_ENDS)
@@ -181,9 +188,9 @@ class Repairs:
         names = (name for at, name in self._clean_up.items() if at >= position)
         return _about("no work was undone or replaced by {}", names)
 
-    def _repair(self, *sentences: str, condition: str = "") -> JobRepair:
+    def _repair(self, *sentences: str, condition: str = "", obstacle: str = "") -> JobRepair:
         unknown = "" if self._is_known else "The full effect is unknown, because not all steps can be read."
-        return JobRepair(_joined(*sentences, unknown), condition)
+        return JobRepair(_joined(*sentences, unknown), condition, obstacle)
 
 
 def _clean_up(records: Sequence[StepRecord], fatal: str | None) -> Iterable[tuple[int, str]]:

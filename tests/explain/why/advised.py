@@ -117,11 +117,28 @@ async def trip(ctx: StrictContext, trouble: str = "") -> None:
 
 
 @app.job("tour")
-async def tour(ctx: StrictContext) -> None:
+async def tour(ctx: StrictContext, trouble: str = "fails") -> None:
     await ctx.step("visa", str)
     await ctx.on_cancel("visa", None)
     await ctx.on_cancel("guide", replace(unbook.job("guide", ""), queue=ctx.queue))
-    await ctx.call("trip", trip.job("fails"), queue=ctx.queue, key="child")
+    await ctx.call("trip", trip.job(trouble), queue=ctx.queue, key="child")
+
+
+@app.job("pinned", retry=Retry(1))
+async def pinned(ctx: StrictContext, is_final: bool) -> None:
+    await ctx.step("charge", effect, ctx, "charge")
+    try:
+        await ctx.wait_for("approval", timeout=0)
+    except SignalTimeout:
+        undo = replace(unbook.job("charge", ""), queue=ctx.queue)
+        await ctx.on_cancel("charge", None if is_final else undo)
+        raise
+
+
+@app.job("reports", retry=Retry(1))
+async def reports(ctx: StrictContext) -> None:
+    await ctx.on_cancel("charge", replace(unbook.job("charge", ""), queue=ctx.queue))
+    await ships(ctx, reports=True)
 
 
 @app.job("expires", retry=Retry(1))

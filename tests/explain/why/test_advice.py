@@ -14,14 +14,17 @@ import re
 import shlex
 import shutil
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from tests.cli.running import Installation, wait_until
 from tests.monitor.conftest import Site
+from typer.testing import CliRunner
 
 import tidelog.explain.why
 from tidelog import App, Settings, Signal
@@ -49,6 +52,13 @@ class Queue:
         result = self.installation.run(*words)
         assert result.exit_code == 0, (line, result.output)
         return result.stdout
+
+    def typed(self, command, key="job"):
+        """Run a command as on a terminal."""
+        with CliRunner().isolation():
+            stream = type(sys.stderr)
+        with patch.object(stream, "isatty", return_value=True):
+            return self.installation.run(command, self.id(key))
 
     def enqueue(self, wire_name, payload=None, key="job", **options):
         return self.client.enqueue(wire_name, payload, queue=self.name, key=key, **options)
@@ -194,15 +204,30 @@ def erased(q):
 def cancelled_trip(q, trouble):
     q.enqueue("trip", {"trouble": trouble})
     q.until_waiting()
-    assert "undos run in this order" in q.installation.run("cancel", q.id()).stderr
+    assert "undos run in this order" in q.typed("cancel").stderr
 
 
 def cancelled_tour(q):
     q.enqueue("tour")
     q.until_waiting("child")
-    assert "Finished work is not undone: 'visa'." in q.installation.run("cancel", q.id()).stderr
+    assert "Finished work is not undone: 'visa'." in q.typed("cancel").stderr
     q.until("DeadLettered", "child")
     assert "being retried" not in q.run("steps Q/job")
+
+
+def cancel_child(q):
+    assert "dead-letter its caller" not in q.run("why Q/child")
+    bulk = q.installation.run("cancel", "--queue", q.name, "--state", "DeadLettered", "--dry-run")
+    assert "Cancel children first" in bulk.stderr
+    q.run("cancel Q/child")
+    q.until("Cancelled", "child")
+
+
+def requeue_undo(q):
+    key = q.client.steps(q.id())[-1].child_id.partition("/")[2]
+    assert f"`tidelog requeue {q.id()}`" in q.run(f"why Q/{key}")
+    assert "needs its own requeue" in q.typed("requeue", key).stderr
+    q.until("Succeeded", key)
 
 
 def wake_undo(q):
@@ -210,6 +235,7 @@ def wake_undo(q):
     assert re.search(r"on-cancel:hotel +undo +recorded.*\npaid +signal +unfinished", shown.stdout)
     child = q.client.steps(q.id())[-1].child_id
     q.until_waiting(child.partition("/")[2])
+    assert "stops the undos" in q.installation.run("cancel", "--queue", q.name, "--dry-run").stderr
     q.client.reschedule(child)
 
 
@@ -353,6 +379,38 @@ CASES = {
     "failed-undo": Case(
         lambda q: cancelled_trip(q, "fails"), "its undo 'hotel' has failed", ["why *", REQUEUE], **UNDONE
     ),
+    "only-the-undo": Case(
+        lambda q: cancelled_trip(q, "fails"), "has failed", ["why *", REQUEUE], fix=requeue_undo, **UNDONE
+    ),
+    "child-first": Case(
+        lambda q: q.enqueue("tour", {"trouble": ""}),
+        "'trip' has no undos, or you have cancelled it first and waited until it is Cancelled, go back",
+        ["why Q/child", f"-{REQUEUE}", "cancel Q/job"],
+        fix=cancel_child,
+        ends={"job": "Cancelled"},
+        effects="flight unhotel unflight unguide",
+    ),
+    "undo-first": Case(
+        lambda q: q.enqueue("reports"),
+        "DeadLettered",
+        [TRACEBACK, f"-{REQUEUE} --retry-failed", "cancel Q/job"],
+        ends={"job": "Cancelled"},
+        effects="charge ticket uncharge",
+    ),
+    "pinned-signal": Case(
+        lambda q: q.enqueue("pinned", {"is_final": False}),
+        "DeadLettered",
+        ["cancel Q/job"],
+        ends={"job": "Cancelled"},
+        effects="charge uncharge",
+    ),
+    "final-signal": Case(
+        lambda q: q.enqueue("pinned", {"is_final": True}),
+        "DeadLettered",
+        ["rerun Q/job"],
+        ends={"*": "DeadLettered"},
+        effects="charge charge",
+    ),
     "undoing": Case(
         lambda q: cancelled_trip(q, "slow"),
         "left, in this order: 'hotel', 'flight'. The handler waits for 1 call",
@@ -439,7 +497,6 @@ PAGES = {
     }),
     "trip": ("trip", None, "DeadLettered", {
         "Requeue": ("Finished work does not run again: 'flight'.", "Succeeded", "flight"),
-        "Rerun": ("The undos of the original have not run", "Succeeded", "flight flight"),
         "Cancel and undo": ("Cancelled: 'hotel', 'flight'.", "Cancelled", "flight unhotel unflight"),
         "hotel": ("drops the records of 'hotel',", "Succeeded", "flight"),
     }),
@@ -450,7 +507,7 @@ PAGES = {
     }),
 }  # fmt: skip
 PRESSES = {f"{name}-{label.replace(' ', '-')}": (name, label) for name in PAGES for label in PAGES[name][-1]}
-OTHER_QUEUES = ("bulk", "said", "trips", "failing")
+OTHER_QUEUES = ("bulk", "said", "script", "trips", "failing")
 
 
 @contextmanager
@@ -580,9 +637,20 @@ def test_commands_say_what_they_do_to_steps(installation):
         q.enqueue("escrow")
         q.until_waiting()
         assert "undoes nothing" in installation.run("cancel", "--queue", q.name, "--dry-run").stderr
-        done = installation.run("cancel", q.id())
+        done = q.typed("cancel")
         assert (done.stdout, "is not undone: 'charge'" in done.stderr) == ("CancelledImmediately\n", True)
         assert "That includes 'charge'." in installation.run("rerun", q.id(), "--dry-run").stderr
+
+
+def test_a_script_cancels_and_requeues_without_asking_the_tables(installation):
+    without_tables = installation.having(postgres=f"postgresql:///none?host={installation.folder}")
+    with opened(installation, "script") as q:
+        q.enqueue("breaks")
+        q.until("DeadLettered")
+        q.run("pause Q")
+        for command, result in (("requeue", "Requeued\n"), ("cancel", "CancelledImmediately\n")):
+            done = without_tables.run(command, q.id())
+            assert (done.exit_code, done.stdout, done.stderr) == (0, result, "")
 
 
 def test_bulk_actions_warn_only_of_what_concerns_their_jobs(installation, browser):

@@ -43,8 +43,8 @@ def around(tree: CallTree) -> Iterator[Reason]:
         yield Reason(
             ReasonCode.CALL_CYCLE,
             f"This is a cycle: the job waits for itself, through calls and the order key of {tree.holder}. "
-            f"To break it, run {suggest('cancel', tree.holder)}. Afterwards rerun that job, or requeue "
-            "its caller if it has one.",
+            f"To break it, run {suggest('cancel', tree.holder)}. Once that job is Cancelled, rerun it, or "
+            "requeue its caller if it has one.",
             {"holder": tree.holder},
         )
     if (caller := tree.caller) is not None:

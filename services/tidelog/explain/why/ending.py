@@ -126,7 +126,7 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
     repair = suggest("requeue", calls.topmost or job.job_id)
     above = f" Its callers up to {calls.topmost} have failed because of it." if calls.topmost else ""
     advice, requeue = "", repairs.requeue()
-    if special := _beyond_a_requeue(diagnostics, job, repair, above and f"{above} Then run {repair}."):
+    if special := _beyond_a_requeue(diagnostics, job, repairs, repair, above):
         advice = special
     elif calls.children and is_call_failure(job.terminal_cause):
         lost = {each.name for each in diagnostics.operations if each.state is OperationState.LOST}
@@ -142,7 +142,7 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
         advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
     elif job.state is JobState.DEAD_LETTERED:
         aim = "go forward" if repairs.undos.pending else "run it again"
-        alone = " Its caller may have gone on without it." if job.caller else ""
+        alone = " Its caller may have gone on without it, or undone its work." if job.caller else ""
         advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice(aim, repair)}"
     elif job.state is JobState.QUARANTINED:
         advice = (
@@ -159,20 +159,20 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
     return advice
 
 
-def _beyond_a_requeue(diagnostics: JobDiagnostics, job: JobRecord, repair: str, then: str) -> str:
+def _beyond_a_requeue(
+    diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs, repair: str, above: str
+) -> str:
     """Advice for a job whose records would stop it again after a plain requeue. Otherwise it is empty."""
     operations, topmost = diagnostics.operations, diagnostics.calls.topmost
-    repairs = repairs_of(diagnostics, job)
+    then = above and f"{above} Then run {repair}."
     anew = _starting_over(repairs.rerun(), job, topmost, then)
     timeouts = [each for each in operations if each.result and each.state is OperationState.TIMED_OUT]
     if timeouts and is_signal_timeout(job.terminal_cause):
         last = max(timeouts, key=lambda each: each.ended or 0)
-        return f" To wait for the signal again: {waiting_again(diagnostics, job, last)}{then}{anew}"
+        return waiting_again(repairs, job, last, "To wait for the signal again:", then + anew)
     if job.state is JobState.QUARANTINED and (signal := wrong_signal(diagnostics, job.terminal_cause)):
-        return (
-            f" To send another signal, first run {waiting_again(diagnostics, job, signal)}{then}"
-            f" If the signal was right, deploy a handler that accepts it, and run {repair}."
-        )
+        again = waiting_again(repairs, job, signal, "To send another signal, first run", then)
+        return f"{again} If the signal was right, deploy a handler that accepts it, and run {repair}."
     retry = suggest("requeue", job.job_id, retry_failed=True)
     go_on = f" {repairs.requeue(retry_failed=True).advice('run the failed step again', retry)}{then}"
     if job.state is JobState.QUARANTINED and (job.terminal_cause or "").endswith(DROP_FAILURES):
@@ -185,7 +185,7 @@ def _starting_over(rerun: JobRepair, job: JobRecord, topmost: str | None, then: 
     """Advice for a dead letter that may have undone its work. Otherwise it is empty."""
     if job.state is not JobState.DEAD_LETTERED or not rerun.condition:
         return ""
-    if not (topmost and job.caller):
+    if rerun.obstacle or not (topmost and job.caller):
         return f" {rerun.advice('start over', suggest('rerun', job.job_id))}"
     rerun = JobRepair(
         "The caller goes back to that call, and its new child repeats every step.", rerun.condition

@@ -171,8 +171,8 @@ def _not_due(snapshot: Evidence, job: JobRecord) -> Reason:
     outcome = "was returned" if error.type == "returned" else "failed"
     hint = traceback_hint(snapshot.diagnostics, job)
     if signal := wrong_signal(snapshot.diagnostics, error.error):
-        hint = " If the signal was wrong, wait until the job is quarantined, and send it again after "
-        hint += waiting_again(snapshot.diagnostics, job, signal)
+        lead = "If the signal was wrong, wait until the job is quarantined, and send it again after"
+        hint = waiting_again(repairs_of(snapshot.diagnostics, job), job, signal, lead)
     return Reason(
         ReasonCode.NOT_DUE,
         f"Attempt {error.attempt} {outcome}: {plain(error.error).rstrip('.')}. The next attempt is {due}."

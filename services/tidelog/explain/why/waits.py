@@ -87,12 +87,12 @@ def wrong_signal(diagnostics: JobDiagnostics, cause: str | None) -> JobOperation
     return next((each for each in signals if is_unfit_value(cause, each.name)), None)
 
 
-def waiting_again(diagnostics: JobDiagnostics, job: JobRecord, signal: JobOperation) -> str:
-    """The command that lets a job wait for a signal again, and the work that this repeats."""
-    repair = repairs_of(diagnostics, job).requeue(from_step=signal.name)
+def waiting_again(repairs: Repairs, job: JobRecord, signal: JobOperation, lead: str, then: str = "") -> str:
+    """How a job can wait for a signal again, between `lead` and `then`. If it cannot, how to start over."""
+    repair = repairs.requeue(from_step=signal.name)
     if repair.obstacle:
-        return f"{suggest('cancel', job.job_id)}, and then rerun the job. {repair.obstacle}"
-    return f"{suggest('requeue', job.job_id, from_step=signal.name)}. {repair}".rstrip()
+        return f" {repair.obstacle} {repairs.rerun().advice('start over', suggest('rerun', job.job_id))}"
+    return f" {lead} {suggest('requeue', job.job_id, from_step=signal.name)}. {repair}".rstrip() + then
 
 
 def repairs_of(diagnostics: JobDiagnostics, job: JobRecord) -> Repairs:
