@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import multiprocessing
+import pickle
 import shutil
 from unittest.mock import Mock, patch
 
@@ -52,6 +53,13 @@ async def test_applications_that_share_settings_keep_their_editions(tmp_path):
         await Connections(shared, application=App(edition=2)).codec.large.put(b"1")
     async with open_codec(None, App(shared).settings) as codec:
         await codec.large.put(b"1")
+
+
+def test_settings_that_were_pickled_before_editions_have_edition_1():
+    old = Settings()
+    del old.__pydantic_private__["_edition"]
+    loaded = pickle.loads(pickle.dumps(old))  # noqa: S301
+    assert App(loaded, edition=2).settings != loaded == Settings()
 
 
 def test_a_writer_notices_that_its_volume_has_gone(tmp_path):

@@ -357,6 +357,28 @@ def test_init_creates_the_folder_and_does_not_fail_on_a_host_without_the_store(o
         assert init.end() == 0
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("edition", [1, 2])
+def test_up_leaves_an_empty_mount_point_to_init_in_edition_2(postgres_dsn, tmp_path, edition):
+    source = f"from tidelog import App\napp = App(edition={edition})\napp.job('a')(lambda: None)"
+    (tmp_path / "small.py").write_text(source)
+    cli = running.Installation(tmp_path).having(
+        log=postgres_dsn, postgres=postgres_dsn, large_values=f"{tmp_path}/mount"
+    )
+    folder = tmp_path / "mount/tidelog"
+    for creates in True, edition == 1:
+        shutil.rmtree(folder, ignore_errors=True)
+        with cli.start("up", "small:app", "--no-monitor") as up:
+            up.expect("Tidelog is up")
+            assert (folder / "created").exists() == creates
+            if not creates:
+                wait_until(lambda: "volume is mounted" in "".join(up.said))
+            up.stop()
+        assert folder.exists() == creates
+    assert cli.run("init").exit_code == 0
+    assert folder.exists()
+
+
 UNDER_GEVENT = """
 from gevent import monkey
 monkey.patch_all()

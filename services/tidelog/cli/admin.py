@@ -50,8 +50,13 @@ class Initialised:
     schema_found: int
 
 
-async def initialise(settings: Settings, reply_partitions: int | None = None) -> Initialised:
+async def initialise(
+    settings: Settings, reply_partitions: int | None = None, *, is_implicit: bool = False
+) -> Initialised:
     """Create the topics and the Postgres schema, if they are missing.
+
+    `tidelog up` sets `is_implicit`. In edition 2, only a new installation then gets a folder of large values,
+    because the volume of an existing one may not be mounted.
 
     Raises:
         TopicMismatch: existing topics have other partitions or another cleanup policy, or are less safe than
@@ -103,7 +108,8 @@ async def initialise(settings: Settings, reply_partitions: int | None = None) ->
             if was_imported:
                 await rebuild_if_of_another_log(log, settings, projection)
             await _warn_of_jobs_of_another_log(log, settings, projection)
-            if settings.large_values and settings.large_values != "postgres":
+            may_create = not (is_implicit and existing) or settings._creates_folder  # noqa: SLF001
+            if may_create and settings.large_values and settings.large_values != "postgres":
                 await _create_store(settings.large_values, settings)
             found = [spec.name for spec in specs if spec.name not in created]
             return Initialised(

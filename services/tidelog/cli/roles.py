@@ -394,7 +394,8 @@ async def _initialised(settings: Settings, lifeline: int | None) -> AsyncIterato
                 await stack.enter_async_context(open_log(settings, create=True))
             for attempt in count():
                 try:
-                    await unless_stopped(stop, initialise(settings))  # an upgrade may wait for a backup
+                    # An upgrade may wait for a backup.
+                    await unless_stopped(stop, initialise(settings, is_implicit=True))
                     break
                 except LogNotMoved as error:
                     if not attempt:

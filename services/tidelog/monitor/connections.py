@@ -24,13 +24,12 @@ from tidelog.log.address import open_log
 from tidelog.log.port import Log, LogError
 from tidelog.metrics.probes import log_responds
 from tidelog.monitor.timelines import Timelines
-from tidelog.settings import Settings, current_project
+from tidelog.settings import Settings, current_project, with_edition
 from tidelog.util.clock import wall_clock
 from tidelog.util.redaction import DEFAULT_REDACTOR
 from tidelog.values.codec import CommandT, ValueCodec
 from tidelog.values.envelope import Envelope
 from tidelog.values.rows import unguarded
-from tidelog.values.stores import FileValues
 from tidelog_events.commands import Command, Enqueue, PutSchedule, SignalJob
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import Partition, Sequence
@@ -148,12 +147,11 @@ class Connections:
         """If the keys come from an application, only its jobs are encrypted: other workers may lack them."""
         if application is not None:
             encryption = encryption or application.encryption
+            settings = with_edition(settings, application._edition)  # noqa: SLF001
         self.redact = DEFAULT_REDACTOR if application is None else application.registry.redact
         self.settings = settings
         self.codec = ValueCodec.of(encryption, settings, self.projection)
         """The monitor's client does not use it, so that a rerun copies the stored payload of a job."""
-        if application and self.codec.large and isinstance(files := self.codec.large.store, FileValues):
-            files.creates_folder &= application.registry.edition.creates_folder
         self.timelines = Timelines(settings.topics)
         self._log = _Lazy(self._open_log)
         self._client = _Lazy(self._open_client)

@@ -3,7 +3,7 @@
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Final, Self
+from typing import Annotated, Any, Final, Self
 
 from pydantic import (
     AfterValidator,
@@ -226,6 +226,10 @@ class Settings(BaseSettings):
     trace_url: Annotated[str, AfterValidator(check_trace_url)] = ""
 
     _sqlite_log: Path | None = None
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__(state)
+        self._edition = getattr(self, "_edition", 1)  # a pickle of 0.6.0 lacks it
 
     @property
     def _creates_folder(self) -> bool:

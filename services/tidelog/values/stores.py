@@ -154,6 +154,8 @@ class FileValues:
         """Record that the projectors of this Postgres use the folder. Returns the files of the others."""
         own, found = _identity(f"{address} {database_id}"), await self.installations()
         name = blake2b(own.encode(), digest_size=16).hexdigest()
+        if not self.creates_folder and await self.lacks_folder():
+            raise FileNotFoundError(NO_FOLDER)
         if own not in found.values():
             await self._run(lambda files, root: _write(files, f"{root}/installations", name, own.encode()))
         return [
