@@ -426,3 +426,32 @@ def test_a_strict_handler_whose_steps_have_changed_needs_a_higher_version(check,
     assert "of version 2 has recorded steps, and this one has version 1" in causes(first, 1)
     assert "still meets its recorded steps: strict (1)" in check(release_of(delegating)).notes
     assert running.run("cancel", "--queue", "checked-strict").exit_code == 0
+
+
+def test_edition_2_finds_the_lenient_jobs_that_have_not_begun(running, check, settings, tmp_path) -> None:
+    async def nap(ctx: JobContext):
+        await ctx.sleep("nap", LATER)
+
+    old, new = App(settings), App(settings, edition=2)
+    for app in old, new:
+        app.job("nap", queue="checked-naps")(nap)
+
+    async def leave_waiting():
+        stop = StopRequest()
+        async with open_worker(
+            old, WorkerSettings(), stop, prune=False, metrics_enabled=False, give_up=print
+        ) as work:
+            working = asyncio.create_task(work(stop))
+            async with old.client() as client, asyncio.timeout(SECONDS):
+                await client.enqueue("nap", queue="checked-naps", delay=LATER)
+                job_id = await client.enqueue("nap", queue="checked-naps")
+                while (await client.get(job_id)).wait is None:  # noqa: ASYNC110
+                    await asyncio.sleep(0.02)
+            stop.set()
+            await working
+
+    asyncio.run(leave_waiting())
+    assert not check(old, "--save", tmp_path / "shapes.json").findings
+    for result in check(new), check(new, "--against", tmp_path / "shapes.json"):
+        assert [(each["waiting"], each["outcome"]) for each in result.findings] == [(1, "dead-lettered")]
+    assert running.run("cancel", "--queue", "checked-naps").exit_code == 0

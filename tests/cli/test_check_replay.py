@@ -135,6 +135,8 @@ async def caller(ctx: StrictContext, who: str) -> None:
 
 @job
 async def removed(ctx: StrictContext, who: str) -> None:
+    if "timer" in RELEASE:
+        await ctx.sleep("timer", 60)
     await ctx.step(who, do)
     if not CHANGED:
         await ctx.step("old", do)
@@ -440,8 +442,8 @@ def test_the_remedies_work_and_stop_on_doubt_makes_an_unmet_record_a_stop(check)
 
 
 def test_edition_2_has_findings_for_a_new_step_in_the_past_and_for_a_job_context(check) -> None:
-    result = check("added version edition", "--replay")
-    stopped = dict.fromkeys(("plain", "racing", "lenient"), "dead-lettered")
+    result = check("added timer version edition", "--replay")
+    stopped = dict.fromkeys(("plain", "racing", "removed", "lenient"), "dead-lettered")
     assert result.outcomes == stopped | {"only_waits": "new-step"}
     assert "begins `first` without having met the step `mail-{…}`" in result.found["plain"]["cause"]
     assert "`StrictContext`" in result.found["lenient"]["cause"]

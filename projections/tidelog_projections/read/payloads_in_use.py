@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
 
 _LIVE: Final = """
-SELECT state_ordinal, at, job_id, queue, wire_name, payload FROM tidelog.jobs
+SELECT state_ordinal, at, job_id, queue, wire_name, payload, returned FROM tidelog.jobs
 WHERE state_ordinal < 3 AND (state_ordinal, at, job_id) > ($1, $2, $3)
 ORDER BY state_ordinal, at, job_id LIMIT 200
 """
@@ -53,6 +53,7 @@ class LiveJob(NamedTuple):
     queue: QueueName
     wire_name: str
     payload: JsonBytes
+    returned: int
     steps: list[StepValue]
 
 

@@ -52,6 +52,7 @@ async def test_an_order_that_was_refunded_within_an_if_does_not_ship(shop):
     shop.deploy(release("OK"), version=2)
     cause = (await shop.requeue()).terminal_cause
     assert "begins 'ship' without having met the step 'refund'" in cause
+    assert "pending undos, cancel it first, and wait until it is Cancelled" in cause.partition("rerun")[0]
     assert cause.endswith("A rerun repeats every step under a new job id.")
     assert shop.effects == ["charge", "refund"]
 
@@ -127,7 +128,141 @@ async def test_a_new_step_in_the_past_stops_the_job_until_older_jobs_skip_it(sho
     assert ((await shop.requeue()).output_value, shop.effects) == ("work", ["charge"])
 
 
+@all_rules
+@pytest.mark.parametrize("kind", ["sleep", "signal", "race", "plain"])
+async def test_an_auction_that_has_closed_does_not_wait_for_bids(shop, kind):
+    def release(key):
+        async def handler(ctx: StrictContext):
+            try:
+                seconds = {"seconds": 600}[key]
+                wait = (
+                    ctx.wait_for("bids", timeout=seconds) if kind == "signal" else ctx.sleep("bids", seconds)
+                )
+                await (ctx.race("end", bids=wait) if kind == "race" else wait)
+            finally:
+                await ctx.step("close", shop.do, "close")
+
+        def plain(ctx: StrictContext):
+            try:
+                ctx.sleep_blocking("bids", {"seconds": 600}[key])
+            finally:
+                ctx.step_blocking("close", shop.do_plain, "close")
+
+        return plain if kind == "plain" else handler
+
+    await shop.run(release("bug"))
+    shop.deploy(release("seconds"), version=2)
+    assert "the step 'close'" in (await shop.requeue()).terminal_cause
+
+
+@pytest.mark.parametrize(
+    ("shop", "stops"),
+    [({}, False), ({"stop_on_doubt": True}, False), ({"edition": 2}, True)],
+    indirect=["shop"],
+)
+@pytest.mark.parametrize("names", [["charge", "pack"], ["charge-card", "pack"], []])
+async def test_retry_failed_excuses_only_the_clean_ups_of_an_older_version(shop, stops, names):
+    def release(names):
+        async def handler(ctx: StrictContext):
+            try:
+                for name in names:
+                    await ctx.step(name, shop.do, name)
+            except StepFailed:
+                await ctx.step("ticket", shop.do, "ticket")
+                raise
+
+        return handler
+
+    shop.broken = {"pack"}
+    await shop.run(release(["charge", "pack"]))
+    shop.broken, shop.effects = set(), []
+    shop.deploy(release(names), version=2)
+    job = await shop.requeue(retry_failed=True)
+    if stops and "charge" not in names:
+        assert (job.state, shop.effects) == ("DeadLettered", [])
+    else:
+        assert job.state == "Succeeded"
+
+
+@pytest.mark.parametrize("has_old_winner", [True, False])
+async def test_a_new_race_in_the_past_needs_an_old_winner(shop, has_old_winner):
+    async def old(ctx: StrictContext):
+        await ctx.sleep("before", 10)
+        await rest(ctx)
+
+    async def new(ctx: StrictContext):
+        async def winner():
+            if has_old_winner:
+                await ctx.sleep("before", 10)
+
+        await ctx.race("first", a=winner(), b=ctx.wait_for("no", timeout=DAY))
+        await rest(ctx)
+
+    async def rest(ctx: StrictContext):
+        await ctx.step("charge", shop.do, "charge")
+        await ctx.sleep("after", 10)
+
+    await (await shop.start(old)).advance(15)
+    shop.deploy(new, version=2)
+    assert (await shop.finish()).state == ("Succeeded" if has_old_winner else "DeadLettered")
+
+
 # The rows of docs/how-to/changing-handlers.md
+
+
+@all_rules
+@pytest.mark.parametrize("change", ["rename", "approval", "removal"])
+@pytest.mark.parametrize("first_version", [1, 2])
+async def test_a_rollback_keeps_the_withdrawn_code_for_its_jobs(shop, change, first_version):
+    async def old(ctx: StrictContext, name: str | None = "charge"):
+        await ctx.sleep("before", 10)
+        if name:
+            await ctx.step(name, shop.do, "charge")
+        await ctx.step("pack", str)
+        await ctx.sleep("after", 10)
+
+    async def withdrawn(ctx: StrictContext):
+        if change == "removal":
+            await old(ctx, None)
+        elif ctx.first_version < 2:
+            await old(ctx)
+        elif change == "rename" or await ctx.wait_for("approval", bool, timeout=DAY):
+            await old(ctx, "charge-card")
+
+    async def rollback(ctx: StrictContext):
+        await (withdrawn if ctx.first_version < 3 else old)(ctx)
+
+    removed = ["charge"] * (change == "removal")
+    h = await shop.start(old if first_version == 1 else withdrawn, version=first_version)
+    shop.deploy(withdrawn, version=2, removed_steps=removed)
+    await h.advance(15)
+    shop.deploy(rollback, version=3, removed_steps=removed)
+    await h.signal_job(JOB, "approval", False)
+    charges = ["charge"] * (change == "rename" or (change, first_version) == ("approval", 1))
+    assert ((await shop.finish()).state, shop.effects) == ("Succeeded", charges)
+    await h.enqueue("work")
+    await shop.finish()
+    assert shop.effects == [*charges, "charge"]
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+async def test_an_undo_can_be_added_and_removed(shop, is_added):
+    def release(has_undo):
+        async def handler(ctx: StrictContext):
+            if has_undo(ctx):
+                await ctx.on_cancel("refund", shop.child.job("refund"))
+            await ctx.step("charge", shop.do, "charge")
+            await ctx.sleep("pack", 10)
+            await ctx.sleep("ship", DAY)
+
+        return handler
+
+    h = await shop.start(release(lambda _: not is_added))
+    removed = [] if is_added else ["on-cancel:refund"]
+    shop.deploy(release(lambda ctx: is_added and ctx.first_version >= 2), version=2, removed_steps=removed)
+    assert (await shop.finish()).wait.name == "ship"
+    await h.cancel(JOB)
+    assert ((await shop.finish()).state, "refund" in shop.effects) == ("Cancelled", not is_added)
 
 
 @all_rules
@@ -258,6 +393,7 @@ async def test_an_older_worker_returns_a_job_with_a_newer_wait(shop, is_open):
     assert (job.state, shop.effects) == ("Quarantined", [])
     assert "of version 2 has" in job.terminal_cause
     assert ("begun a wait" in job.terminal_cause) == is_open
+    assert "a wait, and this one has version 1. Deploy that version" in job.terminal_cause
 
 
 # Handlers with a JobContext
@@ -291,9 +427,19 @@ async def test_a_new_job_needs_a_strict_context(shop, method, is_plain):
     await h.signal_job(JOB, "a" if method == "wait_for" else "early")
     for job in h.job(JOB), await shop.requeue():
         assert "Change `JobContext` to `StrictContext`" in job.terminal_cause
+        assert "or add `ctx: StrictContext`" in job.terminal_cause
     assert shop.effects == []
     shop.deploy(strict)
     assert (await shop.requeue()).state == "Succeeded"
+
+
+async def test_a_job_is_still_new_after_a_failed_attempt(shop):
+    async def handler(ctx: JobContext):
+        if ctx.attempt == 1:
+            raise ConnectionError
+        await ctx.step("charge", shop.do, "charge")
+
+    assert ((await shop.run(handler)).state, shop.effects) == ("DeadLettered", [])
 
 
 async def test_a_job_context_keeps_its_cursor(shop):
@@ -310,11 +456,12 @@ async def test_a_job_context_keeps_its_cursor(shop):
 async def test_a_job_that_began_before_the_edition_finishes(shop, method, is_requeued):
     async def handler(ctx: JobContext):
         await use(ctx, shop, method)
+        await shop.do("load")
         if "bug" in shop.broken:
             raise GiveUp
         await ctx.step("last", shop.do, "last")
 
-    shop.broken = {"a"}
+    shop.broken = {"load"}
     h = await shop.start(handler)
     shop.broken = {"bug"} if is_requeued else set()
     vars(shop.app.registry)["_edition"] = lambda: App(edition=2).registry.edition

@@ -142,6 +142,7 @@ class _Reader:
         while page := await read(live_jobs, job):
             for job in page:
                 shape = JobShape("waiting", job.queue, job.wire_name, None)
+                shape.is_new = not (job.steps or job.returned)  # each wait is a return
                 await self._check(shape, job.payload, job.steps, job.job_id)
         if self._installation.replay:
             for queue, wire_name, count in await read(dead_letters, list(self._strict)):
@@ -208,7 +209,9 @@ class _Reader:
             undos, values = Undos.of(steps), {step.name: step.value for step in steps}
             for name in undos.pending:
                 undo = decode(RecordedUndo, values[ON_CANCEL + name])
-                await self._check(replace(job, queue=undo.queue, wire_name=undo.wire_name), undo.payload)
+                child = replace(job, queue=undo.queue, wire_name=undo.wire_name)
+                child.is_new = undos.cancellation is None
+                await self._check(child, undo.payload)
             if undos.cancellation is not None:  # its handler never runs again
                 return
             replay, read = self._installation.replay, self._installation.projection.read

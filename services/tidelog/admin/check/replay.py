@@ -121,7 +121,7 @@ def _problem(
     if isinstance(ending, StepChanged):  # the rest of its message may quote the value
         name = _QUOTED.search(str(ending))
         return Misfit(f"the recorded value of {name and name[0]} cannot be read with its type")
-    unmet, names = past.left_out(), [step.origin[0] for step in job.steps]
+    unmet, names = attempt.doubted_records(), [step.origin[0] for step in job.steps]
     skipped = [
         name for name in waits if name not in past.met and not past.is_removed(name) and "#" not in name
     ]

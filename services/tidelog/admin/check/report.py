@@ -95,6 +95,7 @@ class Application(Protocol):
     registry: JobRegistry
     schedules: ScheduleRegistry
     encryption: Encryption | None
+    _edition: int
 
 
 class CheckTally:
@@ -252,7 +253,7 @@ class CheckTally:
         problems = [decoder.check_payload(payload, quotes_keys=quotes_keys, is_record=is_record)]
         problems.append(decoder.check_types(has_steps=bool(steps)))
         if decoder.is_lenient and not self._app.registry.edition.has_lenient_steps:
-            if job.source == "waiting":
+            if job.source == "waiting" and not job.is_new:
                 self.skip(
                     "Jobs with a `JobContext`, whose steps run only if they have begun", job.wire_name, job
                 )

@@ -42,6 +42,8 @@ class JobShape(msgspec.Struct, omit_defaults=True):
     schedule_id: str | None = None
     at: str | None = None
     count: int = 1
+    is_new: bool = False
+    """Whether they are known to have neither recorded a step nor waited."""
 
 
 class Shapes(msgspec.Struct):

@@ -40,8 +40,7 @@ class StepGate:
 
     def __init__(self, host: StepHost, grant: Grant) -> None:
         self._host = host
-        # An earlier attempt may have run before the edition, and have left no record or only a signal.
-        self._is_new_job = grant.attempt == 1 and grant.first_version is UNSET
+        self._is_new_job = grant.first_version is UNSET
         self._lock = threading.Lock()
         """Guards the fields below, so that no step starts after the ending is set."""
         self._used: set[str] = set()
@@ -100,7 +99,8 @@ class StepGate:
             if self._is_new_job and not self._host.edition.has_lenient_steps:
                 self.refuse(
                     f"From edition 2 on, {what} needs a strict handler. Change `JobContext` to "
-                    "`StrictContext` in the handler's first parameter. Then deploy and requeue."
+                    "`StrictContext` in the handler's first parameter, or add `ctx: StrictContext` if it "
+                    "takes no context. Then deploy and requeue."
                 )
             self._check_name(name, what)
             self._used.add(name)

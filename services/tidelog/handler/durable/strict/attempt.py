@@ -79,7 +79,15 @@ class StrictAttempt:
     @property
     def refuses_new_work(self) -> bool:
         """Whether `check_new_work` would stop the job now, so that the engine must begin no call either."""
-        return Doubt.UNMET_AT_NEW_WORK in self.host.edition.stops and bool(self.past.left_out())
+        return Doubt.UNMET_AT_NEW_WORK in self.host.edition.stops and bool(self.doubted_records())
+
+    def doubted_records(self) -> list[str]:
+        """The unmet names that cause a doubt. `--retry-failed` excuses fewer of them in edition 2."""
+        names = self.past.left_out()
+        if Doubt.UNMET_AT_NEW_WORK in self.host.edition.stops:
+            older = (n for n, step in self.past.unmet.items() if (step.handler_version or 0) < self.version)
+            return names or [name for name in older if name not in self.past.clean_ups]
+        return names
 
     def meet(self, name: str, method: str) -> None:
         """Check the name of a step, a wait, a call or a race, and note that the handler has reached it."""
@@ -123,8 +131,8 @@ class StrictAttempt:
             self.refuse(f"The handler {doing} without having met the recorded step {name!r}. {REMEDY}")
 
     def check_new_work(self, name: str) -> None:
-        """Doubt a step or a call that might repeat an unmet record, or build on what that has undone."""
-        if self.past.unmet and (unmet := self.past.left_out()):
+        """Doubt an operation that might repeat an unmet record, or build on what that has undone."""
+        if self.past.unmet and (unmet := self.doubted_records()):
             self.doubt(
                 Doubt.UNMET_AT_NEW_WORK,
                 f"the handler begins {name!r} without having met the step {unmet[0]!r}. If you have added, "
@@ -139,7 +147,7 @@ class StrictAttempt:
         if self.undo_guard and (refusal := self.undo_guard.refusal_to_return(passed)):
             self.refuse(refusal)
         self.check_replayed("has returned")
-        if unmet := self.past.left_out():
+        if unmet := self.doubted_records():
             self.doubt(
                 Doubt.UNMET_AT_RETURN,
                 f"the handler has returned without having met the step {unmet[0]!r}, which an earlier "

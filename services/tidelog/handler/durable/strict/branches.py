@@ -163,6 +163,12 @@ class RaceDecision(StrictOperation):
         has_raised = self.fork.winner is not None and self.fork.winner.error is not None
         return (*super().marks, StepMark.RACE) + (StepMark.RAISED,) * has_raised
 
+    def check_wait(self) -> None:
+        """A new race that an old record wins keeps the job on its path."""
+        last = None if self.fork.winner is None else self.fork.winner.last
+        if last is None or self.attempt.past.reach(last) < 0:
+            super().check_wait()
+
     def is_void(self) -> bool:
         """Whether the race must be decided again, because a requeue or a deploy lets its failed winner go on.
 

@@ -67,11 +67,18 @@ class StrictOperation:
         """Tell operators of it. The fields are those of `StepNote`."""
         self.attempt.notes.add(self.name, self.kind, began, **fields)
 
+    def check_wait(self) -> None:
+        """Treat a wait as new work, unless an earlier version has begun it."""
+        if not self.attempt.past.is_old(self.name):
+            self.attempt.check_new_work(self.name)
+
     def check_begin(self) -> None:
         """Dead-letter the job if `advance` must not run."""
         self.attempt.check_replayed(f"begins {self.name!r}", self.name)
         if self.kind in (OperationKind.STEP, OperationKind.CALL):
             self.attempt.check_new_work(self.name)
+        else:
+            self.check_wait()
         self.attempt.room.check(self.name, self.places)
         self.attempt.on_begin(self.name)
 

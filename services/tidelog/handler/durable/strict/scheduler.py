@@ -318,6 +318,8 @@ class BranchScheduler:
         waiting = {operation: branch for operation, branch in self._open.values() if not branch.lost_races}
         names = [operation.name for operation in waiting]
         self._attempt.check_replayed(f"waits for {names[0]!r}", *names)
+        for operation in waiting:
+            operation.check_wait()
         waits = [wait for operation in waiting for wait in operation.waits]
         forks = {branch.parent for each, branch in waiting.items() if isinstance(each, CallOperation)}
         if len(forks) != 1 or (fork := forks.pop()) is None or not fork.calls:

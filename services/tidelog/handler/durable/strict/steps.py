@@ -203,6 +203,7 @@ class StrictSteps:
             if attempt.wants_replay:
                 attempt.end_with(Snooze(0))
             if (due := operation.due) is None or due > self._host.now():
+                operation.check_wait()
                 attempt.end_with(waiting_for(attempt, [operation]))
             operation.check_begin()
             try:

@@ -19,10 +19,12 @@ REMEDY: Final = (
 )
 AFTER_UNDO: Final = (
     "If that step has undone nothing, add it to the `removed_steps` of the job type, even if the handler "
-    f"still has it. Then deploy and requeue. If it has undone work, the job cannot go on. {START_OVER} "
+    "still has it. Then deploy and requeue. If it has undone work, the job cannot go on. If the job has "
+    f"pending undos, cancel it first, and wait until it is Cancelled. {START_OVER} "
     "A rerun repeats every step under a new job id."
 )
 _OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
+_WAIT_ENDS: Final = (StepKind.SLEEP, StepKind.SIGNAL, StepKind.TIMEOUT)
 _CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
 CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
 
@@ -45,11 +47,11 @@ def version_conflict(
     `version` is None for a handler that takes a `JobContext`. `open_waits` has the versions that began them.
     """
     own = "takes a JobContext" if version is None else f"has version {version}"
+    remedy = "Deploy that version or a higher one, and requeue the job if it is quarantined"
     for step in steps:
         if (step.handler_version or 0) > (version or 0):
-            return (
-                f"a strict handler of version {step.handler_version} has recorded steps, and this one {own}"
-            )
+            done = "has recorded a wait" if step.kind in _WAIT_ENDS else "has recorded steps"
+            return f"a strict handler of version {step.handler_version} {done}, and this one {own}. {remedy}"
         is_lenient = not step.handler_version and step.kind is not StepKind.SLEEP
         if version is not None and is_lenient and is_failure_record(step.name, step.kind):
             return (
@@ -57,7 +59,7 @@ def version_conflict(
                 f"again. {DROP_FAILURES}"
             )
     if (newest := max(open_waits, default=0)) > (version or 0):
-        return f"a strict handler of version {newest} has begun a wait, and this one {own}"
+        return f"a strict handler of version {newest} has begun a wait, and this one {own}. {remedy}"
     return None
 
 
