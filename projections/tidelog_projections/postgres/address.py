@@ -87,9 +87,9 @@ class PostgresAddress:
     is_ambiguous: bool
     """Whether a piece of the password may have been read as something else, which the server would quote."""
     text: str = field(repr=False)
+    """The address as it was given."""
     is_host_replaced: bool = False
     """Whether `hostaddr` has replaced a host name."""
-    """The address as it was given."""
 
     @classmethod
     def parse(cls, text: str) -> PostgresAddress:
