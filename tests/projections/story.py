@@ -39,14 +39,14 @@ class Story:
         # With one partition in total, every queue is in this one.
         self.state = PartitionState(partition, 1, now=START)
         self.events: list[Transition] = []
-        self._commands = 0
+        self.commands = 0
         self._taken = 0
 
     def do(self, type_: str, **fields: Json) -> list[Transition]:
         """Send a command."""
-        self._commands += 1
-        command = parse_command({"type": type_, "command_id": f"command-{self._commands}", **fields})
-        return self._keep(decide(self.state, command, self.state.now, (self._commands,)))
+        self.commands += 1
+        command = parse_command({"type": type_, "command_id": f"command-{self.commands}", **fields})
+        return self._keep(decide(self.state, command, self.state.now, (self.commands,)))
 
     def enqueue(self, job_id: str = "default/job", **fields: Json) -> list[Transition]:
         """Enqueue a job of the type `work`."""
@@ -90,7 +90,7 @@ class Story:
     def changelog(self, topics: Topics, now: Instant = LAST_INSTANT) -> list[NewRecord]:
         """The records of the state topic that are due by `now`, since the last call."""
         self.state.checkpoint(now, room=1 << 40)
-        positions = position_change(self.state, InputPositions(commands=self._commands, links=0))
+        positions = position_change(self.state, InputPositions(commands=self.commands, links=0))
         return [
             NewRecord(topics.state, self.state.partition, change.key.encode(), change.value)
             for change in (*take_changes(self.state), positions)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
+
 import pytest
 from tests.at_work import at_work
 from tests.projections.log import BOUND, TOPICS, ExpiringStore, log_of, write
@@ -11,13 +13,15 @@ from tests.projections.test_saved_jobs import enqueue_again, run
 from tidelog.admin.move.repeat import repeat_saved
 from tidelog.roles.engine import Engine
 from tidelog.roles.projector import rebuild
+from tidelog.util.clock import wall_clock
+from tidelog_events.instants import SECOND, Instant
 
 SAVED = "SELECT action, target, name FROM lost_changes ORDER BY at, sequence"
 LOST = [("pause_queue", "mail", ""), ("step", JOB, "ship"), ("end", JOB, "Succeeded")]
 
 
-def record(story, name):
-    story.do("record_step", job_id=JOB, worker_id="worker-1", attempt=1, name=name, value=1)
+def record(story, name, value=1, **fields):
+    story.do("record_step", job_id=JOB, worker_id="worker-1", attempt=1, name=name, value=value, **fields)
 
 
 def mirrored():
@@ -115,3 +119,102 @@ async def test_commands_are_repeated_in_order_unless_they_may_reach_another_job(
     await rebuild(log, TOPICS, projection)
     assert await tables.tuples(shown) == [before]
     assert await tables.tuples("SELECT DISTINCT state, paused FROM jobs") == [("Scheduled", False)]
+
+
+def sagas():
+    """The original and the mirror of a saga that still has its lease."""
+    lost, mirror = Story(), Story()
+    lost.state.now = mirror.state.now = Instant(wall_clock() - 60 * SECOND)
+    for story in (lost, mirror):
+        story.enqueue(expires_in=30)
+        story.claim()
+        record(story, "on-cancel:flight", marks=["on_cancel"])
+        story.pass_time(1)
+    return lost, mirror
+
+
+async def restore(projection, lost, mirror):
+    await projection.apply(batch_of(lost.events))
+    log = await log_of(mirror)
+    await rebuild(log, TOPICS, projection)
+    return log
+
+
+async def repeat(log, story, projection):
+    """Repeat the commands on an engine that has the state of the story. Returns what was left out."""
+    write(log, story)
+    story.commands = 0  # the log has none of them
+    log.store.append(story.changelog(TOPICS))
+    await rebuild(log, TOPICS, projection)
+    async with at_work(Engine(log, TOPICS)):
+        left = {what: why async for what, why in repeat_saved(log, TOPICS, projection, BOUND) if why}
+    await rebuild(log, TOPICS, projection)
+    return left
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cause", ["operator", "handler", "deadline"])
+async def test_a_saga_that_had_begun_to_undo_does_not_go_forward(cause, projection):
+    lost, mirror = sagas()
+    lost.report(outcome="Cancelled" if cause == "handler" else "Returned")
+    if cause == "operator":
+        lost.do("cancel", job_id=JOB)
+    lost.pass_time(40)
+    log = await restore(projection, lost, mirror)
+    assert (await rebuild(log, TOPICS, projection)).lost_changes == {"cancel": 1}
+    assert await repeat(log, mirror, projection) == {}
+    assert (await projection.job(JOB)).cancel_requested
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("outcome", ["Success", "Cancelled"])
+async def test_a_cancellation_that_came_too_late_undoes_nothing(outcome, projection):
+    lost, mirror = sagas()
+    if outcome == "Cancelled":
+        record(lost, "on-cancel:shipped", marks=["no_return"])
+    lost.do("cancel", job_id=JOB)
+    lost.report(outcome=outcome)
+    left = await repeat(await restore(projection, lost, mirror), mirror, projection)
+    assert "point of no return" in left[f"cancel {JOB}"]
+    assert not (await projection.job(JOB)).cancel_requested
+
+
+async def test_a_call_that_had_succeeded_is_listed(projection, tables):
+    lost, mirror = sagas()
+    child = {"job_id": "kids/pay", "wire_name": "work"}
+    record(lost, "call#1:pay", kind="Call", value=child)
+    lost.claim("kids")
+    lost.report("kids/pay")
+    await restore(projection, lost, mirror)
+    assert ("step", JOB, "pay") in await tables.tuples(SAVED)
+
+
+@pytest.mark.long
+async def test_a_late_repeat_leaves_newer_settings_and_jobs_alone(projection, tables):
+    lost, mirror = sagas()
+    lost.do("pause_queue", queue="mail")
+    lost.do("set_concurrency_limit", queue="mail", limit=3)
+    lost.enqueue("default/reused")
+    lost.do("cancel", job_id="default/reused")
+    log = await restore(projection, lost, mirror)
+    mirror.state.now = wall_clock()
+    mirror.do("resume_queue", queue="mail", command_id="since")
+    run(mirror, "done/since")
+    mirror.enqueue("default/reused")
+    assert [*await repeat(log, mirror, projection)] == ["pause_queue mail", "cancel default/reused"]
+    assert await tables.tuples("SELECT paused, concurrency_limit FROM queues WHERE queue = 'mail'") == [
+        (False, 3)
+    ]
+
+
+@pytest.mark.long
+async def test_an_interrupted_repeat_goes_on(projection):
+    story = Story()
+    for command in ("pause_queue", "resume_queue"):
+        story.do(command, queue="mail")
+    log = await restore(projection, story, Story())
+    async with at_work(Engine(log, TOPICS)):
+        for command in ("pause_queue", "resume_queue"):
+            async with aclosing(repeat_saved(log, TOPICS, projection, BOUND)) as results:
+                assert await anext(results) == (f"{command} mail", None)
+            await rebuild(log, TOPICS, projection)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidelog_events.instants import Instant
+from tidelog_events.steps import StepMark
 from tidelog_projections.postgres.statements import unnest
 from tidelog_projections.tables.position import LoggedEvent
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 # ruff: noqa: S608  the statements contain only our own identifiers; values are passed as parameters
 
+REPEATED: Final = "lost-"
+"""The id of a repeated command begins with this."""
 _ENDS: Final = """
 SELECT partition, NULL, last_event_at, sequence FROM tidelog.projection_position WHERE last_event_at NOTNULL
 UNION ALL SELECT partition, saved_at, max(at), max(sequence) FROM tidelog.lost_changes GROUP BY 1, 2
@@ -40,8 +43,15 @@ SELECT old.* FROM (
         ) ELSE a.detail END, a.actor, a.command_id, j.enqueued_at
     FROM tidelog.audit a LEFT JOIN tidelog.jobs j ON j.job_id = a.target AND j.enqueue_sequence < a.sequence
     UNION ALL
-    SELECT j.partition, s.at, -1, 'step', job_id, s.name, s.value, NULL, NULL, j.enqueued_at
-    FROM tidelog.job_steps s JOIN tidelog.jobs j USING (job_id) WHERE s.kind = 'Step'
+    SELECT j.partition, s.at, -1, CASE
+        WHEN s.marks::jsonb ? '{StepMark.CANCELLED}' THEN 'cancel'  -- by a deadline, a handler or a job
+        WHEN s.marks::jsonb ? '{StepMark.NO_RETURN}' THEN 'no_return'
+        ELSE 'step' END, job_id, s.name, s.value, NULL, NULL, j.enqueued_at
+    FROM tidelog.job_steps s JOIN tidelog.jobs j USING (job_id)
+    WHERE s.kind IN ('Step', 'Output') AND NOT EXISTS (
+        SELECT FROM tidelog.audit a WHERE (a.target, a.at, a.action) = (job_id, s.at, 'cancel')
+            AND s.marks::jsonb ? '{StepMark.CANCELLED}'
+    )
     UNION ALL
     SELECT partition, terminal_at, sequence, 'end', job_id, state, NULL, NULL, NULL, enqueued_at
     FROM tidelog.jobs
@@ -53,16 +63,28 @@ _COUNTS: Final = "SELECT action, count(*) FROM tidelog.lost_changes GROUP BY 1 O
 _COMMANDS: Final = f"""
 SELECT {_KEY}, value, actor, command_id, enqueued_at IS NOT NULL AND NOT EXISTS (
     SELECT FROM tidelog.jobs j WHERE j.job_id = c.target AND j.enqueued_at <> c.enqueued_at
-        AND j.enqueued_at < c.saved_at  -- otherwise its enqueue was repeated
-) AS is_same_job
-FROM tidelog.lost_changes c WHERE action NOT IN ('step', 'end') AND (partition, at, sequence) > ($1, $2, $3)
-ORDER BY partition, at, sequence LIMIT 500
+        -- Only until workers start is a newer job known to come from a repeated enqueue.
+        AND (j.enqueued_at < c.saved_at OR c.saved_at < (SELECT max(leased_at) FROM tidelog.jobs))
+) AS is_same_job, action ~ '^(pause|resume|set)_' AND EXISTS (
+    SELECT FROM tidelog.audit a WHERE a.target = c.target AND a.at > c.at
+        AND replace(a.action, 'resume', 'pause') = replace(c.action, 'resume', 'pause')
+        AND coalesce(a.command_id, '') NOT LIKE '{REPEATED}%' AND NOT EXISTS (
+            -- The mirror may have had a command without its decision.
+            SELECT FROM tidelog.lost_changes o WHERE (o.target, o.command_id) = (a.target, a.command_id)
+        )
+) AS is_outdated, action = 'cancel' AND EXISTS (
+    SELECT FROM tidelog.lost_changes o WHERE (o.target, o.enqueued_at) = (c.target, c.enqueued_at)
+        AND (o.action = 'no_return' OR (o.action, o.name) = ('end', 'Succeeded'))
+) AS came_too_late
+FROM tidelog.lost_changes c
+WHERE action NOT IN ('step', 'no_return', 'end') AND ({_KEY}) > ($1, $2, $3, $4, $5, $6)
+ORDER BY {_KEY} LIMIT 500
 """
 _REMOVE: Final = f"DELETE FROM tidelog.lost_changes WHERE ({_KEY}) = ($1, $2, $3, $4, $5, $6)"
 
 
 class LostCommand(NamedTuple):
-    """A saved row of the audit. `is_same_job` is false if its target may be another job's id by now."""
+    """A saved command. `is_same_job` is false if its target may be another job's id by now."""
 
     partition: int
     at: Instant
@@ -74,6 +96,8 @@ class LostCommand(NamedTuple):
     actor: str | None
     command_id: str | None
     is_same_job: bool
+    is_outdated: bool
+    came_too_late: bool
 
 
 class _End(NamedTuple):
@@ -124,7 +148,7 @@ class Forks:
 
 async def commands(connection: Connection, after: LostCommand | None) -> list[LostCommand]:
     """The next saved commands, in their old order."""
-    rows = await connection.fetch(_COMMANDS, *((-1, 0, 0) if after is None else after[:3]))
+    rows = await connection.fetch(_COMMANDS, *((-1, 0, 0, "", "", "") if after is None else after[:6]))
     return [LostCommand(*row) for row in rows]
 
 

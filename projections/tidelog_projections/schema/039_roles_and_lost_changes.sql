@@ -59,7 +59,7 @@ CREATE TABLE lost_changes (
     partition   integer NOT NULL,
     at          timestamptz NOT NULL,
     sequence    bigint NOT NULL,  -- in the lost log; -1 for a step
-    action      text NOT NULL,    -- as in `audit`, or step, or end
+    action      text NOT NULL,    -- as in `audit`, or step, no_return or end
     target      text COLLATE "C" NOT NULL, -- a job, a queue or a schedule
     name        text NOT NULL,    -- of a step or a handler's signal; the state of an end; otherwise empty
     value       json,             -- of a step or a signal, as it was stored; otherwise the `detail` of `audit`
@@ -69,6 +69,7 @@ CREATE TABLE lost_changes (
     saved_at    timestamptz NOT NULL DEFAULT now(),
     PRIMARY KEY (partition, at, sequence, action, target, name)
 );
+CREATE INDEX lost_changes_by_target ON lost_changes (target);
 
 -- It has rows of three tables, so it gets the grants that all of them have, in place of default privileges.
 -- Row security has no policy here, and hides all rows.

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import Annotated, Literal
 
 import typer
 
-from tidelog.cli.common import read_settings
+from tidelog.cli.common import catch_up, read_settings
 from tidelog.cli.console import print_line, print_message, print_table
 from tidelog.cli.exits import ExitCode, UsageError
 from tidelog.cli.options import ActorOption, TimeoutOption
@@ -129,18 +130,9 @@ async def enqueue_lost(
     from tidelog.admin.move.lost import enqueue_saved
 
     settings = read_settings()
-    enqueued = left = 0
     async with open_log(settings) as log, open_projection(settings) as projection:
         results = enqueue_saved(log, settings.topics, projection, actor, timeout, everything=everything)
-        async for job_id, obstacle in results:
-            if obstacle is None:
-                enqueued += 1
-            else:
-                left += 1
-                print_message(f"tidelog: {job_id} stays in tidelog.lost_jobs, because {obstacle}.")
-    print_line(f"Enqueued {plural(enqueued, 'job')} again.")
-    if left:
-        raise typer.Exit(ExitCode.FAILED)
+        await _report(results, "lost_jobs", "Enqueued {} again.", "job")
 
 
 async def repeat_lost(timeout: TimeoutOption = 10.0) -> None:
@@ -152,14 +144,21 @@ async def repeat_lost(timeout: TimeoutOption = 10.0) -> None:
     from tidelog.admin.move.repeat import repeat_saved
 
     settings = read_settings()
-    repeated = left = 0
     async with open_log(settings) as log, open_projection(settings) as projection:
-        async for what, obstacle in repeat_saved(log, settings.topics, projection, timeout):
-            if obstacle is None:
-                repeated += 1
-            else:
-                left += 1
-                print_message(f"tidelog: {what} stays in tidelog.lost_changes, because {obstacle}.")
-    print_line(f"Repeated {plural(repeated, 'command')}.")
+        await catch_up(settings, projection, None)
+        results = repeat_saved(log, settings.topics, projection, timeout)
+        await _report(results, "lost_changes", "Repeated {}.", "command")
+
+
+async def _report(results: AsyncIterator[tuple[str, str | None]], table: str, total: str, noun: str) -> None:
+    """Name what stays in the table, and count the rest."""
+    sent = left = 0
+    async for what, obstacle in results:
+        if obstacle is None:
+            sent += 1
+        else:
+            left += 1
+            print_message(f"tidelog: {what} stays in tidelog.{table}, because {obstacle}.")
+    print_line(total.format(plural(sent, noun)))
     if left:
         raise typer.Exit(ExitCode.FAILED)

@@ -311,7 +311,7 @@ def test_every_job_is_finished_or_named_and_no_work_has_two_ids(shop: Shop) -> N
     earliest = datetime.fromisoformat(min(re.findall(r"\d{4}-\d\d-\d\dT\S+Z", report)))
     shop.follow(seek, **{seek.split()[-1]: (earliest - timedelta(minutes=2)).isoformat()})
     assert re.search(
-        r"cancel 1, end \d+, pause_job 1, pause_queue 2, resume_queue 1, signal_job 2, step 1\.", report
+        r"cancel 1, end \d+, pause_job 1, pause_queue 2, resume_queue 1, signal_job 2, step 4\.", report
     )
     roles = shop.start("engine"), shop.start("projector")
     shop.run("resume", "unused", "--timeout", "120")  # waits for the engine

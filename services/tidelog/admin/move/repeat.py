@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
 
 from tidelog.client.building.checking import check_command
 from tidelog.client.sending.dispatcher import Dispatcher
@@ -55,6 +56,10 @@ async def repeat_saved(
 
 def _command(saved: lost_changes.LostCommand) -> commands.Command | str:
     """The command, or why it cannot be repeated. Values are sent as they were stored, so no key is needed."""
+    if saved.is_outdated:
+        return "a newer command has changed the same setting"
+    if saved.came_too_late:
+        return "the job had succeeded or passed a point of no return. Pause it, or it goes forward again"
     cls, target = commands.COMMANDS_BY_TYPE[saved.action], saved.target
     value: Any = loads(saved.value or NULL)
     if issubclass(cls, commands.QueueCommand):
@@ -64,7 +69,7 @@ def _command(saved: lost_changes.LostCommand) -> commands.Command | str:
     elif cls in (commands.PauseSchedule, commands.ResumeSchedule):
         fields = {"schedule_id": target}
     elif not (saved.is_same_job or issubclass(cls, commands.ScheduleCommand)):
-        return "a job with this id was purged, so it might reach the wrong job"
+        return "its id may belong to another job by now"
     elif cls in (commands.Cancel, commands.PauseJob, commands.ResumeJob):
         fields = {"job_id": target}
     elif cls is commands.SignalJob and saved.value is not None:
@@ -75,4 +80,5 @@ def _command(saved: lost_changes.LostCommand) -> commands.Command | str:
         fields = {"queue": queue_of(JobId(target)), "key": target, "payload": value.get("payload")}
     else:
         return "the tables do not show enough to repeat it"
+    fields.setdefault("command_id", f"{lost_changes.REPEATED}{uuid4().hex}")
     return check_command(cls, actor=saved.actor, **fields)
