@@ -71,7 +71,7 @@ class Programs:
 
 
 class Sagas(Programs):
-    """Any node may have an undo before it, and a point of no return or a `CancelJob` after it."""
+    """Any node may have an undo before it and a `CancelJob` after it. A point of no return may come last."""
 
     def __init__(self, actor, tree, *, has_saga_children=True):
         super().__init__(actor, tree)
@@ -85,7 +85,7 @@ class Sagas(Programs):
         if rng.random() < (0.85 if kinds is _FORKS else 0.4):
             options = rng.choice(self._actor.queues), rng.choice([0, 0, 0.3, 2]), rng.random() < 0.3
             nodes.insert(0, ("on_cancel", f"work-{number}", *options))
-        if rng.random() < 0.05:
+        if rng.random() < 0.15 and kinds is _FORKS:
             nodes.append(("no_return", f"point-{number}"))
         if rng.random() < 0.06:
             nodes.append(("cancel_job", f"end-{number}", rng.random() < 0.5))
