@@ -177,6 +177,8 @@ def decode_reply(raw: bytes | None) -> AnyReply | None:
     """
     head = _read_head(raw)
     cls = _answer_class(head.type, head.result)
+    if cls is ControlReply and b'"message"' not in (raw or b""):
+        cls = Reply  # equal to what programs have always got
     return None if cls is None else _decode(cls, raw)
 
 
