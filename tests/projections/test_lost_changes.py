@@ -218,3 +218,13 @@ async def test_an_interrupted_repeat_goes_on(projection):
             async with aclosing(repeat_saved(log, TOPICS, projection, BOUND)) as results:
                 assert await anext(results) == (f"{command} mail", None)
             await rebuild(log, TOPICS, projection)
+
+
+@pytest.mark.long
+async def test_the_cancellation_of_a_running_saga_is_saved_once(projection, tables):
+    lost, mirror = sagas()
+    lost.do("cancel", job_id=JOB)
+    lost.pass_time(1)
+    lost.report(outcome="Cancelled")
+    await restore(projection, lost, mirror)
+    assert await tables.tuples("SELECT target FROM lost_changes WHERE action = 'cancel'") == [(JOB,)]

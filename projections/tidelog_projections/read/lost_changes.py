@@ -49,8 +49,8 @@ SELECT old.* FROM (
         ELSE 'step' END, job_id, s.name, s.value, NULL, NULL, j.enqueued_at
     FROM tidelog.job_steps s JOIN tidelog.jobs j USING (job_id)
     WHERE s.kind IN ('Step', 'Output') AND NOT EXISTS (
-        SELECT FROM tidelog.audit a WHERE (a.target, a.at, a.action) = (job_id, s.at, 'cancel')
-            AND s.marks::jsonb ? '{StepMark.CANCELLED}'
+        SELECT FROM tidelog.audit a WHERE (a.target, a.action) = (job_id, 'cancel')
+            AND a.at BETWEEN j.enqueued_at AND s.at AND s.marks::jsonb ? '{StepMark.CANCELLED}'
     )
     UNION ALL
     SELECT partition, terminal_at, sequence, 'end', job_id, state, NULL, NULL, NULL, enqueued_at

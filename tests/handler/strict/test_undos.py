@@ -208,6 +208,19 @@ async def test_an_interrupted_branch_does_not_cancel_its_job(interruption):
         await a.expect(await a.start(racing.job()), "Succeeded", [])
 
 
+async def test_a_branch_that_cancels_the_job_interrupts_the_steps_of_the_others(a):
+    async def limit(ctx):
+        await ctx.sleep("z", 5)
+        raise CancelJob
+
+    async def body(ctx):
+        await a.book(ctx)
+        await ctx.race("r", work=ctx.step("ship", asyncio.sleep, 900), limit=limit(ctx))
+
+    a.body = body
+    await a.expect(await a.start())
+
+
 async def test_plain_handlers_undo_and_cancel():
     a = Agency()
 
@@ -292,6 +305,21 @@ async def test_no_edition_lets_a_deploy_put_a_point_of_no_return_into_the_past(s
     assert "ctx.first_version" in job.terminal_cause
     await h.cancel(job.job_id)
     assert ((await shop.finish()).state, shop.effects) == ("Cancelled", ["refund"])
+
+
+async def test_a_retried_step_does_not_put_a_point_of_no_return_into_the_past(a):
+    async def body(ctx):
+        with suppress(GiveUp):
+            await ctx.step("capture", a.do, "capture")
+            await ctx.on_cancel("captured", None)
+        await a.book(ctx)
+
+    a.body, a.down = body, {"capture"}
+    job_id = await a.dead_letter()
+    await a.h.requeue(job_id, retry_failed=True)
+    await a.expect(job_id, "DeadLettered", ["+flight", "capture"], "'on-cancel:flight'")
+    await a.h.cancel(job_id)
+    await a.expect(job_id, effects=["+flight", "capture", *UNDONE[2:]])
 
 
 async def test_dependents_and_the_order_key_wait_for_the_undos(a):

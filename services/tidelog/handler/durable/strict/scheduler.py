@@ -373,6 +373,8 @@ class BranchScheduler:
             self._abandon_work()
         else:
             attempt.end(error)
+        if isinstance(attempt.ending, CancelJob):
+            self._abandon_work()
         while self._working:
             try:
                 await asyncio.wait(self._working.values())

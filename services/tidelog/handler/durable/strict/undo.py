@@ -67,10 +67,13 @@ class UndoOperation(StrictOperation):
 
     def check_begin(self) -> None:
         """Undos count in the order of their records, so no edition lets one be added to a job's past."""
-        if self.attempt.past.skipped is None and (unmet := self.attempt.past.left_out()):
+        past = self.attempt.past
+        dropped = [name for name in past.unmet if name.startswith(ON_CANCEL)] if self._value == NULL else []
+        if past.skipped is None and (unmet := past.left_out() or dropped):  # even after `--retry-failed`
             self.attempt.refuse(
                 f"The handler records {self.name!r} without having met the step {unmet[0]!r}. "
-                "Keep the old path for older jobs with `ctx.first_version`. Then deploy and requeue."
+                "Keep the old path for older jobs with `ctx.first_version`. Then deploy and requeue. "
+                "Or cancel this job."
             )
         super().check_begin()
 
