@@ -1,22 +1,12 @@
-"""How events, records and grants describe a job that calls another job (docs/contract/steps.md).
-
-A call is recorded among the steps of the caller. Steps never change, so each try has names of its own:
-`call#1:invoice` when it begins, and `ended#1:invoice` if it fails. The output has the name itself, `invoice`.
-"""
+"""How events, records and grants describe a job that calls another job (docs/contract/steps.md)."""
 
 from __future__ import annotations
-
-import re
-from collections.abc import Mapping
-from typing import Final, Protocol
 
 from msgspec import UNSET, UnsetType
 
 from tidelog_events.identity import JobId, QueueName, Sequence
 from tidelog_events.states import JobState
 from tidelog_events.wire import Message
-
-CALL_NAME: Final = re.compile(r"(?P<verb>call|ended)#(?P<number>[1-9][0-9]{0,2}):(?P<step>.+)")
 
 
 class Caller(Message, omit_defaults=True):
@@ -67,29 +57,3 @@ class CallFailure(Message, omit_defaults=True):
     cause: str | None = None
     lost: bool = False
     has_worked: bool = False
-
-
-def start_name(name: str, number: int) -> str:
-    """The name of the step with which a try of a call begins."""
-    return f"call#{number}:{name}"
-
-
-def failure_name(name: str, number: int) -> str:
-    """The name of the step with which a try of a call fails."""
-    return f"ended#{number}:{name}"
-
-
-class _AnyStep(Protocol):
-    @property
-    def kind(self) -> str: ...
-
-
-def last_try(name: str, steps: Mapping[str, _AnyStep]) -> int:
-    """The number of the newest try of a call, or 0 if the call has not begun.
-
-    Only steps of the kind `Call` count, because a signal may have the same name as a try.
-    """
-    number = 0
-    while (step := steps.get(start_name(name, number + 1))) is not None and step.kind == "Call":
-        number += 1
-    return number

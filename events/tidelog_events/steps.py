@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, Final, Protocol, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
 from tidelog_events.bounds import MAX_CURSOR_BYTES, MAX_STEP_BYTES, MAX_STEP_NAME_CHARS, MAX_STEPS
-from tidelog_events.calls import CALL_NAME, Child
+from tidelog_events.calls import Child
 from tidelog_events.fields import (
     JSON,
     InvalidValue,
@@ -40,9 +41,6 @@ CursorField: TypeAlias = Annotated[
 MAX_WAIT_NAMES_BYTES: Final = 32 * 1024
 """The total size of the names in `WaitSpec.others`. Both the job's entry and its event contain them."""
 
-FAILURE_NAME: Final = re.compile(r"(?P<verb>failed|retry)#(?P<number>[0-9]+):(?P<step>.+)")
-"""The names under which Tidelog's worker records that a step has failed, or is to be tried again."""
-
 
 class StepKind(StrEnum):
     """What a job has recorded under a name."""
@@ -67,7 +65,7 @@ class StepMark(StrEnum):
     """What a strict handler notes with a step, for its later attempts and versions."""
 
     UNDO = "undo"
-    """The handler began the step while it was handling an exception of its own code."""
+    """The handler began the step while it was handling its own exception. For undos, see `ON_CANCEL`."""
     FALLBACK = "fallback"
     """The handler began the step while it was handling a recorded failure or timeout."""
     LOST = "lost"
@@ -86,6 +84,57 @@ class StepMark(StrEnum):
     """The undos before this step never run."""
     CANCELLED = "cancelled"
     """The job only runs its undos from here on. The engine records this step, whose value is the cause."""
+
+
+OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
+"""The kinds of steps that only the handler itself records."""
+WAIT_ENDS: Final = (StepKind.SLEEP, StepKind.SIGNAL, StepKind.TIMEOUT)
+CALL_TRIES: Final = (StepKind.CALL, StepKind.CALL_FAILED)
+CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
+CLEAN_UP_MARKS: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
+CANCEL_MARKS: Final = frozenset({StepMark.ON_CANCEL, StepMark.NO_RETURN, StepMark.CANCELLED})
+
+CALL_NAME: Final = re.compile(r"(?P<verb>call|ended)#(?P<number>[1-9][0-9]{0,2}):(?P<step>.+)")
+FAILURE_NAME: Final = re.compile(r"(?P<verb>failed|retry)#(?P<number>[0-9]+):(?P<step>.+)")
+SNOOZE_NAME: Final = re.compile("snooze#[0-9]+")
+
+
+class TryName(StrEnum):
+    """Steps never change, so each try has names of its own. Only a result has the handler's plain name."""
+
+    CALL = "call"
+    """A try of a call has begun."""
+    ENDED = "ended"
+    """The engine's record that the child of that try has ended without an output."""
+    FAILED = "failed"
+    """The worker's record that a try of a step or a call has failed."""
+    RETRY = "retry"
+    """The pause after a failed try, or a call's timeout. With a `JobContext`, it withdraws a failure."""
+
+    def of(self, name: str, number: int) -> str:
+        """The whole name, such as `failed#2:charge`."""
+        return f"{self}#{number}:{name}"
+
+
+def snooze_name(number: int) -> str:
+    """The sleep that stands in for a snooze beside other waits."""
+    return f"snooze#{number}"
+
+
+class _AnyStep(Protocol):
+    @property
+    def kind(self) -> str: ...
+
+
+def last_try(name: str, steps: Mapping[str, _AnyStep]) -> int:
+    """The number of the newest try of a call, or 0 if the call has not begun.
+
+    Only steps of the kind `Call` count, because a signal may have the same name as a try.
+    """
+    number = 0
+    while (step := steps.get(TryName.CALL.of(name, number + 1))) is not None and step.kind == StepKind.CALL:
+        number += 1
+    return number
 
 
 def is_failure_record(name: str, kind: str) -> bool:
@@ -124,7 +173,7 @@ class StepValue(Message):
         if "#" not in self.name:
             return self.name, None
         parts = None
-        if self.kind in (StepKind.CALL, StepKind.CALL_FAILED):
+        if self.kind in CALL_TRIES:
             parts = CALL_NAME.fullmatch(self.name)
         elif is_failure_record(self.name, self.kind):
             parts = FAILURE_NAME.fullmatch(self.name)
@@ -231,7 +280,7 @@ def _with_fitting_names(wait: WaitSpec) -> WaitSpec:
 def _recordable(kind: StepKind) -> StepKind:
     if kind is StepKind.SIGNAL:
         raise InvalidValue("cannot be Signal; send `signal_job` instead")
-    if kind in (StepKind.OUTPUT, StepKind.CALL_FAILED):
+    if kind in CALL_ENDS:
         raise InvalidValue(f"cannot be {kind}; only the end of a child records that")
     return kind
 

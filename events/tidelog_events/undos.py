@@ -17,13 +17,11 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import count
 from typing import Final, NamedTuple
 
-from tidelog_events.calls import start_name
 from tidelog_events.jsontext import dumps
-from tidelog_events.steps import StepMark, StepValue
+from tidelog_events.steps import CANCEL_MARKS, StepMark, StepValue, TryName
 
 ON_CANCEL: Final = "on-cancel:"
 MAX_UNDO_NAME_CHARS: Final = 170
-UNDO_MARKS: Final = frozenset({StepMark.ON_CANCEL, StepMark.NO_RETURN, StepMark.CANCELLED})
 _CANCELLED: Final = "cancelled"
 _CALL_STEP_BYTES: Final = 350
 """A step of a call without its name, with the longest names of a queue and a job type."""
@@ -53,11 +51,11 @@ class Undos(NamedTuple):
     @classmethod
     def marked(cls, names: Collection[str], marks: Mapping[str, Collection[str]]) -> Undos:
         """The same from the names of all steps in their order, and the marks of those that have some."""
-        if all(map(UNDO_MARKS.isdisjoint, marks.values())):
+        if all(map(CANCEL_MARKS.isdisjoint, marks.values())):
             return NO_UNDOS
         recorded, pinned = list[str](), 0
         for position, name in enumerate(names, 1):
-            if not (own := marks.get(name)) or UNDO_MARKS.isdisjoint(own):
+            if not (own := marks.get(name)) or CANCEL_MARKS.isdisjoint(own):
                 continue
             if StepMark.CANCELLED in own:
                 call_name = cls(cancellation=name).call_name
@@ -91,7 +89,7 @@ class Undos(NamedTuple):
         if self.cancellation is None:
             return places + _SPARE_PLACES, size + _SPARE_BYTES
         call = self.call_name(self.pending[0])
-        return (0, 0) if call in new or start_name(call, 1) in new else (places, size)
+        return (0, 0) if call in new or TryName.CALL.of(call, 1) in new else (places, size)
 
 
 NO_UNDOS: Final = Undos()

@@ -192,7 +192,7 @@ async def only_waits(ctx: StrictContext, who: str) -> None:
 async def skips_wait(ctx: StrictContext, who: str) -> None:
     await ctx.step("first", do)
     if not CHANGED:
-        await ctx.wait_for("approval", timeout=HOUR)
+        await ctx.wait_for("approval#1", timeout=HOUR)
 
 
 @job

@@ -24,7 +24,7 @@ from tidelog.core.state.retention import RetainedJobs
 from tidelog.core.state.timers import Timers
 from tidelog.core.state.turns import KeyBuckets
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog.handler.durable.strict import undo
+from tidelog.handler.durable.strict import steps as strict_steps
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.branches import RaceDecision
 from tidelog.handler.durable.strict.steps import StrictSteps
@@ -295,10 +295,12 @@ async def timeout_of_a_call_does_not_cancel_its_child(real, attempt, name, *args
     await real(attempt, name, *args, cancels=() if name.startswith("retry#") else cancels, **options)
 
 
-@_sabotage(undo, "failure_name", {Invariant.AUDIT})
-def undos_do_not_wait_for_children(real, name, number):
-    """The beginning of a call is taken for its end."""
-    return real(name, number) if name.startswith("undo:") else f"call#{number}:{name}"
+@_sabotage(strict_steps, "undo_next", {Invariant.AUDIT})
+def undos_do_not_wait_for_children(real, attempt):
+    """The worker overlooks the calls of the handler."""
+    steps = attempt.records.steps
+    attempt.records.steps = {name: step for name, step in steps.items() if not step.child or "undo:" in name}
+    return real(attempt)
 
 
 @_sabotage(Engines, "note_grant", {Invariant.WAITS})

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 import orjson
 from tests.torture.undos import begins_undos
 
-from tidelog_events.calls import CALL_NAME
 from tidelog_events.identity import JobId
+from tidelog_events.steps import CALL_NAME
 from tidelog_events.transitions import (
     Cancelled,
     Enqueued,

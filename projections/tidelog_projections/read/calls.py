@@ -9,7 +9,7 @@ from tidelog_events.causes import is_call_failure
 from tidelog_events.identity import JobId
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
-from tidelog_events.steps import FAILURE_NAME, StepKind, is_failure_record
+from tidelog_events.steps import FAILURE_NAME, StepKind, TryName, is_failure_record
 from tidelog_events.wire import decode
 from tidelog_projections.read import queries
 from tidelog_projections.read.order import order_line
@@ -85,7 +85,7 @@ async def _children(connection: Connection, job: JobRecord) -> tuple[CallLink, .
         elif version is not None:  # a strict handler records each failure, caught or not
             continue
         elif is_failure_record(name, kind) and (failure := FAILURE_NAME.fullmatch(name)):
-            is_caught[failure["step"]] = failure["verb"] == "failed"
+            is_caught[failure["step"]] = failure["verb"] == TryName.FAILED
     ids = {
         name: decode(Child, child).job_id
         for name, (kind, child) in newest.items()

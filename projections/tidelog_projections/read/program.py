@@ -19,7 +19,7 @@ from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_events.step_notes import OperationKind as Kind
-from tidelog_events.steps import FAILURE_NAME, StepKind, StepMark, StepRecord, WaitKind
+from tidelog_events.steps import FAILURE_NAME, StepKind, StepMark, StepRecord, TryName, WaitKind
 from tidelog_projections.tables.step_notes import StoredNote
 
 _MAX_DEPTH: Final = 3
@@ -155,6 +155,8 @@ def program(
             # A job that undoes still waits for its calls.
             is_live = not job.state.is_terminal and bool(each.child_id or not cancelled_at)
             each.state = _state(each, noted.get(each.name), job, is_live=is_live)
+        if each.state is State.WAITING and each.kind == Kind.STEP:  # it has raised `Snooze`
+            each.until = job.due_time
         if each.state is State.UNFINISHED and each.kind != Kind.STEP:
             each.ended = each.ended or (None if each.child_id else cancelled_at) or job.terminal_at
         each.tries += each.kind == Kind.STEP and bool(each.result or each.state is State.RUNNING)
@@ -172,9 +174,11 @@ def _add_record(each: JobOperation, step: StepRecord, number: int | None) -> Non
     elif step.kind is StepKind.CALL_FAILED:
         value = _object(step)
         each.failures.append(Try(number, _joined(value.get("state"), value.get("cause")), step))
-    elif step.name.startswith("failed#") and (value := _object(step)).get("cancelled"):
+    elif step.name != TryName.FAILED.of(each.name, number):
+        return
+    elif (value := _object(step)).get("cancelled"):
         each.state = State.LOST  # a handler with a `JobContext` has cancelled it
-    elif step.name.startswith("failed#") and step.kind is StepKind.STEP and not each.child_id:
+    elif step.kind is StepKind.STEP and not each.child_id:
         # Such a handler numbers its failures through the whole job, and stores the whole exception.
         number = number if step.handler_version else len(each.failures) + 1
         stored = value["error"] if isinstance(value.get("error"), dict) else value
@@ -226,29 +230,37 @@ def _end_sleep(each: JobOperation, starts: list[Instant], latest: Instant) -> No
 def _state(each: JobOperation, note: StoredNote | None, job: JobRecord, *, is_live: bool) -> State:
     """Until now, the state says only whether the job is suspended for the operation."""
     is_awaited = each.state is State.WAITING
-    last = each.failures[-1].record if each.failures else None
     if each.result and not (is_awaited and (each.until or 0) > (each.ended or 0)):
         return State.TIMED_OUT if each.result.kind is StepKind.TIMEOUT else State.DONE
-    if each.child_id and each.ended and last:
-        if any(
-            step.name == f"retry#{each.tries}:{each.name}" and step.handler_version for step in each.records
-        ):
-            return State.TIMED_OUT
-        is_given_up = CancelCause.parse(_object(last).get("cause")).kind is CancelKind.CALLER_ENDED
-        return State.UNFINISHED if is_given_up else State.FAILED
-    attempt = note.attempt if note and is_live else 0
-    if each.kind != Kind.STEP:
-        is_open = (is_live and each.child_id) or (attempt and (each.kind == Kind.RACE or not job.wait))
-        return State.WAITING if is_awaited or is_open else State.UNFINISHED
-    is_in_try = attempt == job.attempt > 0 and (each.last_began or 0) > (last.at if last else 0)
+    if each.child_id and each.ended and each.failures:
+        return _state_of_failed_call(each)
+    note = note if is_live and note and note.attempt else None
+    if each.kind == Kind.STEP:
+        return _state_of_step(each, note, job, is_live=is_live)
+    is_open = (is_live and each.child_id) or (note and (each.kind == Kind.RACE or not job.wait))
+    return State.WAITING if is_awaited or is_open else State.UNFINISHED
+
+
+def _state_of_failed_call(call: JobOperation) -> State:
+    if any(
+        step.name == TryName.RETRY.of(call.name, call.tries) and step.handler_version for step in call.records
+    ):
+        return State.TIMED_OUT
+    cause = CancelCause.parse(_object(call.failures[-1].record).get("cause"))
+    return State.UNFINISHED if cause.kind is CancelKind.CALLER_ENDED else State.FAILED
+
+
+def _state_of_step(step: JobOperation, note: StoredNote | None, job: JobRecord, *, is_live: bool) -> State:
+    is_awaited = step.state is State.WAITING
+    failed_at = step.failures[-1].record.at if step.failures else 0
+    is_in_try = note and note.attempt == job.attempt and (step.last_began or 0) > failed_at
     if is_in_try and job.state is JobState.LEASED:
         return State.RUNNING
-    if is_in_try and job.wait and not is_awaited:  # it has raised `Snooze`
-        each.until = job.due_time
+    if is_in_try and job.wait and not is_awaited:
         return State.WAITING
-    if is_awaited or (is_live and each.error and (not attempt or (note and note.error))):
+    if is_awaited or (is_live and step.error and (note is None or note.error)):
         return State.RETRYING
-    return State.FAILED if last and not each.error else State.UNFINISHED
+    return State.FAILED if step.failures and not step.error else State.UNFINISHED
 
 
 def _in_order(found: dict[str, JobOperation], now: Instant) -> list[JobOperation]:

@@ -10,12 +10,13 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias
 
 from tidelog.client.client import Client
 from tidelog.client.waiting import GRACE_SECONDS, Promise
 from tidelog.log.port import LogUnavailable
-from tidelog.util.threads import start_native_thread
+from tidelog.util.threads import fulfil, start_native_thread
 
 _logger = logging.getLogger(__name__)
 
@@ -139,14 +140,7 @@ class _DaemonExecutor(ThreadPoolExecutor):
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
-
-        def run() -> None:
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(fn(*args, **kwargs))
-                except BaseException as error:  # noqa: BLE001  the caller gets it
-                    future.set_exception(error)
-
+        run = partial(fulfil, future, partial(fn, *args, **kwargs))
         threading.Thread(target=run, name="tidelog-client-call", daemon=True).start()
         return future
 

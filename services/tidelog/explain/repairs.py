@@ -9,20 +9,27 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from tidelog.core.state.journal import OWN_KINDS, Journal, StoredStep
+from tidelog.core.state.journal import Journal, StoredStep
 from tidelog.util.formatting import first_few
 from tidelog.util.shell import plain
 from tidelog_events.causes import is_after_undo, is_signal_timeout
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.step_notes import OperationKind
-from tidelog_events.steps import FAILURE_NAME, StepKind, StepMark, StepRecord, WaitKind
+from tidelog_events.steps import (
+    CALL_ENDS,
+    CLEAN_UP_MARKS,
+    FAILURE_NAME,
+    OWN_KINDS,
+    StepKind,
+    StepMark,
+    StepRecord,
+    WaitKind,
+)
 from tidelog_events.undos import Undos
 from tidelog_projections.read.program import JobOperation, OperationState
 
 _MAX_DROPPED: Final = 20
-_CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
-_CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
 
 
 class JobRepair(NamedTuple):
@@ -179,7 +186,7 @@ class Repairs:
             return JobRepair(obstacle=_about(text, [self._names[position]]))
         # A call that has begun earlier keeps its child, and only asks for the result again.
         later = zip(self._names[position:], self._records[position:], strict=True)
-        dropped = (name for name, step in later if step.kind not in _CALL_ENDS)
+        dropped = (name for name, step in later if step.kind not in CALL_ENDS)
         text = "That drops the records of {}, so they may be repeated. What they have done is not undone."
         return self._repair(_about(text, dropped, _MAX_DROPPED), condition=self._is_intact(position))
 
@@ -202,7 +209,7 @@ def _clean_up(records: Sequence[StepRecord], fatal: str | None) -> Iterable[tupl
     for position, step in enumerate(records):
         name, number = step.origin
         follows = name not in failed and (fatal in failed if step.handler_version else failed)
-        if step.kind in OWN_KINDS and (follows or _CLEAN_UP.intersection(step.marks or ())):
+        if step.kind in OWN_KINDS and (follows or CLEAN_UP_MARKS.intersection(step.marks or ())):
             yield position, name
         if step.kind is StepKind.TIMEOUT or (number and step.kind is not StepKind.CALL):
             failed.add(name)

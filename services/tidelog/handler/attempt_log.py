@@ -40,10 +40,7 @@ _Line: TypeAlias = tuple[Instant, str, str, str]
 class AttemptLog:
     """Remembers what one attempt logs. Nothing is redacted or joined unless the attempt fails."""
 
-    __slots__ = ("_clock", "_lines", "_newest", "_redact", "on_hanging")
-
-    on_hanging: Callable[[], str]
-    """Notes the failure, and returns where the handler stands. It is set only with a scoreboard."""
+    __slots__ = ("_clock", "_lines", "_newest", "_redact")
 
     def __init__(self, redact: Redact, clock: Callable[[], Instant]) -> None:
         self._redact = redact

@@ -14,7 +14,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from tidelog.testing.virtual_time import VirtualAttempt, current_attempt
-from tidelog.util.threads import LoopThread, Work
+from tidelog.util.threads import LoopThread, Work, fulfil
 
 T = TypeVar("T")
 
@@ -84,15 +84,7 @@ class CallerThread(Executor):
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
-
-        def run() -> None:
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(fn(*args, **kwargs))
-                except BaseException as error:  # noqa: BLE001  the caller gets it
-                    future.set_exception(error)
-
-        self._work.put(run)
+        self._work.put(lambda: fulfil(future, lambda: fn(*args, **kwargs)))
         return future
 
     def close(self, seconds: float) -> None:

@@ -174,3 +174,12 @@ class CallQueue:
         self._is_awake = False
         while self._calls:
             self._calls.popleft()()
+
+
+def fulfil(future: Future[T], function: Callable[[], T]) -> None:
+    """Run a function unless its future was cancelled, and give the future its result or its exception."""
+    if future.set_running_or_notify_cancel():
+        try:
+            future.set_result(function())
+        except BaseException as error:  # noqa: BLE001  the caller gets it
+            future.set_exception(error)

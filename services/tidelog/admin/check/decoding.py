@@ -17,13 +17,12 @@ from pydantic_core.core_schema import ErrorType
 from tidelog.admin.check.shapes import HIDDEN_KEY, MAX_ITEMS, holds_for_shape
 from tidelog.admin.check.step_types import StepCall, step_calls
 from tidelog.handler.definitions import AnyJobDefinition
-from tidelog.handler.durable.strict.versions import must_be_met, removed_names, version_conflict
+from tidelog.handler.durable.strict.versions import Past, version_conflict
 from tidelog.handler.signature import PayloadUndecodable
 from tidelog.topics.source_record import StoredRecord
 from tidelog.values.typed.hints import UnfitValue
 from tidelog_events.jsontext import loads
-from tidelog_events.steps import StepKind, StepValue, is_failure_record
-from tidelog_events.undos import UNDO_MARKS
+from tidelog_events.steps import CALL_TRIES, CANCEL_MARKS, StepKind, StepValue, is_failure_record
 
 _ERROR_TYPES: Final = frozenset(get_args(ErrorType))
 _CONVERTERS: Final = ("function-before", "function-wrap")
@@ -33,7 +32,7 @@ _PHRASES: Final = {"missing": "is missing", "extra_forbidden": "is not expected"
 
 def is_untyped(step: StepValue) -> bool:
     """Whether the value of a step is Tidelog's own, so that no type hint of the application applies to it."""
-    is_own = step.kind in (StepKind.CALL, StepKind.CALL_FAILED) or not UNDO_MARKS.isdisjoint(step.marks or ())
+    is_own = step.kind in CALL_TRIES or not CANCEL_MARKS.isdisjoint(step.marks or ())
     return is_own or is_failure_record(step.name, step.kind)
 
 
@@ -104,8 +103,7 @@ class Decoder:
         version = self._definition.version
         if (conflict := version_conflict(steps, version)) is not None:
             return Misfit(conflict)
-        names = {step.origin[0] for step in steps if must_be_met(step, version)}
-        names = {name for name in names if not removed_names(self._definition.removed_steps).fullmatch(name)}
+        names = Past(steps, version or 0, self._definition.removed_steps).required
         if version is None or not steps or not (names or self._is_shape):
             return None
         if self._is_shape or not self._has_all_calls:

@@ -28,7 +28,7 @@ from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import WorkerId
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
-from tidelog_events.steps import NamedWait, StepKind, WaitKind
+from tidelog_events.steps import FAILURE_NAME, OWN_KINDS, SNOOZE_NAME, NamedWait, WaitKind
 from tidelog_events.wire import derive
 from tidelog_projections.read.payloads_in_use import JobPast
 
@@ -63,8 +63,7 @@ class ReplayRunner(Runner):
 
         The tables lack some fields of a grant. Where they matter, both of their extremes must agree.
         """
-        own = StepKind.STEP, StepKind.CALL
-        versions = [s.handler_version or 0 for s in job.steps if s.handler_version or s.kind in own]
+        versions = [s.handler_version or 0 for s in job.steps if s.handler_version or s.kind in OWN_KINDS]
         unordered = len(job.steps) * job.is_requeued
         newest = self._registry.find(job.record.wire_name).version or 0
         extremes = {(min(versions, default=0), 0), (min(versions, default=newest), unordered)}
@@ -122,9 +121,8 @@ def _problem(
         name = _QUOTED.search(str(ending))
         return Misfit(f"the recorded value of {name and name[0]} cannot be read with its type")
     unmet, names = attempt.doubted_records(), [step.origin[0] for step in job.steps]
-    skipped = [
-        name for name in waits if name not in past.met and not past.is_removed(name) and "#" not in name
-    ]
+    own = (name for name in waits if not (FAILURE_NAME.fullmatch(name) or SNOOZE_NAME.fullmatch(name)))
+    skipped = [name for name in own if name not in past.met and not past.is_removed(name)]
     if not (unmet or skipped):
         return None
     goal = (unmet or skipped)[0]

@@ -28,14 +28,14 @@ from tidelog_events.bounds import (
     MAX_NEXT_CALLS_BYTES,
     cut_text,
 )
-from tidelog_events.calls import CALL_NAME, Caller, CallFailure, Child, failure_name, last_try, start_name
+from tidelog_events.calls import Caller, CallFailure, Child
 from tidelog_events.causes import CancelCause, CancelKind, is_unstored_success
 from tidelog_events.commands import Enqueue, RecordStep, Report, ReturnedOutcome
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import JobState
-from tidelog_events.steps import StepKind, WaitKind
+from tidelog_events.steps import CALL_NAME, StepKind, TryName, WaitKind, last_try
 from tidelog_events.transitions import JobSignalled, StepRecorded
 from tidelog_events.wire import decode, derive, encode
 
@@ -85,7 +85,7 @@ def next_calls_of(report: Report, row: ReturnedOutcome, job: Job) -> dict[str, R
         "kind": StepKind.CALL,
     }
     return {
-        each.name: derive(RecordStep, each, name=start_name(each.name, 1), **fields)
+        each.name: derive(RecordStep, each, name=TryName.CALL.of(each.name, 1), **fields)
         for each in row.next_calls
     }
 
@@ -110,7 +110,7 @@ def _next_call(decision: Decision, job: Job, ended: str, output_bytes: int) -> R
         job.wait.until == job.due_time == LAST_INSTANT
         and not job.paused
         and journal.has_room(steps=3, size=output_bytes + 3 * _MAX_CALL_STEP_BYTES)
-        and journal.steps.keys().isdisjoint((command.name, failure_name(name, 1)))
+        and journal.steps.keys().isdisjoint((command.name, TryName.ENDED.of(name, 1)))
         and len(name) <= MAX_CALL_NAME_CHARS
         and not CALL_NAME.fullmatch(name)
         and enqueue is not None
@@ -127,7 +127,7 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> StepRefusa
     name, enqueue = command.name if parts is None else parts["step"], parse_entry(command.value)
     number = last_try(name, journal.steps)
     refusal: str | None
-    if command.name != start_name(name, number + 1) or len(name) > MAX_CALL_NAME_CHARS:
+    if command.name != TryName.CALL.of(name, number + 1) or len(name) > MAX_CALL_NAME_CHARS:
         refusal = f"its step must be named call#<next number>:<at most {MAX_CALL_NAME_CHARS} characters>"
     elif CALL_NAME.fullmatch(name):
         refusal = "its name has the form of a step of another call"
@@ -138,7 +138,7 @@ def _begin_call(decision: Decision, command: RecordStep, job: Job) -> StepRefusa
     else:
         child = Child(job_id=enqueue.job_id, wire_name=enqueue.wire_name, began=decision.state.sequence)
         child = replace(child, digest=command.digest or UNSET)
-        child, last = _earlier(journal.steps.get(failure_name(name, number)), child)
+        child, last = _earlier(journal.steps.get(TryName.ENDED.of(name, number)), child)
         caller = job.as_caller(name, child.began)
         if (refusal := _refusal(caller, enqueue)) is None:
             # The child of the last try may have succeeded just now. The call then has its output already.
@@ -194,7 +194,7 @@ def child_ended(decision: Decision, message: ChildEnded) -> None:
     if failure is None:  # also after a failure: an operator has requeued the child, which may be purged soon
         step, kind, value = name, StepKind.OUTPUT, output
     elif name in journal.calls:
-        step, kind = failure_name(name, journal.calls[name]), StepKind.CALL_FAILED
+        step, kind = TryName.ENDED.of(name, journal.calls[name]), StepKind.CALL_FAILED
         value = JsonBytes(encode(replace(failure, cause=cut_text(failure.cause or "", MAX_CALL_CAUSE_BYTES))))
         if journal.exceeded_bound({step: value}, child) is not None:
             value = JsonBytes(encode(replace(failure, cause=None)))

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from tidelog.core.decision import Decision, Rules
 from tidelog.core.rules.lease import leased_job
 from tidelog.core.state.entities import Job
-from tidelog.core.state.journal import OWN_KINDS, SHORTEST_FAILURE, Journal, sender_of
+from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, sender_of
 from tidelog_events.calls import Child
 from tidelog_events.commands import PollSteps, RecordStep, Report, ReturnedOutcome, SignalJob, StepCommand
 from tidelog_events.instants import LAST_INSTANT, Instant, parse_instant
@@ -27,6 +27,7 @@ from tidelog_events.replies import Result, StepReply
 from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.steps import (
     MAX_WAIT_NAMES_BYTES,
+    OWN_KINDS,
     JobWait,
     NamedWait,
     StepKind,

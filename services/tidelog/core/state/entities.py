@@ -13,7 +13,7 @@ from typing import Final, Generic, TypeAlias, TypeVar
 import msgspec
 
 from tidelog.core.messages import LinkParent
-from tidelog.core.state.journal import OWN_KINDS, Journal
+from tidelog.core.state.journal import Journal
 from tidelog.core.state.limits import TokenBucket
 from tidelog_events.bounds import SUSPECT_SECONDS
 from tidelog_events.calls import Caller, Child
@@ -25,6 +25,7 @@ from tidelog_events.instants import SECOND, Instant, later
 from tidelog_events.jsontext import loads
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
+from tidelog_events.steps import OWN_KINDS
 from tidelog_events.transitions import (
     CancelRequested,
     CursorSaved,

@@ -17,20 +17,25 @@ import msgspec
 from msgspec.structs import replace
 
 from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEP_BYTES, MAX_STEPS
-from tidelog_events.calls import CALL_NAME, Child, failure_name, last_try, start_name
+from tidelog_events.calls import Child
 from tidelog_events.identity import CommandId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, dumps
 from tidelog_events.steps import (
+    CALL_NAME,
+    CANCEL_MARKS,
     FAILURE_NAME,
+    OWN_KINDS,
     JobWait,
     NamedWait,
     StepKind,
     StepMark,
     StepRecord,
     StepValue,
+    TryName,
     WaitKind,
     is_failure_record,
+    last_try,
 )
 from tidelog_events.transitions import (
     CursorSaved,
@@ -42,14 +47,12 @@ from tidelog_events.transitions import (
     StepRecorded,
     StepsDropped,
 )
-from tidelog_events.undos import NO_UNDOS, UNDO_MARKS, Undos
+from tidelog_events.undos import NO_UNDOS, Undos
 from tidelog_events.wire import Message, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
 SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"DeadLettered","lost":true,"has_worked":true}')
 """No `CallFailure` without a cause is longer."""
-OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
-"""The kinds of steps that only the handler itself records."""
 
 
 class StoredStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -178,7 +181,7 @@ class Journal(Message, omit_defaults=True):
 
     def child_of(self, name: str) -> Child | None:
         """The child of the newest try of a call. None if there is no such call."""
-        step = self.steps.get(start_name(name, last_try(name, self.steps)))
+        step = self.steps.get(TryName.CALL.of(name, last_try(name, self.steps)))
         return None if step is None else step.child
 
     def has_output(self, name: str) -> bool:
@@ -312,7 +315,7 @@ class Journal(Message, omit_defaults=True):
 
     def droppable(self, names: Iterable[str]) -> tuple[int, ...]:
         """The positions of those of these steps that a worker may drop. No call or undo may need them."""
-        names = (name for name in names if UNDO_MARKS.isdisjoint(self.marks.get(name, ())))
+        names = (name for name in names if CANCEL_MARKS.isdisjoint(self.marks.get(name, ())))
         names = {name for name in names if not (CALL_NAME.fullmatch(name) or last_try(name, self.steps))}
         steps, kinds = enumerate(self.steps.items()), (StepKind.STEP, StepKind.SLEEP)
         return tuple(position for position, (name, step) in steps if name in names and step.kind in kinds)
@@ -347,7 +350,7 @@ class Journal(Message, omit_defaults=True):
             del self.calls[call]
         if step.kind is StepKind.CALL and (parts := CALL_NAME.fullmatch(name)):
             call, number = parts["step"], int(parts["number"])
-            if call not in self.steps and failure_name(call, number) not in self.steps:
+            if call not in self.steps and TryName.ENDED.of(call, number) not in self.steps:
                 self.calls[call] = number
                 self.reserved += self._room_of(call)
 
@@ -356,10 +359,10 @@ class Journal(Message, omit_defaults=True):
         if not self.calls or name in self.calls:
             return name if self.calls else None
         call = name.partition(":")[2]
-        return call if call in self.calls and name == failure_name(call, self.calls[call]) else None
+        return call if call in self.calls and name == TryName.ENDED.of(call, self.calls[call]) else None
 
     def _room_of(self, call: str) -> int:
-        return _size_of(failure_name(call, self.calls[call]), SHORTEST_FAILURE, self.child_of(call))
+        return _size_of(TryName.ENDED.of(call, self.calls[call]), SHORTEST_FAILURE, self.child_of(call))
 
     def _drop(self, positions: Container[int]) -> None:
         kept = [item for position, item in enumerate(self.steps.items()) if position not in positions]

@@ -9,10 +9,10 @@ from tidelog.handler.durable.step_port import StepOwner
 from tidelog.handler.durable.step_records import StepRecords
 from tidelog.values.typed.hints import value_type
 from tidelog_events.bounds import MAX_CALL_NAME_CHARS
-from tidelog_events.calls import CallFailure, Child, last_try, start_name
+from tidelog_events.calls import CallFailure, Child
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
-from tidelog_events.steps import NamedWait, StepValue, WaitKind
+from tidelog_events.steps import NamedWait, StepValue, TryName, WaitKind, last_try
 from tidelog_events.wire import decode
 
 
@@ -56,7 +56,7 @@ class CallTries:
 
     async def begin(self, end: StepValue | None) -> None:
         """Begin the next try. `end` is the failure of the previous try, or None for the first try."""
-        name = start_name(self._name, self.number + 1)
+        name = TryName.CALL.of(self._name, self.number + 1)
         await self._records.begin_call(name, self.child(end), self.request)
 
     def child(self, end: StepValue | None) -> NewJob:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from math import inf
 from typing import assert_never
 
-from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
 from tidelog.handler.durable.cursor import ReadCursor
 from tidelog.handler.durable.step_port import ReadNotes
@@ -19,6 +18,7 @@ from tidelog.retry import BY_POLICY, NextDue
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.driver_port import (
     Action,
+    Began,
     Extend,
     LeaseKey,
     Outgoing,
@@ -167,13 +167,12 @@ class Attempts:
             self.started += 1
             self._actions.append(Start(grant))
 
-    def begin(self, key: LeaseKey, timeout: float | None, log: AttemptLog | None, now: float) -> None:
+    def begin(self, began: Began, now: float) -> None:
         """A handler started."""
-        lease = self._held.get(key)
+        lease = self._held.get(began.key)
         if lease is not None:
-            lease.began_at = now
-            lease.log = log
-            lease.timeout = inf if timeout is None else timeout
+            lease.began, lease.began_at = began, now
+            lease.timeout = inf if began.timeout is None else began.timeout
             lease.timeout_at = now + lease.timeout
             self._schedule_check(lease)
 
@@ -387,10 +386,10 @@ class Attempts:
             lease.abandon_at = inf
             if lease.stop is StopReason.TIMED_OUT:
                 failure = outcomes.timed_out(lease.grant, lease.timeout, hangs=True)
-                stack = getattr(lease.log, "on_hanging", str)()
+                stack = lease.began.on_hanging() if lease.began and lease.began.on_hanging else ""
                 failure.failure_detail = failure.error + stack
-                if lease.log is not None:
-                    outcomes.add_log(failure, lease.log)
+                if lease.began and lease.began.log is not None:
+                    outcomes.add_log(failure, lease.began.log)
                 log_failure(lease.grant, failure.error, stack=stack)
                 self._report(lease, failure, withhold=self._hard_timeout)
                 return self._mark_hanging(lease, now)

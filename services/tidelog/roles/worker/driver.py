@@ -244,8 +244,8 @@ class Driver:
         match event:
             case Answered(answer):
                 self._take_answer(answer, now)
-            case Began(key, timeout, log):
-                self._attempts.begin(key, timeout, log, now)
+            case Began():
+                self._attempts.begin(event, now)
             case Progressed(key, read):
                 self._attempts.progress(key, read)
             case CursorChanged(key, read):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
@@ -49,6 +50,8 @@ class Began(Struct, frozen=True):
     key: LeaseKey
     timeout: float | None
     log: AttemptLog | None = None
+    on_hanging: Callable[[], str] | None = None
+    """Notes the failure on the scoreboard, and returns where the handler stands."""
 
 
 class Progressed(Struct, frozen=True):

@@ -15,11 +15,10 @@ from math import inf
 
 from msgspec import UNSET
 
-from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import ReadProgress
 from tidelog.handler.durable.cursor import ReadCursor
 from tidelog.handler.durable.step_port import ReadNotes
-from tidelog.roles.worker.driver_port import LeaseKey, Outgoing, StopReason
+from tidelog.roles.worker.driver_port import Began, LeaseKey, Outgoing, StopReason
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog_events.commands import Heartbeat, HeartbeatRow
 from tidelog_events.identity import ClientId, CommandId, Partition, WorkerId
@@ -67,7 +66,7 @@ class HeldLease:
             the previous one may be lost.
         read_notes: returns what a strict handler has begun since its last record.
         has_news: whether progress or cursor have changed since the last heartbeat.
-        log: what the handler has logged, for the report if it hangs.
+        began: has what the report needs if the handler hangs.
     """
 
     grant: Grant
@@ -89,7 +88,7 @@ class HeldLease:
     read_cursor: ReadCursor | None = None
     read_notes: ReadNotes | None = None
     has_news: bool = False
-    log: AttemptLog | None = None
+    began: Began | None = None
 
     @property
     def has_ended(self) -> bool:

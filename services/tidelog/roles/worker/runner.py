@@ -313,9 +313,8 @@ class Runner:
         if self._metrics is not None:
             self._metrics.begin(run.grant)
             run.began_at = time.monotonic()
-        if self.scoreboard is not None:
-            self.scoreboard.begin(run)
-        self._on_event(Began(run.key, run.definition.timeout, run.log))
+        on_hanging = None if self.scoreboard is None else self.scoreboard.begin(run)
+        self._on_event(Began(run.key, run.definition.timeout, run.log, on_hanging))
         return True
 
     def _end(self, run: HandlerRun, outcome: Outcome | None) -> None:

@@ -116,10 +116,9 @@ class Scoreboard(HandlerExecutor):
         self.put(run.key, entry)
         return entry
 
-    def begin(self, run: HandlerRun) -> None:
-        """Record that a handler is about to begin."""
-        entry = self.add(run, time.monotonic())
-        run.log.on_hanging = partial(self._on_hanging, entry, run.redact)
+    def begin(self, run: HandlerRun) -> Callable[[], str]:
+        """Record that a handler is about to begin. Returns its `Began.on_hanging`."""
+        return partial(self._on_hanging, self.add(run, time.monotonic()), run.redact)
 
     def tick(self) -> None:
         """Show that this event loop runs, until it ends."""

@@ -36,7 +36,7 @@ from tidelog_events.identity import WorkerId
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import loads
 from tidelog_events.replies import Grant, InvalidReply, Reply, Result, StepReply
-from tidelog_events.undos import UNDO_MARKS
+from tidelog_events.steps import CANCEL_MARKS
 
 if TYPE_CHECKING:  # it needs the extra `metrics`
     from tidelog.roles.worker.metrics import WorkerMetrics
@@ -179,7 +179,7 @@ class WorkerStepHost:
             )
             for step in steps
         ]
-        has_undo = any(step.marks and not UNDO_MARKS.isdisjoint(step.marks) for step in steps)
+        has_undo = any(step.marks and not CANCEL_MARKS.isdisjoint(step.marks) for step in steps)
         return await self._send(commands, f"the step {name!r}", UNDOS if has_undo else STRICT_STEPS)
 
     async def engine_undoes(self) -> bool:

@@ -10,10 +10,9 @@ from tidelog.handler.durable.calls import CallTries
 from tidelog.handler.durable.lenient.step_failures import StepFailure
 from tidelog.handler.durable.lenient.step_gate import StepGate
 from tidelog.handler.durable.step_records import StepRecords
-from tidelog_events.calls import failure_name, start_name
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.replies import Grant
-from tidelog_events.steps import NamedWait, StepKind, StepValue, WaitKind
+from tidelog_events.steps import NamedWait, StepKind, StepValue, TryName, WaitKind
 
 
 class Call(CallTries):
@@ -44,7 +43,7 @@ class Call(CallTries):
         if failure is not None and failure.stored is not None:
             self._gate.refuse(f"The name {self._name!r} is that of a step, not of a call.")
         self.caught = failure
-        start = self._records.steps.get(start_name(self._name, self.number))
+        start = self._records.steps.get(TryName.CALL.of(self._name, self.number))
         if start and start.child and (not self.is_retried or self.failed_child(self.end)):
             self._records.check_call(self._name, start.child, self.request)
 
@@ -57,7 +56,7 @@ class Call(CallTries):
     def end(self) -> StepValue | None:
         """The step with its output or its failure. None while its child has not ended."""
         steps = self._records.steps
-        failure = steps.get(failure_name(self._name, self.number))
+        failure = steps.get(TryName.ENDED.of(self._name, self.number))
         return failure if failure is not None and self.caught else steps.get(self._name, failure)
 
     @property
@@ -76,7 +75,7 @@ class Call(CallTries):
         """
         positions = self._records.positions
         if self.is_retried:
-            return len(self._grant.steps or ()) - 1 / (10 + positions[start_name(self._name, 1)])
+            return len(self._grant.steps or ()) - 1 / (10 + positions[TryName.CALL.of(self._name, 1)])
         return inf if (end := self.end) is None else positions[end.name]
 
     @property

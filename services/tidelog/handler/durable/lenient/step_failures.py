@@ -27,7 +27,7 @@ from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog.handler.failure import TryAgain, message_of
 from tidelog_events.bounds import MAX_STEP_NAME_CHARS
 from tidelog_events.jsontext import JsonBytes, from_python, loads
-from tidelog_events.steps import FAILURE_NAME, StepKind, is_failure_record
+from tidelog_events.steps import FAILURE_NAME, StepKind, TryName, is_failure_record
 
 _MAX_IN_A_ROW: Final = 10
 """A step that is retried at once more often than this has one record for the rest of its failures."""
@@ -120,7 +120,7 @@ class StepFailures:
                 continue
             number, value = int(parts["number"]), cast("Any", loads(step.value))
             self._last_number = max(self._last_number, number)
-            if parts["verb"] == "failed":
+            if parts["verb"] == TryName.FAILED:
                 known = {key: value.get(key) for key in ("step", "after", "cancelled", "times", "batch")}
                 recorded[number] = StepFailure(
                     number=number, kind=step.kind, stored=value.get("error"), **known
@@ -217,10 +217,8 @@ class StepFailures:
     def never_hold(self, name: str) -> None:
         """Make `may_hold` false in later attempts. The record is a withdrawal of no failures."""
         with self._lock:
-            self._unsent[_name("retry", self._next_number("retry", name), name)] = (
-                from_python([]),
-                StepKind.TIMEOUT,
-            )
+            withdrawal = _name(TryName.RETRY, self._next_number(TryName.RETRY, name), name)
+            self._unsent[withdrawal] = from_python([]), StepKind.TIMEOUT
 
     def restore(self, failure: StepFailure) -> BaseException:
         """The exception of a recorded failure. A cancellation that has not come again is a `TimeoutError`."""
@@ -330,7 +328,7 @@ class StepFailures:
         }
         if numbers := numbers | {each.number for each in waits}:
             first = (causes or waits)[0]
-            name = _name("retry", self._next_number("retry", first.step), first.step)
+            name = _name(TryName.RETRY, self._next_number(TryName.RETRY, first.step), first.step)
             self._unsent[name] = from_python(sorted(numbers)), first.kind
 
     def _keep(self, failures: list[StepFailure], next_name: str | None = None) -> None:
@@ -339,7 +337,7 @@ class StepFailures:
             self._new.remove(failure)
             if failure.is_tentative and self._last_number >= _MAX_TENTATIVE:
                 continue
-            failure.number = self._next_number("failed", failure.step)
+            failure.number = self._next_number(TryName.FAILED, failure.step)
             failure.batch = batch = batch or failure.number
             value: dict[str, object] = {"step": failure.step}
             if failure.cancelled is not None:
@@ -350,10 +348,11 @@ class StepFailures:
                 rooms = (self._records.room(unsent + reserve) - own for reserve in (_FOR_VALUES, 0))
                 value["error"] = describe(failure.error, self._redact, *rooms)
             value |= {"times": failure.times, "after": failure.after, "batch": failure.batch}
-            self._unsent[_name("failed", failure.number, failure.step)] = from_python(value), failure.kind
+            name = _name(TryName.FAILED, failure.number, failure.step)
+            self._unsent[name] = from_python(value), failure.kind
             self._recorded.append(failure)
 
-    def _next_number(self, verb: str, step: str) -> int:
+    def _next_number(self, verb: TryName, step: str) -> int:
         self._last_number += 1
         while _name(verb, self._last_number, step) in self._records.steps:  # a signal may have any name
             self._last_number += 1
@@ -381,8 +380,8 @@ class StepFailures:
                 errors.append(replaced)
 
 
-def _name(verb: str, number: int, step: str) -> str:
-    return f"{verb}#{number}:{step}"[:MAX_STEP_NAME_CHARS]
+def _name(verb: TryName, number: int, step: str) -> str:
+    return verb.of(step, number)[:MAX_STEP_NAME_CHARS]
 
 
 def _is_beside(one: Lineage, other: Lineage) -> bool:

@@ -55,9 +55,9 @@ class StepGate:
         self.unmet: dict[str, float] = {}
         for position, step in enumerate(grant.steps or ()):
             if step.kind is StepKind.CALL:
-                self.calls.add(_called(step))
+                self.calls.add(step.origin[0])
             if not is_failure_record(step.name, step.kind):
-                self.unmet.setdefault(_called(step) if step.child else step.name, position)
+                self.unmet.setdefault(step.origin[0], position)
         self._inside: set[AnyTask] = set()
         self._sequencer: Sequencer | None = None
         if host.task is not None:
@@ -137,7 +137,7 @@ class StepGate:
     def recorded(self, step: StepValue, position: int) -> None:
         """The job has recorded a step during this attempt."""
         if (sequencer := self.sequencer) is not None:
-            sequencer.recorded(_called(step) if step.kind is StepKind.CALL_FAILED else step.name, position)
+            sequencer.recorded(step.origin[0] if step.kind is StepKind.CALL_FAILED else step.name, position)
 
     def free(self, name: str) -> None:
         """Let a name be used again."""
@@ -224,11 +224,6 @@ class StepGate:
                 self._idle = Future()
                 self._idle.set_running_or_notify_cancel()  # so that no waiter can cancel it
             return self._idle
-
-
-def _called(step: StepValue) -> str:
-    """The name of the call to which a step with a child belongs."""
-    return step.name if step.kind is StepKind.OUTPUT else step.name.partition(":")[2]
 
 
 def _is_no_suspension(record: logging.LogRecord) -> bool:

@@ -1,8 +1,4 @@
-"""The state of one attempt of a strict handler.
-
-The handler has *met* a record once it has asked for that name in this attempt. The *ending* is the exception
-that the worker reports for the attempt, such as a wait or an `InvalidStep`.
-"""
+"""The state of one attempt of a strict handler."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant
 from tidelog_events.step_notes import OperationKind, StepNote
-from tidelog_events.steps import StepKind, StepMark, StepValue, is_failure_record
+from tidelog_events.steps import StepKind, StepMark, StepValue, TryName, is_failure_record
 
 
 class StrictAttempt:
@@ -39,6 +35,7 @@ class StrictAttempt:
         failure_records: for each step or call, the records of its failed tries and of their pauses.
         on_record: called with the handler's name for each record that the attempt learns of or drops.
         on_begin: called with the name of new work before it begins. `tidelog check` ends its replays there.
+        used: the names that the handler may not use again in this attempt.
         last_step: the name of the step or call that the handler has reached last.
     """
 
@@ -52,18 +49,19 @@ class StrictAttempt:
         self.failure_records: defaultdict[str, dict[str, StepValue]] = defaultdict(dict)
         self.on_record: Callable[[str], None] = lambda _: None
         self.on_begin: Callable[[str], None] = lambda _: None
-        self._used: set[str] = set()
+        self.used: set[str] = set()
         self.last_step: str | None = None
         self._has_recorded = False
-        self.past = Past(grant, version, host.removed_steps)
+        steps, unordered = grant.steps or (), grant.unordered_steps or 0
+        self.past = Past(steps, version, host.removed_steps, unordered, grant.open_waits or None)
         is_guarded = host.edition.guesses_undos and self.past.clean_ups
         self.undo_guard = UndoGuard(grant, self.past) if is_guarded else None
-        self.room = Room(grant, self.records, self._used)
+        self.room = Room(grant, self.records, self.used)
         self.cursors = Cursors(grant, host, self.records)
         self.notes = Notes(host.now)
         self.waves = Waves(host, self.records, self.room, self.notes)
         host.send_notes(self.notes.for_heartbeat)
-        for position, step in enumerate(grant.steps or ()):
+        for position, step in enumerate(steps):
             self.recorded(step, position)
 
     @property
@@ -83,7 +81,7 @@ class StrictAttempt:
 
     def doubted_records(self) -> list[str]:
         """The unmet names that cause a doubt. `--retry-failed` excuses fewer of them in edition 2."""
-        names = self.past.left_out()
+        names = self.past.unmet_from()
         if Doubt.UNMET_AT_NEW_WORK in self.host.edition.stops:
             older = (n for n, step in self.past.unmet.items() if (step.handler_version or 0) < self.version)
             return names or [name for name in older if name not in self.past.clean_ups]
@@ -91,13 +89,9 @@ class StrictAttempt:
 
     def meet(self, name: str, method: str) -> None:
         """Check the name of a step, a wait, a call or a race, and note that the handler has reached it."""
-        check_name(name, method, self._used, self)
-        self._used.add(name)
+        check_name(name, method, self.used, self)
+        self.used.add(name)
         self.past.meet(name)
-
-    def free(self, name: str) -> None:
-        """Let a name be used again."""
-        self._used.discard(name)
 
     def check_running(self) -> None:
         """Raise if the attempt is ending, so that the handler begins nothing further.
@@ -127,7 +121,7 @@ class StrictAttempt:
             return
         if names and self.undo_guard and (refusal := self.undo_guard.refusal_to_go_on(doing, names)):
             self.refuse(refusal)
-        if (name := self.past.skipped) is not None:
+        if (name := next(iter(self.past.required), None)) is not None:
             self.refuse(f"The handler {doing} without having met the recorded step {name!r}. {REMEDY}")
 
     def check_new_work(self, name: str) -> None:
@@ -140,11 +134,11 @@ class StrictAttempt:
                 f"Otherwise look at {unmet[0]!r}. {AFTER_UNDO}",
             )
 
-    def check_complete(self, passed: float) -> None:
-        """As `check_replayed`, when the handler has returned. `passed` is that of its root branch."""
+    def check_complete(self, caught_up_to: int) -> None:
+        """As `check_replayed`, when the handler has returned. `caught_up_to` is that of its root branch."""
         if not self.past.unmet:
             return
-        if self.undo_guard and (refusal := self.undo_guard.refusal_to_return(passed)):
+        if self.undo_guard and (refusal := self.undo_guard.refusal_to_return(caught_up_to)):
             self.refuse(refusal)
         self.check_replayed("has returned")
         if unmet := self.doubted_records():
@@ -190,8 +184,8 @@ class StrictAttempt:
 
     def last_notes(self) -> tuple[StepNote, ...]:
         """The notes for a suspension. They withdraw the errors of steps that a deploy has removed."""
-        for name in sorted(self.failure_records.keys() - self._used):
-            if f"call#1:{name}" not in self.records.steps:
+        for name in sorted(self.failure_records.keys() - self.used):
+            if TryName.CALL.of(name, 1) not in self.records.steps:
                 self.notes.add(name, OperationKind.STEP, error="")
         return self.notes.take()
 

@@ -32,7 +32,7 @@ class Branch:
     Attributes:
         failures: the failures that the branch has received or inherited since its last step.
         last: the name of its newest operation, for messages.
-        passed: the position up to which it or its ancestors have caught up with old records. See `Past`.
+        caught_up_to: the position after the newest old record that it or its ancestors have met.
         is_bare: whether it is a single step, wait or call, without code of the handler around it.
     """
 
@@ -42,7 +42,7 @@ class Branch:
     awaited: StrictOperation | Fork | None = None
     failures: set[MetFailure] = field(default_factory=set)
     last: str | None = None
-    passed: float = -1
+    caught_up_to: int = 0
     is_bare: bool = False
     value: Any = None
     error: BaseException | None = None
@@ -57,13 +57,13 @@ class Branch:
         elif fork is not None:
             yield self, fork
 
-    def reach(self, operation: StrictOperation) -> None:
+    def ask_for(self, operation: StrictOperation) -> None:
         """Note that the branch asks for an operation."""
-        name, attempt, last, before = operation.name, operation.attempt, self.last, self.passed
+        name, attempt, last, before = operation.name, operation.attempt, self.last, self.caught_up_to
         if not isinstance(operation, RaceDecision):  # its record follows those of its branches
-            self.last, self.passed = name, max(before, attempt.past.reach(name))
-        if attempt.undo_guard:
-            attempt.undo_guard.follow(name, last, before, self.passed, is_clean_up=bool(operation.cause))
+            self.last, self.caught_up_to = name, max(before, attempt.past.catches_up_to(name))
+        if guard := attempt.undo_guard:
+            guard.follow(name, last, before, self.caught_up_to, is_clean_up=bool(operation.cause))
 
     @property
     def races(self) -> list[RaceDecision]:
@@ -93,9 +93,7 @@ class Fork:
 
     def __init__(self, owner: Branch, coroutines: Sequence[AnyCoroutine], limit: int | None = None) -> None:
         self.owner = owner
-        self.branches = [
-            Branch(coroutine, self, last=owner.last, passed=owner.passed) for coroutine in coroutines
-        ]
+        self.branches = [Branch(each, self, last=owner.last) for each in coroutines]
         self.limit = limit or len(self.branches)
         self.unstarted = deque(self.branches)
         self.live: dict[Branch, None] = {}
@@ -121,7 +119,7 @@ class Fork:
         for branch, operation in (leaf for each in self.live if not each.is_bare for leaf in each.leaves()):
             if operation.is_abandoned or operation.name in cancelled or past.is_old(operation.name):
                 continue
-            if (name := past.first_between(branch.passed, position, cancelled)) is not None:
+            if (name := past.first_old_unmet(branch.caught_up_to, position, cancelled)) is not None:
                 attempt.refuse(
                     f"{what} at {operation.name!r}, before it has met the recorded step {name!r}. Skip new "
                     "steps in older jobs with `ctx.first_version`, or add a removed one to the "
@@ -166,10 +164,10 @@ class RaceDecision(StrictOperation):
     def check_wait(self) -> None:
         """A new race that an old record wins keeps the job on its path."""
         last = None if self.fork.winner is None else self.fork.winner.last
-        if last is None or self.attempt.past.reach(last) < 0:
+        if last is None or not self.attempt.past.catches_up_to(last):
             super().check_wait()
 
-    def is_void(self) -> bool:
+    def must_reopen(self) -> bool:
         """Whether the race must be decided again, because a requeue or a deploy lets its failed winner go on.
 
         Call it when no recorded result is left to hand out. Release 0.5.0 has left no marks, but the same
@@ -179,18 +177,15 @@ class RaceDecision(StrictOperation):
         the handler has run `refund` after the race, and version 2 lets the winner go on to `ship`.
         """
         past, winner, position = self.attempt.past, self.fork.winner, self.position
-        if (
-            position is None
-            or winner not in self.fork.live
-            or self.is_abandoned
-            or self.fork.owner.lost_races
-        ):
+        is_lost = self.is_abandoned or self.fork.owner.lost_races
+        if position is None or winner not in self.fork.live or is_lost:
             return False
         if past.is_old(self.name) and StepMark.RAISED not in (self.records.steps[self.name].marks or ()):
             return False
-        if past.skipped or any(past.first_between(each.passed, position) for each, _ in winner.leaves()):
+        ahead = (past.first_old_unmet(each.caught_up_to, position) for each, _ in winner.leaves())
+        if past.required or any(ahead):
             return False  # the winner may yet reach its recorded failure
-        if later := past.left_out(position):
+        if later := past.unmet_from(position + 1):
             self.attempt.refuse(
                 f"The failed winner of the race {self.name!r} would go on without its rivals, although the "
                 f"job has run the step {later[0]!r} because of that end. {AFTER_UNDO}"

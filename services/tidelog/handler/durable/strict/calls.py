@@ -20,14 +20,14 @@ from tidelog.handler.durable.strict.operations import AT_ONCE, MAX_NAME_CHARS, S
 from tidelog.handler.durable.strict.versions import REMEDY
 from tidelog.handler.durable.waits import Snooze, Waiting, new_wait
 from tidelog_events.bounds import MAX_NEXT_CALLS_BYTES, MAX_STEPS
-from tidelog_events.calls import CallFailure, failure_name, start_name
+from tidelog_events.calls import CallFailure
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.commands import NextCall
 from tidelog_events.errors import TidelogError
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL
 from tidelog_events.step_notes import OperationKind
-from tidelog_events.steps import MAX_WAIT_NAMES_BYTES, NamedWait, StepKind, StepValue, WaitKind
+from tidelog_events.steps import MAX_WAIT_NAMES_BYTES, NamedWait, StepKind, StepValue, TryName, WaitKind
 from tidelog_events.wire import decode, encode
 
 
@@ -83,15 +83,14 @@ class CallOperation(StrictOperation):
         name, arguments, timeout = asked
         super().__init__(attempt, name, "ctx.call")
         self._tries = tries = CallTries(name, arguments, attempt.grant, self.records, attempt, MAX_NAME_CHARS)
-        self._limit = (
-            None if timeout is None else new_wait("ctx.call", name, timeout, attempt.host.now()).until
-        )
+        wait = None if timeout is None else new_wait("ctx.call", name, timeout, attempt.host.now())
+        self._limit = None if wait is None else wait.until
         self._has_cancelled, attempt.last_step = False, name
-        if (start := self.records.steps.get(start_name(name, tries.number))) is None:
+        if (start := self.records.steps.get(TryName.CALL.of(name, tries.number))) is None:
             if attempt.failure_records.get(name):
                 attempt.refuse(f"The name {name!r} is that of a step, not of a call.")
         elif start.child and not (self._is_retried and tries.failed_child(self._end) is None):
-            first = self.records.steps[start_name(name, 1)]  # a later try keeps the digest of its child
+            first = self.records.steps[TryName.CALL.of(name, 1)]  # a later try keeps the digest of its child
             if first.handler_version != attempt.version:
                 attempt.host.check_call(name, start.child, tries.request)
             elif other := attempt.host.call_difference(start.child, tries.request):
@@ -100,15 +99,15 @@ class CallOperation(StrictOperation):
     @property
     def _end(self) -> StepValue | None:
         """The failure of the newest try."""
-        return self.records.steps.get(failure_name(self.name, self._tries.number))
+        return self.records.steps.get(TryName.ENDED.of(self.name, self._tries.number))
 
     @property
     def _final_name(self) -> str:
-        return f"failed#{self._tries.number}:{self.name}"
+        return TryName.FAILED.of(self.name, self._tries.number)
 
     @property
     def _timer_name(self) -> str:
-        return f"retry#{self._tries.number}:{self.name}"
+        return TryName.RETRY.of(self.name, self._tries.number)
 
     def _has_timed_out(self, end: StepValue) -> bool:
         return self.records.positions.get(self._timer_name, inf) < self.records.positions[end.name]
@@ -152,7 +151,7 @@ class CallOperation(StrictOperation):
 
     async def advance(self) -> None:
         granted = (step.name for step in self.attempt.grant.steps or ())
-        if self._is_retried and failure_name(self.name, self._tries.number) not in granted:
+        if self._is_retried and TryName.ENDED.of(self.name, self._tries.number) not in granted:
             # The child may have ended because this job is being cancelled. Only a new grant can tell.
             self.attempt.end_with(Snooze(0))
         if not self._tries.number or self._is_retried:
@@ -170,7 +169,7 @@ class CallOperation(StrictOperation):
             await self.attempt.record(self._timer_name, value, kind, cancels=(self.name,))
 
     async def _prepare_try(self) -> UnsentStep:
-        name, child = start_name(self.name, self._tries.number + 1), self._tries.child(self._end)
+        name, child = TryName.CALL.of(self.name, self._tries.number + 1), self._tries.child(self._end)
         return await self.records.prepare_call(name, child, self._tries.request, self.marks)
 
     def result(self) -> Any:

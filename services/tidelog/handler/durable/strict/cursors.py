@@ -65,10 +65,8 @@ class Cursors:
             try:
                 cursor.save(value)
             except ValueError as error:
-                shared = " The other cursors of the job take the rest, even those of failed steps." * bool(
-                    others
-                )
-                raise ValueError(f"{error}{shared}") from None
+                shared = " The other cursors of the job take the rest, even those of failed steps."
+                raise ValueError(f"{error}{shared if others else ''}") from None
 
     def settle(self) -> None:
         """As `Cursor.settle`."""

@@ -8,10 +8,9 @@ from typing import Any, Final
 
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.values.typed.hints import value_type
-from tidelog_events.calls import last_try
 from tidelog_events.instants import Instant
 from tidelog_events.step_notes import OperationKind
-from tidelog_events.steps import NamedWait, StepKind, StepMark, WaitKind
+from tidelog_events.steps import NamedWait, StepKind, StepMark, WaitKind, last_try
 
 AT_ONCE: Final = Instant(0)
 MAX_NAME_CHARS: Final = 188
@@ -123,5 +122,5 @@ class WaitOperation(StrictOperation):
     def abandon(self) -> None:
         """Free the name of a signal, so that a loop can race it against one reminder after another."""
         if not self.is_abandoned and self._kind is StepKind.SIGNAL:
-            self.attempt.free(self.name)
+            self.attempt.used.discard(self.name)
         super().abandon()

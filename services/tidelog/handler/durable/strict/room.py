@@ -7,7 +7,6 @@ step needs only one place, which holds its newest failure until it holds its val
 
 from __future__ import annotations
 
-import re
 from collections.abc import Container
 from operator import attrgetter
 from typing import Final
@@ -15,10 +14,9 @@ from typing import Final
 from tidelog.handler.durable.step_records import StepRecords
 from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEPS
 from tidelog_events.replies import Grant
-from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, is_failure_record
+from tidelog_events.steps import SNOOZE_NAME, NamedWait, StepKind, StepMark, StepValue, is_failure_record
 from tidelog_events.undos import NO_UNDOS, Undos
 
-_SNOOZE_NAME: Final = re.compile("snooze#[0-9]+")
 _SPARE_PLACES: Final = 100
 """For signals, and for the calls that the engine begins."""
 _FEW_BYTES: Final = 4_096
@@ -66,7 +64,7 @@ class Room:
             self._calls[name] = step.kind is StepKind.CALL
         elif name in self._calls:  # the timeout and the failure of a call decide its result
             return
-        elif step.kind is StepKind.SLEEP and (is_failure or _SNOOZE_NAME.fullmatch(name)):
+        elif step.kind is StepKind.SLEEP and (is_failure or SNOOZE_NAME.fullmatch(name)):
             self._superseded[step.name] = sizes[step.name]
         elif step.kind is StepKind.STEP:
             if (earlier := self._newest_failures.pop(name, None)) in sizes:

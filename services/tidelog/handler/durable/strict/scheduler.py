@@ -1,13 +1,8 @@
 """Runs the branches of a strict handler in the same order in every attempt.
 
 Branches are not tasks. The scheduler resumes their coroutines itself, within the handler's task, and each
-runs until it awaits the context. Only the functions of steps and the records run in tasks. It follows that:
-
-- One branch runs at a time, and the next is always the one whose result was recorded first. So a replay
-  repeats the order of the first run, and branches may share variables.
-- New work begins only when no recorded result is left to hand out. By then a replay has met every recorded
-  step, unless the handler has broken a rule.
-- If no result is left and no work runs, only a wait can help. The job is then suspended.
+runs until it awaits the context. Only the functions of steps and the records run in tasks. The next
+branch is always the one whose result was recorded first, so branches may share variables.
 
 Each suspension costs a replay of all records, so a job that woke for each of its children would take
 quadratic time. A wide job therefore *lingers* first: it pauses for roughly the time of a replay, and polls
@@ -38,7 +33,7 @@ from tidelog.handler.durable.strict.operations import StrictOperation
 from tidelog.handler.durable.strict.tries import StepOperation, waiting_for
 from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog_events.instants import SECOND
-from tidelog_events.steps import NamedWait, WaitKind
+from tidelog_events.steps import NamedWait, WaitKind, snooze_name
 
 _MIN_RECORDS_TO_LINGER: Final = 100
 """A job with fewer records is suspended at once, because its replay is cheap."""
@@ -158,7 +153,7 @@ class BranchScheduler:
         while fork.unstarted and len(fork.live) < fork.limit:
             branch = fork.unstarted.popleft()
             branch.failures |= fork.owner.failures
-            branch.passed = fork.owner.passed
+            branch.caught_up_to = fork.owner.caught_up_to
             fork.live[branch] = None
             self._resumable.append((branch, None))
         if not fork.live and fork.race is None:
@@ -168,7 +163,8 @@ class BranchScheduler:
         del fork.live[branch]
         fork.ended.append(branch)
         fork.owner.failures |= branch.failures
-        fork.owner.last, fork.owner.passed = branch.last, max(fork.owner.passed, branch.passed)
+        fork.owner.last = branch.last
+        fork.owner.caught_up_to = max(fork.owner.caught_up_to, branch.caught_up_to)
         if branch.error is not None and fork.unstarted:
             with suppress(InvalidStep):  # it is the attempt's ending now
                 fork.check_caught_up(self._attempt, self._position)
@@ -240,8 +236,8 @@ class BranchScheduler:
         attempt = self._attempt
         attempt.check_running()
         self._changed.clear()
-        if void := tuple(race.name for race in self._races if race.is_void()):
-            await attempt.waves.poll(drops=void)
+        if reopened := tuple(race.name for race in self._races if race.must_reopen()):
+            await attempt.waves.poll(drops=reopened)
             attempt.end_with(Snooze(0))
         if attempt.wants_replay and not self._working and not self._timeouts():  # it must not change a race
             attempt.end_with(Snooze(0))
@@ -357,7 +353,7 @@ class BranchScheduler:
         """Turn a snooze into a sleep if other waits are open, since a snooze cannot be combined with them."""
         if not (waits := self._timeouts()):
             return snooze
-        name = next(name for n in count(1) if (name := f"snooze#{n}") not in self._attempt.records.steps)
+        name = next(name for name in map(snooze_name, count(1)) if name not in self._attempt.records.steps)
         until = snooze.end.from_now(self._attempt.host.now())
         waiting = Waiting.for_all([NamedWait(kind=WaitKind.SLEEP, name=name, until=until), *waits])
         waiting.pause_queue = snooze.pause_queue

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec import UNSET
@@ -27,7 +27,7 @@ from tidelog.handler.durable.strict.cursors import OF_JOB
 from tidelog.handler.durable.strict.operations import StrictOperation, WaitOperation
 from tidelog.handler.durable.strict.repair import MetFailures
 from tidelog.handler.durable.strict.scheduler import BranchScheduler
-from tidelog.handler.durable.strict.tries import Step, StepOperation, running_step, waiting_for
+from tidelog.handler.durable.strict.tries import BoundCall, Step, StepOperation, running_step, waiting_for
 from tidelog.handler.durable.strict.unawaited import Unawaited
 from tidelog.handler.durable.strict.undo import UndoOperation, undo_next
 from tidelog.handler.durable.waits import Snooze, Waiting
@@ -53,6 +53,7 @@ class StrictSteps:
         """The coroutines of single steps, waits and calls."""
         self.failures = MetFailures()
         self.warn_once, self.last_notes = host.warn_once, self._attempt.last_notes
+        self.refuse, self.end_with = self._attempt.refuse, self._attempt.end_with
         self.first_version = version if grant.first_version is UNSET else grant.first_version
 
     # Steps, waits and calls
@@ -70,13 +71,11 @@ class StrictSteps:
             self._bare[coroutine] = None
         return coroutine
 
-    async def step(self, step: str | Step, function: Callable[..., Any], call: Callable[[], Any], /) -> Any:
+    async def step(self, step: str | Step, function: Callable[..., Any], call: BoundCall, /) -> Any:
         """The recorded value of a step. Raises `StepFailed`."""
         return await self._perform(self._new_step(step, function, call))
 
-    def step_blocking(
-        self, step: str | Step, function: Callable[..., Any], call: Callable[[], Any], /
-    ) -> Any:
+    def step_blocking(self, step: str | Step, function: Callable[..., Any], call: BoundCall, /) -> Any:
         """As `step`, in the handler's thread."""
         return self._perform_blocking(self._new_step(step, function, call))
 
@@ -138,9 +137,7 @@ class StrictSteps:
         self._handle_failures()
         return self._marked(UndoOperation(self._attempt, name, job, options))
 
-    def _new_step(
-        self, step: str | Step, function: Callable[..., Any], call: Callable[[], Any]
-    ) -> StepOperation:
+    def _new_step(self, step: str | Step, function: Callable[..., Any], call: BoundCall) -> StepOperation:
         step = step if isinstance(step, Step) else Step(step)
         self._admit(f"The step {step.name!r}", call)
         self._handle_failures()
@@ -158,7 +155,7 @@ class StrictSteps:
     def _marked(self, operation: OperationT) -> OperationT:
         operation.cause, branch = self._cause, self._scheduler.current
         if isinstance(operation, StrictOperation):
-            branch.reach(operation)
+            branch.ask_for(operation)
             self._note_opening(operation)
         return operation
 
@@ -287,7 +284,7 @@ class StrictSteps:
 
     # The rules
 
-    def _admit(self, what: str, call: Callable[[], Any] | None = None) -> None:
+    def _admit(self, what: str, call: BoundCall | None = None) -> None:
         self.refuse_in_step(what)
         self._attempt.check_running()
         if _caller() is not (owner := self._owner):
@@ -307,7 +304,7 @@ class StrictSteps:
         message = f"the handler has never awaited {what}. Add `await`, or pass it to ctx.gather or ctx.race"
         self._attempt.doubt(Doubt.UNAWAITED, message)
 
-    def _follow_path(self, what: str, call: Callable[[], Any] | None = None) -> None:
+    def _follow_path(self, what: str, call: BoundCall | None = None) -> None:
         if self._host.on_path is not None and (difference := self._host.on_path(what, call)) is not None:
             self._attempt.refuse(difference)
 
@@ -356,14 +353,6 @@ class StrictSteps:
             cursors.save(OF_JOB, value)
             name = None if step is None else step.name
             cursors.saved_by, cursors.cleared_by = (None, name) if value is None else (name, None)
-
-    def refuse(self, message: str) -> NoReturn:
-        """Dead-letter the job."""
-        self._attempt.refuse(message)
-
-    def end_with(self, ending: BaseException) -> NoReturn:
-        """End the attempt, whatever the handler catches."""
-        self._attempt.end_with(ending)
 
     # The beginning and the end
 
@@ -415,7 +404,7 @@ class StrictSteps:
             if attempt.interrupted is not None:  # a handler that was stopped has not done its steps
                 attempt.check_running()
             self._follow_path("The end of the handler")
-            attempt.check_complete(self._scheduler.current.passed)
+            attempt.check_complete(self._scheduler.current.caught_up_to)
             if unawaited:
                 self._doubt_unawaited(unawaited[0])
             if attempt.wants_replay:

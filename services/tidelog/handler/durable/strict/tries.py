@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -25,9 +25,11 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant
 from tidelog_events.spellings import in_seconds
 from tidelog_events.step_notes import MAX_NOTE_CHARS, OperationKind
-from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, WaitKind, WaitSpec
+from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, TryName, WaitKind, WaitSpec
 from tidelog_events.wire import Message, decode, encode
 
+BoundCall: TypeAlias = Callable[[], Any]
+"""The function of a step together with its arguments."""
 running_step: Final[ContextVar[StepOperation | None]] = ContextVar("tidelog_strict_step", default=None)
 
 
@@ -97,7 +99,7 @@ class StepOperation(StrictOperation):
     kind = OperationKind.STEP
 
     def __init__(
-        self, attempt: StrictAttempt, step: Step, function: Callable[..., Any], call: Callable[[], Any]
+        self, attempt: StrictAttempt, step: Step, function: Callable[..., Any], call: BoundCall
     ) -> None:
         super().__init__(attempt, step.name, "ctx.step")
         self._step, self._function, self._call = step, function, call
@@ -116,24 +118,25 @@ class StepOperation(StrictOperation):
             )
 
     @property
+    def _newest_try(self) -> StepValue | None:
+        if not (records := self.attempt.failure_records.get(self.name)):
+            return None
+        tries = (step for step in records.values() if step.kind is StepKind.STEP)
+        return max(tries, key=lambda step: step.origin[1] or 0, default=None)
+
+    @property
     def _failures(self) -> int:
         """The number of failed tries. The records of the earlier ones may have been dropped."""
-        if self.name not in (records := self.attempt.failure_records):
-            return 0
-        record = _newest_try(records[self.name])
-        return 0 if record is None else record.origin[1] or 0
+        return 0 if (record := self._newest_try) is None else record.origin[1] or 0
 
     @property
     def _last_failure(self) -> FailedTry | None:
-        if self.name not in (records := self.attempt.failure_records):
-            return None
-        record = _newest_try(records[self.name])
-        return None if record is None else decode(FailedTry, record.value)
+        return None if (record := self._newest_try) is None else decode(FailedTry, record.value)
 
     @property
     def position(self) -> int | None:
         if (last := self._last_failure) is not None and last.retry_at is None:
-            return self.records.positions[f"failed#{self._failures}:{self.name}"]
+            return self.records.positions[TryName.FAILED.of(self.name, self._failures)]
         return self.records.positions.get(self.name)
 
     @property
@@ -142,11 +145,9 @@ class StepOperation(StrictOperation):
 
     @property
     def marks(self) -> tuple[StepMark, ...]:
-        cursors = self.attempt.cursors
-        if self.name not in (cursors.saved_by, cursors.cleared_by):
-            return super().marks
-        authors = {StepMark.CURSOR: cursors.saved_by, StepMark.CLEARED: cursors.cleared_by}
-        return (*super().marks, *(mark for mark, step in authors.items() if step == self.name))
+        if self.name == self.attempt.cursors.saved_by:
+            return (*super().marks, StepMark.CURSOR)
+        return super().marks + (StepMark.CLEARED,) * (self.name == self.attempt.cursors.cleared_by)
 
     @property
     def is_last_try(self) -> bool:
@@ -162,7 +163,7 @@ class StepOperation(StrictOperation):
     def waits(self) -> list[NamedWait]:
         if (last := self._last_failure) is None or last.retry_at is None:
             return []
-        name = f"retry#{self._failures}:{self.name}"
+        name = TryName.RETRY.of(self.name, self._failures)
         return [NamedWait(kind=WaitKind.SLEEP, name=name, until=last.retry_at)]
 
     def result(self) -> Any:
@@ -251,7 +252,7 @@ class StepOperation(StrictOperation):
                 message = ""
             failure = FailedTry(error_type=type(reason).__name__, message=message, retry_at=retry_at)
             text = host.report_failed_try(self.name, number, error, self._ran, is_last=retry_at is None)
-            name = f"failed#{number}:{self.name}"
+            name = TryName.FAILED.of(self.name, number)
             await self._record(name, JsonBytes(encode(failure)), "" if retry_at is None else text)
 
     def _as_attempt(self) -> Grant:
@@ -272,11 +273,6 @@ class StepOperation(StrictOperation):
             due = rules.due_after(error, tried, now, self.name)
         asked = UNSET if due is BY_POLICY else due
         return tried.retry.next_attempt(tried.attempt, now, tried.deadline or None, asked), reason
-
-
-def _newest_try(records: dict[str, StepValue]) -> StepValue | None:
-    tries = (step for step in records.values() if step.kind is StepKind.STEP)
-    return max(tries, key=lambda step: step.origin[1] or 0, default=None)
 
 
 def waiting_for(

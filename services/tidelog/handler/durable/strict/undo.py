@@ -15,13 +15,12 @@ from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.operations import StrictOperation
 from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog_events.bounds import MAX_CALL_DEPTH
-from tidelog_events.calls import failure_name
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.retry import RetryPolicy
 from tidelog_events.step_notes import OperationKind
-from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, WaitKind
+from tidelog_events.steps import NamedWait, StepKind, StepMark, StepValue, TryName, WaitKind
 from tidelog_events.undos import MAX_UNDO_NAME_CHARS, ON_CANCEL, Undos
 from tidelog_events.wire import NO_TAGS, Message, Tags, decode, encode
 
@@ -69,7 +68,7 @@ class UndoOperation(StrictOperation):
         """Undos count in the order of their records, so no edition lets one be added to a job's past."""
         past = self.attempt.past
         dropped = [name for name in past.unmet if name.startswith(ON_CANCEL)] if self._value == NULL else []
-        if past.skipped is None and (unmet := past.left_out() or dropped):  # even after `--retry-failed`
+        if not past.required and (unmet := past.unmet_from() or dropped):  # even after `--retry-failed`
             self.attempt.refuse(
                 f"The handler records {self.name!r} without having met the step {unmet[0]!r}. "
                 "Keep the old path for older jobs with `ctx.first_version`. Then deploy and requeue. "
@@ -99,9 +98,8 @@ async def undo_next(attempt: StrictAttempt) -> NoReturn:
     records, grant = attempt.records, attempt.grant
     for step in reversed(records.steps.values()):
         name, number = step.origin
-        if step.kind is StepKind.CALL and records.steps.keys().isdisjoint(
-            (name, failure_name(name, number or 0))
-        ):
+        ends = name, TryName.ENDED.of(name, number or 0)
+        if step.kind is StepKind.CALL and records.steps.keys().isdisjoint(ends):
             raise Waiting.for_all([NamedWait(kind=WaitKind.CALL, name=name, until=LAST_INSTANT)])
     if not (undos := Undos.of(records.steps.values())).pending:
         raise CancelJob  # the engine knows the cause
@@ -110,7 +108,7 @@ async def undo_next(attempt: StrictAttempt) -> NoReturn:
     job = JobRequest(undo.wire_name, undo.payload, undo.queue, undo.retry, store_settings=lambda: settings)
     name = undos.call_name(undos.pending[0])
     tries = CallTries(name, (job, None, {"tags": undo.tags}), grant, records, attempt)
-    end = records.steps.get(failure_name(name, tries.number))
+    end = records.steps.get(TryName.ENDED.of(name, tries.number))
     if end is not None and records.positions[end.name] >= (grant.steps_at_requeue or 0):
         raise tries.failure(end)
     await tries.begin(end)

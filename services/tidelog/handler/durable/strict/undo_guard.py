@@ -2,7 +2,7 @@
 
 It is frozen: add no inference, and remove no stop. Edition 2 does not use it, and no replay depends on it.
 
-The guard guesses that a *clean-up*, a step in an `except` or `finally` block, is an undo. So it also stops
+The guard guesses that a clean-up, a step in an `except` or `finally` block, is an undo. So it also stops
 jobs that have only reported an error, and it misses a refund within an `if`. In each example, version 1 has
 run `charge` and `refund`, and version 2 does not reach `refund`:
 
@@ -28,46 +28,45 @@ If version 2 only drops `refund`, and still meets the failure of `ship`, the gua
 from __future__ import annotations
 
 from collections.abc import Iterable
-from math import inf
 
-from tidelog.handler.durable.strict.versions import AFTER_UNDO, CLEAN_UP, Past
+from tidelog.handler.durable.strict.versions import AFTER_UNDO, Past
 from tidelog_events.replies import Grant
-from tidelog_events.steps import StepKind, StepMark, StepValue, is_failure_record
+from tidelog_events.steps import CLEAN_UP_MARKS, StepKind, StepMark, StepValue, is_failure_record
 
 
 class UndoGuard:
-    """Follows one attempt. `passed` is always that of a `Branch`."""
+    """Follows one attempt. Positions are values of `Branch.caught_up_to`."""
 
     def __init__(self, grant: Grant, past: Past) -> None:
         self._past = past
         self._has_failed = grant.attempt == 1 or grant.charged > 1  # a requeue resets the attempt
-        self._passed: dict[str, float] = {}
+        self._asked_at: dict[str, int] = {}
         self._replaced: set[str] = set()
         self._causes: dict[str, str | None] = {}
         """For each clean-up, the failed step, wait or race before it. None for the handler's own error."""
         cause = None
         for step in grant.steps or ():
             (name, _), marks = step.origin, step.marks or ()
-            if not CLEAN_UP.isdisjoint(marks):
+            if not CLEAN_UP_MARKS.isdisjoint(marks):
                 self._causes.setdefault(name, None if StepMark.UNDO in marks else cause)
             elif _is_cause(step) and name not in self._causes:
                 cause = name
 
-    def follow(self, name: str, last: str | None, before: float, passed: float, *, is_clean_up: bool) -> None:
-        """Note that a branch asks for `name` after `last`, which takes it from `before` to `passed`."""
-        self._passed[name] = inf if is_clean_up else passed  # a clean-up builds on nothing
-        if passed > before and last is not None and not self._past.is_old(last):
-            self._replaced.update(self._past.left_out(before, passed))
+    def follow(self, name: str, last: str | None, start: int, end: int, *, is_clean_up: bool) -> None:
+        """Note that a branch asks for `name` after `last`, which takes it from `start` to `end`."""
+        self._asked_at[name] = self._past.end if is_clean_up else end  # a clean-up builds on nothing
+        if end > start and last is not None and not self._past.is_old(last):
+            self._replaced.update(self._past.unmet_from(start, before=end))
 
     def refusal_to_go_on(self, doing: str, names: Iterable[str]) -> str | None:
         """Why the handler must not begin or wait for these operations, as in examples 1 and 2."""
-        ahead = self._past.left_out(max(self._passed.get(name, -1) for name in names))
-        return self._refusal(doing, filter(self._is_out_of_reach, ahead[:1]))
+        ahead = self._past.unmet_from(max(self._asked_at.get(name, 0) for name in names))
+        return self._refusal(doing, filter(self._cause_cannot_recur, ahead[:1]))
 
-    def refusal_to_return(self, passed: float) -> str | None:
+    def refusal_to_return(self, caught_up_to: int) -> str | None:
         """Why the job must not succeed, as in examples 3 and 4."""
         replaced = filter(self._replaced.__contains__, self._past.unmet)
-        return self._refusal("has returned", [*replaced, *self._past.left_out(passed)])
+        return self._refusal("has returned", [*replaced, *self._past.unmet_from(caught_up_to)])
 
     def _refusal(self, doing: str, unmet: Iterable[str]) -> str | None:
         for name in unmet:
@@ -78,7 +77,7 @@ class UndoGuard:
                 )
         return None
 
-    def _is_out_of_reach(self, name: str) -> bool:
+    def _cause_cannot_recur(self, name: str) -> bool:
         cause = self._causes.get(name)
         return self._has_failed if cause is None else bool(self._past.is_removed(cause))
 

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable
-from math import inf
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from tidelog_events.causes import DROP_FAILURES, START_OVER
-from tidelog_events.replies import Grant
-from tidelog_events.steps import StepKind, StepMark, StepValue, is_failure_record
+from tidelog_events.steps import (
+    CALL_ENDS,
+    CLEAN_UP_MARKS,
+    OWN_KINDS,
+    WAIT_ENDS,
+    StepKind,
+    StepMark,
+    StepValue,
+    is_failure_record,
+)
 
 REMEDY: Final = (
     "If you have changed the handler, raise the `version` of its job type. Skip new steps in older jobs with "
@@ -23,20 +30,6 @@ AFTER_UNDO: Final = (
     f"pending undos, cancel it first, and wait until it is Cancelled. {START_OVER} "
     "A rerun repeats every step under a new job id."
 )
-_OWN_KINDS: Final = (StepKind.STEP, StepKind.CALL)
-_WAIT_ENDS: Final = (StepKind.SLEEP, StepKind.SIGNAL, StepKind.TIMEOUT)
-_CALL_ENDS: Final = (StepKind.OUTPUT, StepKind.CALL_FAILED)
-CLEAN_UP: Final = frozenset({StepMark.UNDO, StepMark.FALLBACK, StepMark.LOST})
-
-
-def must_be_met(step: StepValue, version: int | None) -> bool:
-    """Whether a handler of this version must reach a recorded step before it does anything new."""
-    return step.handler_version == version and step.kind in _OWN_KINDS
-
-
-def removed_names(removed_steps: tuple[str, ...]) -> re.Pattern[str]:
-    """The pattern of the names that a job type has removed."""
-    return re.compile("|".join(".*".join(map(re.escape, name.split("*"))) for name in removed_steps))
 
 
 def version_conflict(
@@ -50,7 +43,7 @@ def version_conflict(
     remedy = "Deploy that version or a higher one, and requeue the job if it is quarantined"
     for step in steps:
         if (step.handler_version or 0) > (version or 0):
-            done = "has recorded a wait" if step.kind in _WAIT_ENDS else "has recorded steps"
+            done = "has recorded a wait" if step.kind in WAIT_ENDS else "has recorded steps"
             return f"a strict handler of version {step.handler_version} {done}, and this one {own}. {remedy}"
         is_lenient = not step.handler_version and step.kind is not StepKind.SLEEP
         if version is not None and is_lenient and is_failure_record(step.name, step.kind):
@@ -66,72 +59,75 @@ def version_conflict(
 class Past:
     """What a job has done before this attempt, and how much of it the handler has met.
 
-    A record is *old* if the handler may now take another path to it, because an earlier version has written
-    it, or a requeue has dropped failures around it. The handler must meet all other records.
+    Args:
+        unordered: how many of the first records are old because of `--retry-failed`.
+        open_waits: the versions that have begun the waits which have no record yet.
 
     Attributes:
         unmet: the first record of each step, call and race that the handler has not reached, in their order.
             The removed steps of the job type are left out.
-        met: the names that the handler has reached.
-        clean_ups: the names that were recorded within an `except` or `finally` block, after an exception.
+        required: those of these names that have a record which is not old.
+        end: the position after the whole past, in which the open waits follow the last record.
     """
 
-    def __init__(self, grant: Grant, version: int, removed_steps: tuple[str, ...]) -> None:
+    def __init__(
+        self,
+        steps: Sequence[StepValue],
+        version: int,
+        removed_steps: tuple[str, ...],
+        unordered: int = 0,
+        open_waits: Mapping[str, int] | None = None,
+    ) -> None:
+        patterns = (".*".join(map(re.escape, name.split("*"))) for name in removed_steps)
+        self.is_removed = re.compile("|".join(patterns)).fullmatch
         self.met: set[str] = set()
-        self.is_removed = removed_names(removed_steps).fullmatch
         self.unmet: dict[str, StepValue] = {}
-        self._positions: dict[str, int] = {}
-        self._required: dict[str, None] = {}
-        self._version, self._unordered = version, grant.unordered_steps or 0
-        self._old = {name: inf for name, began in (grant.open_waits or {}).items() if began < version}
-        """The position of the last old record of each name."""
+        self.required: dict[str, None] = {}
         self.clean_ups: set[str] = set()
-        for position, step in enumerate(grant.steps or ()):
+        self._positions: dict[str, int] = {}
+        self._version, self._unordered, self.end = version, unordered, len(steps) + 1
+        self._after_old = {name: self.end for name, began in (open_waits or {}).items() if began < version}
+        for position, step in enumerate(steps):
             name, _ = step.origin
-            if not CLEAN_UP.isdisjoint(step.marks or ()):
+            if not CLEAN_UP_MARKS.isdisjoint(step.marks or ()):
                 self.clean_ups.add(name)
-            is_old = position < self._unordered or (step.handler_version or 0) < version
-            if is_old and (name in self._old or step.kind not in _CALL_ENDS):  # these have no version
+            is_old = position < unordered or (step.handler_version or 0) < version
+            if is_old and (self.is_old(name) or step.kind not in CALL_ENDS):  # these have no version
                 is_unasked = step.kind is StepKind.SIGNAL and not step.handler_version
-                self._old[name] = -1 if is_unasked else position
-            if step.kind in _OWN_KINDS and not self.is_removed(name):
+                self._after_old[name] = 0 if is_unasked else position + 1
+            if step.kind in OWN_KINDS and not self.is_removed(name):
                 self.unmet.setdefault(name, step)
                 self._positions.setdefault(name, position)
                 if not is_old:
-                    self._required[name] = None
+                    self.required[name] = None
 
     def meet(self, name: str) -> None:
         """Note that the handler has reached a name."""
         self.met.add(name)
         self.unmet.pop(name, None)
-        self._required.pop(name, None)
+        self.required.pop(name, None)
 
     def is_old(self, name: str) -> bool:
         """Whether a name has an old record, or is that of a wait which an earlier version has begun."""
-        return name in self._old
+        return name in self._after_old
 
-    def reach(self, name: str) -> float:
-        """Up to which position a branch has caught up if it asks for a name. A clean-up shows nothing."""
-        return -1 if name in self.clean_ups else self._old.get(name, -1)
+    def catches_up_to(self, name: str) -> int:
+        """The position after the old records of a name. It is 0 if meeting the name proves no progress.
 
-    @property
-    def skipped(self) -> str | None:
-        """The first record that the handler must meet, and has not met."""
-        return next(iter(self._required), None)
+        That holds for a new name, for a clean-up, and for a signal that came before the job waited for it.
+        """
+        return 0 if name in self.clean_ups else self._after_old.get(name, 0)
 
-    def left_out(self, after: float = -1, before: float = inf) -> list[str]:
-        """The unmet names between two positions, except those that `--retry-failed` has made optional."""
-        return [
-            name for name in self.unmet if max(after, self._unordered - 1) < self._positions[name] < before
-        ]
+    def unmet_from(self, start: int = 0, *, before: int | None = None) -> list[str]:
+        """The unmet names from a position on, except those that `--retry-failed` has made optional."""
+        positions = range(max(start, self._unordered), self.end if before is None else before)
+        return [name for name in self.unmet if self._positions[name] in positions]
 
-    def first_between(self, after: float, before: int, others: Container[str] = ()) -> str | None:
+    def first_old_unmet(self, start: int, before: int, others: Container[str] = ()) -> str | None:
         """The first unmet name of an earlier version that is between two positions, or among `others`."""
         unmet = (name for name, step in self.unmet.items() if (step.handler_version or 0) < self._version)
-        unmet = (
-            name for name in unmet if name not in self.clean_ups or self._positions[name] >= self._unordered
-        )
-        return next((n for n in unmet if after < self._positions[n] < before or n in others), None)
+        unmet = (n for n in unmet if n not in self.clean_ups or self._positions[n] >= self._unordered)
+        return next((n for n in unmet if start <= self._positions[n] < before or n in others), None)
 
     def has_lost_after(self, position: int) -> bool:
         """Whether the loser of a race has cleaned up after a position, in a step that is still unmet."""
