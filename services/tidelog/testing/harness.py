@@ -108,7 +108,7 @@ class Harness(Assertions):
           `harness.now`.
 
     Args:
-        app: the application. Of its settings, only `TIDELOG_REMEMBER` is read.
+        app: the application. Of its settings, only `TIDELOG_REMEMBER` and those of large values are read.
         start: the initial time, with a time zone. 2026-01-01T00:00:00Z by default.
         partitions: the number of partitions, as in `TIDELOG_PARTITIONS`.
         worker: queues, concurrency and leases of the worker. By default it serves the queues of the declared
