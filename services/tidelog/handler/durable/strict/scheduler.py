@@ -344,9 +344,8 @@ class BranchScheduler:
 
     def _timeouts(self) -> list[NamedWait]:
         """Return the open sleeps and timeouts. Unless the engine stores them, a replay restarts them."""
-        waits = (
-            w for each, _ in self._open.values() if not isinstance(each, StepOperation) for w in each.waits
-        )
+        operations = (each for each, _ in self._open.values() if not isinstance(each, StepOperation))
+        waits = (wait for each in operations for wait in each.waits)
         return [w for w in waits if w.kind is not WaitKind.CALL and w.name not in self._attempt.records.steps]
 
     def _with_timeouts(self, snooze: Snooze) -> Waiting:

@@ -66,7 +66,6 @@ class Past:
     Attributes:
         unmet: the first record of each step, call and race that the handler has not reached, in their order.
             The removed steps of the job type are left out.
-        required: those of these names that have a record which is not old.
         end: the position after the whole past, in which the open waits follow the last record.
     """
 
