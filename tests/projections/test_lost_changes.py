@@ -228,3 +228,20 @@ async def test_the_cancellation_of_a_running_saga_is_saved_once(projection, tabl
     lost.report(outcome="Cancelled")
     await restore(projection, lost, mirror)
     assert await tables.tuples("SELECT target FROM lost_changes WHERE action = 'cancel'") == [(JOB,)]
+
+
+@pytest.mark.long
+async def test_a_cancel_that_the_mirror_has_does_not_hide_a_later_cancellation(projection, tables):
+    lost, mirror = Story(), Story()
+    for story in (lost, mirror):
+        story.enqueue()
+        story.claim()
+        story.do("cancel", job_id=JOB)
+        story.report(outcome="Failure", error="down", next_due=None)
+        story.do("requeue", job_id=JOB)
+        story.claim()
+        record(story, "on-cancel:flight", marks=["on_cancel"])
+    lost.pass_time(1)
+    lost.report(outcome="Cancelled")
+    await restore(projection, lost, mirror)
+    assert await tables.tuples(SAVED) == [("cancel", JOB, "cancelled")]

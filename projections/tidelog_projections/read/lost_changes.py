@@ -32,6 +32,7 @@ _FORGET: Final = """
 DELETE FROM tidelog.lost_changes WHERE partition = $1 AND saved_at = $2 AND (at, sequence) <= ($3, $4)
 """
 _KEY: Final = "partition, at, sequence, action, target, name"
+_FORKS: Final = unnest((("partition", "integer"), ("at", "timestamptz"), ("sequence", "bigint")))
 _SAVE: Final = f"""
 INSERT INTO tidelog.lost_changes ({_KEY}, value, actor, command_id, enqueued_at)
 SELECT old.* FROM (
@@ -49,13 +50,14 @@ SELECT old.* FROM (
         ELSE 'step' END, job_id, s.name, s.value, NULL, NULL, j.enqueued_at
     FROM tidelog.job_steps s JOIN tidelog.jobs j USING (job_id)
     WHERE s.kind IN ('Step', 'Output') AND NOT EXISTS (
-        SELECT FROM tidelog.audit a WHERE (a.target, a.action) = (job_id, 'cancel')
+        SELECT FROM tidelog.audit a JOIN {_FORKS} USING (partition)  -- the command is saved instead
+        WHERE (a.target, a.action) = (job_id, 'cancel') AND (a.at, a.sequence) > (new.at, new.sequence)
             AND a.at BETWEEN j.enqueued_at AND s.at AND s.marks::jsonb ? '{StepMark.CANCELLED}'
     )
     UNION ALL
     SELECT partition, terminal_at, sequence, 'end', job_id, state, NULL, NULL, NULL, enqueued_at
     FROM tidelog.jobs
-) AS old JOIN {unnest((("partition", "integer"), ("at", "timestamptz"), ("sequence", "bigint")))}
+) AS old JOIN {_FORKS}
     ON old.partition = new.partition AND (old.at, old.sequence) > (new.at, new.sequence)
 ON CONFLICT DO NOTHING
 """

@@ -18,6 +18,7 @@ from tidelog import (
     NotPurgeable,
     NotRequeueable,
     Retry,
+    Snooze,
     StrictContext,
 )
 from tidelog.encryption import Encryption, Keys
@@ -221,6 +222,49 @@ async def test_a_branch_that_cancels_the_job_interrupts_the_steps_of_the_others(
     await a.expect(await a.start())
 
 
+@pytest.mark.parametrize("case", ["after a snooze", "group of a step", "group of a branch"])
+async def test_nothing_hides_a_cancellation_from_the_other_branches(a, case):
+    async def check():
+        await asyncio.sleep(5)
+        if case != "group of a branch":
+            raise ExceptionGroup("", [CancelJob()]) if case == "group of a step" else CancelJob
+
+    async def checking(ctx):
+        await ctx.step("check", check)
+        raise ExceptionGroup("", [CancelJob()])
+
+    async def poll():
+        if case == "after a snooze":
+            raise Snooze(30)
+
+    async def body(ctx):
+        await a.book(ctx)
+        await ctx.gather(ctx.step("ship", asyncio.sleep, 900), checking(ctx), ctx.step("poll", poll))
+
+    a.body = body
+    await a.expect(await a.start())
+
+
+async def test_a_cancellation_does_not_interrupt_the_loser_of_a_race_again(a):
+    async def work():
+        try:
+            await asyncio.sleep(100)
+        finally:
+            await asyncio.sleep(3)
+            a.effects.append("unlock")
+
+    async def limit(ctx):
+        await ctx.sleep("z", 6)
+        raise CancelJob
+
+    async def body(ctx):
+        await a.book(ctx)
+        await ctx.gather(ctx.race("r", work=ctx.step("work", work), late=ctx.sleep("late", 5)), limit(ctx))
+
+    a.body = body
+    await a.expect(await a.start(), effects=[*BOOKED, "unlock", *UNDONE[2:]])
+
+
 async def test_plain_handlers_undo_and_cancel():
     a = Agency()
 
@@ -320,6 +364,42 @@ async def test_a_retried_step_does_not_put_a_point_of_no_return_into_the_past(a)
     await a.expect(job_id, "DeadLettered", ["+flight", "capture"], "'on-cancel:flight'")
     await a.h.cancel(job_id)
     await a.expect(job_id, effects=["+flight", "capture", *UNDONE[2:]])
+
+
+@pytest.mark.parametrize("has_undo", [True, False])
+async def test_a_retried_step_records_no_undo_that_would_outlive_a_point_of_no_return(a, has_undo):
+    async def body(ctx):
+        with suppress(GiveUp):
+            await ctx.step("card", a.do, "card")
+            await ctx.on_cancel("charge", a.act.job("-charge") if has_undo else None)
+        await ctx.on_cancel("shipping", None)
+        await ctx.step("ship", a.do, "ship")
+
+    a.body, a.down = body, {"card", "ship"}
+    await a.expect(job_id := await a.start(), "DeadLettered", [])
+    a.down = set()
+    await a.h.requeue(job_id, retry_failed=True)
+    if has_undo:
+        await a.expect(job_id, "DeadLettered", ["card"], "'on-cancel:shipping'")
+    else:
+        await a.expect(job_id, "Succeeded", ["card", "ship"])
+
+
+async def test_removed_steps_excuses_the_undo_of_a_fallback_that_a_retry_has_made_needless(shop):
+    async def pay(ctx: StrictContext) -> None:
+        try:
+            await ctx.step("card", shop.do, "card")
+        except GiveUp:
+            await ctx.on_cancel("invoice", shop.child.job("void"))
+            await ctx.step("invoice", shop.do, "invoice")
+        await ctx.on_cancel("shipping", None)
+
+    shop.broken = {"card", "invoice"}
+    await shop.run(pay, retry=Retry(1))
+    shop.broken = set()
+    assert "`removed_steps`" in (await shop.requeue(retry_failed=True)).terminal_cause
+    shop.deploy(pay, removed_steps=["on-cancel:invoice"])
+    assert (await shop.requeue()).state == "Succeeded"
 
 
 async def test_dependents_and_the_order_key_wait_for_the_undos(a):

@@ -9,7 +9,7 @@ from typing import NoReturn
 from weakref import proxy
 
 from tidelog.editions import Doubt
-from tidelog.handler.durable.errors import InvalidStep
+from tidelog.handler.durable.errors import CancelJob, InvalidStep
 from tidelog.handler.durable.names import check_name
 from tidelog.handler.durable.step_port import StepHost
 from tidelog.handler.durable.step_records import StepRecords
@@ -20,6 +20,7 @@ from tidelog.handler.durable.strict.undo_guard import UndoGuard
 from tidelog.handler.durable.strict.versions import AFTER_UNDO, REMEDY, Past
 from tidelog.handler.durable.strict.waves import Waves
 from tidelog.handler.durable.waits import Snooze, Waiting
+from tidelog.handler.failure import verdict_on
 from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant
 from tidelog_events.step_notes import OperationKind, StepNote
@@ -154,6 +155,11 @@ class StrictAttempt:
         if doubt in self.host.edition.stops:
             self.refuse(f"{message[0].upper()}{message[1:]}. {repair}".rstrip())
         self.host.warn_of_job(doubt, message)
+
+    def cancellation_in(self, error: BaseException) -> BaseException | None:
+        """The `CancelJob` for which an exception or a group stands, if there is one."""
+        _, reason = verdict_on(error, self.grant, self.host.now(), None)
+        return reason if issubclass(type(reason), CancelJob) else None
 
     def check_snooze(self, error: BaseException | None) -> None:
         """Warn if an exception of the handler's own code is a snooze that comes after a step."""

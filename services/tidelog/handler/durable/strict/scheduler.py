@@ -120,8 +120,8 @@ class BranchScheduler:
             if not isinstance(raised, Exception | asyncio.CancelledError):
                 self._attempt.check_snooze(raised)
                 self._attempt.end(raised)
-            elif isinstance(raised, CancelJob) and self._attempt.ending is None:  # no sibling may hide it
-                self._attempt.end(raised)
+            elif self._attempt.ending is None and (cancellation := self._attempt.cancellation_in(raised)):
+                self._attempt.end(cancellation)  # no sibling may hide it
         else:
             self._block(branch, awaited)
             return
@@ -368,11 +368,13 @@ class BranchScheduler:
             self._abandon_work()
         else:
             attempt.end(error)
-        if isinstance(attempt.ending, CancelJob):
-            self._abandon_work()
         while self._working:
+            if isinstance(attempt.ending, CancelJob):
+                for operation in self._working:
+                    if not operation.is_abandoned:  # a second cancellation would cut its `finally` short
+                        operation.abandon()
             try:
-                await asyncio.wait(self._working.values())
+                await asyncio.wait(self._working.values(), return_when=asyncio.FIRST_COMPLETED)
             except asyncio.CancelledError:
                 self._abandon_work()
         if isinstance(attempt.ending, Snooze):

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from tidelog.handler.durable.errors import CancelJob, StepFailed
+from tidelog.handler.durable.errors import StepFailed
 from tidelog.handler.durable.strict.attempt import StrictAttempt
 from tidelog.handler.durable.strict.operations import AT_ONCE, MAX_NAME_CHARS, StrictOperation
 from tidelog.handler.durable.waits import Waiting, wait_in
@@ -240,8 +240,10 @@ class StepOperation(StrictOperation):
         is_failure = issubclass(type(error), Exception | asyncio.CancelledError)
         if host.is_stopping():  # libraries answer a cancellation with errors of their own
             attempt.end(asyncio.CancelledError("the handler should stop"))
-        elif not is_failure or issubclass(type(error), CancelJob) or host.is_group_stop(error):
+        elif not is_failure or host.is_group_stop(error):
             attempt.end(wait_in(error) or error)
+        elif cancellation := attempt.cancellation_in(error):
+            attempt.end(cancellation)
         elif not attempt.is_aborted:  # an aborted attempt may itself have caused the error
             self.error, number = error, self._failures + 1
             retry_at, reason = self._verdict(error)

@@ -67,12 +67,14 @@ class UndoOperation(StrictOperation):
     def check_begin(self) -> None:
         """Undos count in the order of their records, so no edition lets one be added to a job's past."""
         past = self.attempt.past
-        dropped = [name for name in past.unmet if name.startswith(ON_CANCEL)] if self._value == NULL else []
-        if not past.required and (unmet := past.unmet_from() or dropped):  # even after `--retry-failed`
+        opposite = StepMark.ON_CANCEL if self._value == NULL else StepMark.NO_RETURN
+        crossed = [name for name, step in past.unmet.items() if opposite in (step.marks or ())]
+        if not past.required and (unmet := past.unmet_from() or crossed):  # even after `--retry-failed`
             self.attempt.refuse(
                 f"The handler records {self.name!r} without having met the step {unmet[0]!r}. "
-                "Keep the old path for older jobs with `ctx.first_version`. Then deploy and requeue. "
-                "Or cancel this job."
+                "Keep the old path for such jobs, for example with `ctx.first_version`. Name that step in "
+                "`removed_steps` only if their path no longer has it. Then deploy and requeue. "
+                "Or cancel this job, if it has undos."
             )
         super().check_begin()
 
