@@ -166,7 +166,8 @@ class World:
     """
 
     def __init__(self, program, *, replay, shares_results=True, edition=1, **options):
-        self.effects, self.is_repaired, app = [], False, App(edition=edition)
+        app = App() if edition == 1 else App(edition=edition)  # releases without editions run this too
+        self.effects, self.is_repaired = [], False
         self.program, self.shares_results, self.asked = program, shares_results, set()
 
         @app.job("work", retry=Retry(1, max_expiries=1_000))
