@@ -24,7 +24,6 @@ from tidelog_events.steps import (
     StepKind,
     StepMark,
     StepRecord,
-    TryName,
     WaitKind,
 )
 from tidelog_events.undos import Undos
@@ -82,7 +81,6 @@ class Repairs:
         last = max((at for at, step in placed.items() if StepMark.NO_RETURN in (step.marks or ())), default=0)
         self._final = [each.name for each in work if each.result and each.positions[0] < last]
         self._failed = [each.name for each in work if each.state is OperationState.FAILED]
-        self._caught = {each.name for each in work if each.child_id and _is_caught(each.records[-1])}
         self._calls = {each.name for each in work if each.child_id and not undos.is_call(each.name)}
         fatal = next((each for each in work if each.is_undone and job.state is JobState.DEAD_LETTERED), None)
         self.cleaned_up_after = fatal.name if fatal else None
@@ -119,9 +117,11 @@ class Repairs:
         if self.cleaned_up_after:
             text = "It has run further steps after {} failed, so a plain requeue is refused."
             return JobRepair(obstacle=_about(text, [self.cleaned_up_after]))
+        has_failed_calls = not self._calls.isdisjoint(self._failed)
         text = "Failed work runs again, unless the handler has dealt with the failure: {}."
         return self._repair(
-            _about(text, (name for name in self._failed if name not in self._caught)),
+            _about(text, (name for name in self._failed if name not in self._calls)),
+            "A failed call runs again, unless the handler has dealt with it." * has_failed_calls,
             kept,
             "A caller that has failed needs its own requeue." if self._job.caller else "",
             condition="its caller still needs this work" if self._job.caller else "",
@@ -200,12 +200,6 @@ class Repairs:
     def _repair(self, *sentences: str, condition: str = "", obstacle: str = "") -> JobRepair:
         unknown = "" if self._is_known else "The full effect is unknown, because not all steps can be read."
         return JobRepair(_joined(*sentences, unknown), condition, obstacle)
-
-
-def _is_caught(last: StepRecord) -> bool:
-    """A handler with a `JobContext` records the failure of a call only if it has caught it."""
-    name, number = last.origin
-    return not last.handler_version and last.name == TryName.FAILED.of(name, number or 0)
 
 
 def _clean_up(records: Sequence[StepRecord], fatal: str | None) -> Iterable[tuple[int, str]]:

@@ -224,14 +224,18 @@ async def test_a_branch_that_cancels_the_job_interrupts_the_steps_of_the_others(
 
 @pytest.mark.parametrize("case", ["after a snooze", "group of a step", "group of a branch"])
 async def test_nothing_hides_a_cancellation_from_the_other_branches(a, case):
+    class NoReasons(CancelJob):
+        def __len__(self):
+            return 0
+
     async def check():
         await asyncio.sleep(5)
         if case != "group of a branch":
-            raise ExceptionGroup("", [CancelJob()]) if case == "group of a step" else CancelJob
+            raise ExceptionGroup("", [NoReasons()]) if case == "group of a step" else CancelJob
 
     async def checking(ctx):
         await ctx.step("check", check)
-        raise ExceptionGroup("", [CancelJob()])
+        raise ExceptionGroup("", [NoReasons()])
 
     async def poll():
         if case == "after a snooze":
@@ -371,35 +375,22 @@ async def test_a_retried_step_records_no_undo_that_would_outlive_a_point_of_no_r
     async def body(ctx):
         with suppress(GiveUp):
             await ctx.step("card", a.do, "card")
-            await ctx.on_cancel("charge", a.act.job("-charge") if has_undo else None)
+            if ctx.job_id not in on_old_path:
+                await ctx.on_cancel("charge", a.act.job("-charge") if has_undo else None)
         await ctx.on_cancel("shipping", None)
         await ctx.step("ship", a.do, "ship")
 
-    a.body, a.down = body, {"card", "ship"}
+    a.body, a.down, on_old_path = body, {"card", "ship"}, set()
     await a.expect(job_id := await a.start(), "DeadLettered", [])
     a.down = set()
     await a.h.requeue(job_id, retry_failed=True)
     if has_undo:
         await a.expect(job_id, "DeadLettered", ["card"], "'on-cancel:shipping'")
-    else:
-        await a.expect(job_id, "Succeeded", ["card", "ship"])
-
-
-async def test_removed_steps_excuses_the_undo_of_a_fallback_that_a_retry_has_made_needless(shop):
-    async def pay(ctx: StrictContext) -> None:
-        try:
-            await ctx.step("card", shop.do, "card")
-        except GiveUp:
-            await ctx.on_cancel("invoice", shop.child.job("void"))
-            await ctx.step("invoice", shop.do, "invoice")
-        await ctx.on_cancel("shipping", None)
-
-    shop.broken = {"card", "invoice"}
-    await shop.run(pay, retry=Retry(1))
-    shop.broken = set()
-    assert "`removed_steps`" in (await shop.requeue(retry_failed=True)).terminal_cause
-    shop.deploy(pay, removed_steps=["on-cancel:invoice"])
-    assert (await shop.requeue()).state == "Succeeded"
+        with pytest.raises(NotRequeueable, match="point of no return"):
+            await a.h.requeue(job_id, fresh=True)
+        on_old_path.add(job_id)
+        await a.h.requeue(job_id)
+    await a.expect(job_id, "Succeeded", ["card", "ship"])
 
 
 async def test_dependents_and_the_order_key_wait_for_the_undos(a):

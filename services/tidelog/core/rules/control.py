@@ -122,6 +122,8 @@ def requeue(decision: Decision, command: Requeue) -> None:
     if kept_steps is not None and kept_steps < job.undos.pinned:
         message = (
             "would lose the record of an undo. To start over, cancel it, and rerun it once it is Cancelled."
+            if job.undos.are_unfinished
+            else "would lose its point of no return."
         )
         decision.reply(command, Result.NOT_REQUEUEABLE, RequeueReply, message=message)
         return

@@ -120,8 +120,10 @@ class BranchScheduler:
             if not isinstance(raised, Exception | asyncio.CancelledError):
                 self._attempt.check_snooze(raised)
                 self._attempt.end(raised)
-            elif self._attempt.ending is None and (cancellation := self._attempt.cancellation_in(raised)):
-                self._attempt.end(cancellation)  # no sibling may hide it
+            elif (
+                self._attempt.ending is None and (found := self._attempt.cancellation_in(raised)) is not None
+            ):
+                self._attempt.end(found)  # no sibling may hide it
         else:
             self._block(branch, awaited)
             return

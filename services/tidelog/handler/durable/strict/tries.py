@@ -242,7 +242,7 @@ class StepOperation(StrictOperation):
             attempt.end(asyncio.CancelledError("the handler should stop"))
         elif not is_failure or host.is_group_stop(error):
             attempt.end(wait_in(error) or error)
-        elif cancellation := attempt.cancellation_in(error):
+        elif (cancellation := attempt.cancellation_in(error)) is not None:
             attempt.end(cancellation)
         elif not attempt.is_aborted:  # an aborted attempt may itself have caused the error
             self.error, number = error, self._failures + 1

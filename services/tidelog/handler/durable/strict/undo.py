@@ -72,9 +72,8 @@ class UndoOperation(StrictOperation):
         if not past.required and (unmet := past.unmet_from() or crossed):  # even after `--retry-failed`
             self.attempt.refuse(
                 f"The handler records {self.name!r} without having met the step {unmet[0]!r}. "
-                "Keep the old path for such jobs, for example with `ctx.first_version`. Name that step in "
-                "`removed_steps` only if their path no longer has it. Then deploy and requeue. "
-                "Or cancel this job, if it has undos."
+                "Keep the old path for such jobs, by their `ctx.first_version` or `ctx.job_id`. Then deploy "
+                "and requeue. Or cancel this job, if it has pending undos."
             )
         super().check_begin()
 
