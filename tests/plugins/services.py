@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from tests.providers import kafka_jars, programs
 from tests.providers.kafka import GivenBroker, running_kafka, running_own_kafka
-from tests.providers.kafka_broker import Broker
+from tests.providers.kafka_broker import Broker, JavaBroker
 from tests.providers.pgbouncer import running_pgbouncer
 from tests.providers.ports import free_ports
 from tests.providers.postgres import create_database, drop_database, running_postgres, server_folder
@@ -139,3 +139,12 @@ def unshare() -> list[str]:
 @pytest.fixture
 def free_port() -> int:
     return free_ports(1)[0]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """A broker that was killed may come back broken. Only its own log tells that from a fault of ours."""
+    report = yield
+    if report.failed and isinstance(broker := getattr(item, "funcargs", {}).get("own_kafka"), JavaBroker):
+        report.sections.append(("The broker's log", broker.log_file.read_text()[-20_000:]))
+    return report

@@ -121,7 +121,7 @@ class JavaBroker(Broker):
         self._java, self._jars = java(), jars()
         self._folder = folder
         self._variables = dict(os.environ)  # they name its owner, even after a test has restarted it
-        self._log_file = folder / "kafka.log"
+        self.log_file = folder / "kafka.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._parent = ThreadPoolExecutor(1, thread_name_prefix="kafka")
         self._properties = folder / "server.properties"
@@ -160,7 +160,7 @@ class JavaBroker(Broker):
         self._wait_until_ready(
             lambda: process.poll() is None,
             lambda: (
-                f"The Kafka broker did not start. Its log ends with:\n{self._log_file.read_text()[-2_000:]}"
+                f"The Kafka broker did not start. Its log ends with:\n{self.log_file.read_text()[-2_000:]}"
             ),
         )
 
@@ -170,7 +170,7 @@ class JavaBroker(Broker):
         self._parent.shutdown()
 
     def _spawn(self) -> subprocess.Popen[bytes]:
-        with self._log_file.open("ab") as log:
+        with self.log_file.open("ab") as log:
             return subprocess.Popen(
                 [*self._command("kafka.Kafka"), str(self._properties)],
                 stdin=subprocess.DEVNULL,
