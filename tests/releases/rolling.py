@@ -195,7 +195,7 @@ def upgrade_in_reverse(site: Site, old: dict[str, Process], version: str) -> Non
 
 
 def upgrade_from_0_1_0(site: Site, old: dict[str, Process]) -> None:
-    """Its processes refuse a later schema in Postgres, and its engines the state that later ones write."""
+    """Its processes refuse a later schema in Postgres, and its engines and observers some later state."""
     producer = site.start("old", "producer")
     site.stop(old["client"], old["worker"], old["projector"])
     site.run("new", "init")
@@ -213,6 +213,7 @@ def upgrade_from_0_1_0(site: Site, old: dict[str, Process]) -> None:
     site.stop(producer, observer)
     site.start("new", "observer")
     site.keep_working("a new observer")
+    site.run("new", "observers", "redrive", "audit")  # the old one cannot read the saga, which has no payload
 
 
 async def _outcomes(dsn: str) -> dict[str, str]:
