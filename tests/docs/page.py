@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack, redirect_stdout
+from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from dataclasses import replace
 from inspect import CO_COROUTINE
 from pathlib import Path
@@ -29,7 +29,7 @@ import orjson
 import pytest
 import sentry_sdk
 from jsonschema import Draft202012Validator, FormatChecker
-from tests.cli.running import SECONDS, Process
+from tests.cli.running import SECONDS, Process, wait_until
 from tests.docs.blocks import ROOT, Block
 from tests.docs.command_line import CHECKS, command_lines, environment_of, words_of
 from tests.integration.console import PRODUCER, java_command
@@ -37,6 +37,7 @@ from tests.providers.programs import program
 from typer.testing import CliRunner
 
 from tidelog.cli.commands import app
+from tidelog.cli.queues import check_queue
 from tidelog.client.background import ClientThread
 from tidelog.monitor.security.access import AccessRules
 from tidelog.settings import Settings
@@ -51,6 +52,7 @@ _UNBUFFERED: Final = {"PYTHONUNBUFFERED": "1"}
 
 _PROMPT: Final = re.compile(r"^\$ ", re.MULTILINE)
 _CAPTURE: Final = re.compile(r"([A-Z_]+)=\$\(tidelog (.+)\)")
+_UNSERVED: Final = re.compile(r"tidelog: no worker has claimed jobs from the queue (\S+) .*\n")
 _READY: Final = {
     "up": "Tidelog is up",
     "engine": "Engine started",
@@ -220,6 +222,10 @@ class Page:
         """Run a command and compare its output. Repeats `why`, which may catch a job in a short attempt."""
         deadline = time.monotonic() + (SECONDS if line.startswith("tidelog why") else 0)
         self._command(line, where)
+        if shown.strip() and (early := _UNSERVED.search(self._printed)):
+            # A worker is ready just before its first claims, and no reader types as fast as this test.
+            wait_until(lambda: self._is_served(early[1]))
+            self._printed = self._printed.replace(early[0], "")
         while shown.strip():
             try:
                 assert_shown(shown, self._printed, where)
@@ -228,6 +234,11 @@ class Page:
                 if time.monotonic() >= deadline:
                     raise
             self._command(line, where)
+
+    def _is_served(self, queue: str) -> bool:
+        with redirect_stderr(io.StringIO()) as warning:
+            self._runner.run(check_queue(Settings(), queue))
+        return not warning.getvalue()
 
     def _command(self, line: str, where: str) -> None:
         if line == "echo $?":
