@@ -73,6 +73,7 @@ nav:
           - how-to/steps.md
           - how-to/calls.md
           - how-to/agents.md
+          - how-to/progress.md
           - how-to/resources.md
           - how-to/middleware.md
           - how-to/cpu-bound-jobs.md
