@@ -142,7 +142,7 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
         advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
     elif job.state is JobState.DEAD_LETTERED:
         aim = "go forward" if repairs.undos.pending else "run it again"
-        alone = " Its caller may have done the work in another way, or undone its own." if job.caller else ""
+        alone = " Its caller may have gone on, done the work in another way, or undone it." * bool(job.caller)
         advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice(aim, repair)}"
     elif job.state is JobState.QUARANTINED:
         advice = (
