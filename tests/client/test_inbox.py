@@ -9,7 +9,7 @@ from tests.client.core_engine import REPLY_PARTITIONS, TOPICS, ProbedLog
 from tests.log.memory import MemoryLog, MemoryStore
 
 from tidelog.client.sending.inbox import Inbox, InboxNotStarted
-from tidelog.log.port import LogUnavailable, NewRecord, UnknownTopic
+from tidelog.log.port import LogUnavailable, NewRecord, OffsetOutOfRange, UnknownTopic
 from tidelog_events.codec import encode_reply
 from tidelog_events.identity import ClientId, CommandId, Partition, Sequence, partition_of
 from tidelog_events.replies import AnyReply, EnqueueReply, Hello, InvalidReply, Reply, Result
@@ -116,6 +116,14 @@ async def test_outage_loses_no_reply_and_is_logged_once(
     failed, recovered = [record.message for record in caplog.records]
     assert "cannot read the log, retrying: The broker is away." in failed
     assert "the log is available again" in recovered
+
+
+async def test_no_reply_is_skipped_if_a_broker_denies_an_offset_that_the_log_has(log: ProbedLog) -> None:
+    inbox = await started(log)
+    await write(log, reply("kept"))
+    log.read_failures.append(OffsetOutOfRange("a former leader has answered"))
+    assert await inbox.read(timeout=0) == []
+    assert await inbox.read(timeout=0) == [reply("kept")]
 
 
 async def test_expired_replies_are_skipped_and_logged(caplog: pytest.LogCaptureFixture) -> None:

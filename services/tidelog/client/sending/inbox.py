@@ -173,6 +173,8 @@ class Inbox:
         """Skip replies that expired before they were read, perhaps because the process was suspended."""
         start, end = await self._log.start_offset(at), await self._log.end_offset(at)
         position = reader.position(at)
+        if start <= position <= end:  # a broker has not yet learned that it is no longer the leader
+            raise LogUnavailable(f"A broker has refused the offset {position}, which the log has.") from error
         reader.seek(at, start if position < start else end)
         _logger.warning("Inbox of %r: replies expired before they were read: %s", self._client_id, error)
 

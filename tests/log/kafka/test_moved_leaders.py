@@ -1,0 +1,54 @@
+"""A partition gets another leader while the former one keeps running, as after each restart of a broker."""
+
+import asyncio
+
+import pytest
+from aiokafka.conn import AIOKafkaConnection
+from aiokafka.protocol.fetch import FetchRequest
+from tests.log.conformance.cluster import SECONDS, record, values
+from tests.providers.kafka_cluster import SIZE, running_cluster
+
+from tidelog.log.address import open_log
+from tidelog.log.port import TopicPartition, TopicSpec
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def three(java, tmp_path):  # noqa: ARG001
+    with running_cluster(tmp_path) as cluster:
+        yield cluster
+
+
+async def test_a_reader_follows_a_partition_back_to_its_restarted_broker(three, monkeypatch):
+    asked, send = {}, AIOKafkaConnection.send
+
+    def sending(connection, request, **options):
+        if isinstance(request, FetchRequest):
+            address = f"{connection.host}:{connection.port}"
+            asked.update({number: address for _, parts in request.topics for number, *_ in parts})
+        return send(connection, request, **options)
+
+    async def exchange(text):
+        for tp, reader in readers.items():
+            await producer.append([record(tp.topic, text, partition=tp.partition)], timeout=SECONDS)
+            async with asyncio.timeout(SECONDS):
+                while not (records := await reader.read(max_records=10, timeout=SECONDS)):
+                    pass
+            assert values(records) == [text]
+
+    monkeypatch.setattr(AIOKafkaConnection, "send", sending)
+    async with await open_log(f"kafka://{three.address}") as log:
+        await log.create_topics([TopicSpec("moving", SIZE)])
+        producer = await log.producer()
+        await asyncio.to_thread(three.brokers[0].shut_down)
+        await three.until_replaced(0)
+        partitions = [TopicPartition("moving", number) for number in range(SIZE)]
+        readers = {tp: await log.reader({tp: 0}) for tp in partitions}
+        await exchange("before")
+        assert three.brokers[0].address not in asked.values()
+
+        await asyncio.to_thread(three.brokers[0].start)
+        await three.until_whole()
+        await exchange("after")
+        assert set(asked.values()) == {broker.address for broker in three.brokers}
