@@ -393,6 +393,24 @@ async def test_a_retried_step_records_no_undo_that_would_outlive_a_point_of_no_r
     await a.expect(job_id, "Succeeded", ["card", "ship"])
 
 
+async def test_the_advice_does_not_lead_back_to_a_fallback_that_a_retry_has_made_needless(shop):
+    async def pay(ctx: StrictContext) -> None:
+        try:
+            await ctx.step("card", shop.do, "card")
+        except GiveUp:
+            await ctx.on_cancel("invoice", shop.child.job("void"))
+            await ctx.step("invoice", shop.do, "invoice")
+        await ctx.on_cancel("shipping", None)
+
+    shop.broken = {"card", "invoice"}
+    await shop.run(pay, retry=Retry(1))
+    shop.broken = set()
+    assert "`removed_steps`" in (await shop.requeue(retry_failed=True)).terminal_cause
+    shop.broken = {"card", "invoice"}  # neither may run again
+    shop.deploy(pay, removed_steps=["on-cancel:invoice"])
+    assert (await shop.requeue()).state == "Succeeded"
+
+
 async def test_dependents_and_the_order_key_wait_for_the_undos(a):
     job_id = await a.start(order_key="k")
     await a.h.enqueue(a.act.job("next"), queue="default", order_key="k")

@@ -70,9 +70,16 @@ class UndoOperation(StrictOperation):
         opposite = StepMark.ON_CANCEL if self._value == NULL else StepMark.NO_RETURN
         crossed = [name for name, step in past.unmet.items() if opposite in (step.marks or ())]
         if not past.required and (unmet := past.unmet_from() or crossed):  # even after `--retry-failed`
+            is_optional_undo = self._value == NULL and not past.unmet_from()
+            advice = (
+                "If the retry has left the path of that undo, take back its work yourself, and name it in "
+                "`removed_steps`. Otherwise, keep"
+                if is_optional_undo
+                else "Keep"
+            )
             self.attempt.refuse(
-                f"The handler records {self.name!r} without having met the step {unmet[0]!r}. "
-                "Keep the old path for such jobs, by their `ctx.first_version` or `ctx.job_id`. Then deploy "
+                f"The handler records {self.name!r} without having met the step {unmet[0]!r}. {advice} "
+                "the old path for such jobs, by their `ctx.first_version` or `ctx.job_id`. Then deploy "
                 "and requeue. Or cancel this job, if it has pending undos."
             )
         super().check_begin()
