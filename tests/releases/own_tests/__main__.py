@@ -39,6 +39,7 @@ TESTED = {release.version: release for release in RELEASES[2:]}
 _INTERNAL = "left out: whole files, because their subject is internal"
 _HAS_PASSED = "not repeated: the same test has passed for a later release"
 _IN_TREE = "not repeated: this tree has the same test, which `.ci/run` runs"
+_MENDED = "not repeated: a later release has the same test without its race"
 _SHARES = 3
 """The number of processes. Three keep two cores busy, although tests wait and the shares are uneven."""
 _PARSING = Lock()
@@ -93,6 +94,7 @@ def _run_share(folders: list[Path], in_tree: set[str], share: int) -> dict[str, 
             functions = fingerprints(folder, [file for file in files if not _is_internal(file)])
         spared = dict.fromkeys(passed.among(functions), _HAS_PASSED)
         spared |= {name: _IN_TREE for name, fingerprint in functions.items() if fingerprint in in_tree}
+        spared |= {f"tests/{name}": _MENDED for name in DIFFERENCES["mended_later"].get(folder.name, [])}
         # To rewrite the assertions would take most of the time of the collection.
         results[folder.name] = _run(folder, ["--assert=plain"], files, spared)
         passed.add(functions, results[folder.name])
