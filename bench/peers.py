@@ -188,8 +188,9 @@ def main(
     found: dict[str, list[Values]] = {entrant.title: [] for entrant in entrants}
     try:
         with _broker() if any(entrant.uses_kafka for entrant in entrants) else nullcontext() as kafka:
-            for _ in range(rounds):
-                for title, values in _round(entrants, scenarios, jobs, kafka).items():
+            for number in range(rounds):
+                order = entrants[::-1] if number % 2 else entrants  # the broker is warmer for later ones
+                for title, values in _round(order, scenarios, jobs, kafka).items():
                     found[title].append(values)
     except (TidelogError, NoBroker) as error:
         _stderr.print(f"The comparison failed: {error}", style="red", markup=False)
