@@ -73,7 +73,8 @@ class UndoOperation(StrictOperation):
             is_optional_undo = self._value == NULL and not past.unmet_from()
             advice = (
                 "If the retry has left the path of that undo, take back its work yourself, and name it in "
-                "`removed_steps`. Otherwise, keep"
+                "`removed_steps` only until this job has ended, since that lets other jobs pass too. "
+                "Otherwise, keep"
                 if is_optional_undo
                 else "Keep"
             )
