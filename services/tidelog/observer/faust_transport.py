@@ -1,6 +1,6 @@
 """What Tidelog changes in Faust's transport, so that agents can count events.
 
-- It reads committed records only.
+- It reads committed records only, and only from leaders.
 - The committed offset is that of the first record that was delivered and is not processed yet. Faust derives
   it from consecutive offsets, but each transaction leaves a gap. It then commits too little, or passes a
   record that is still being processed.
@@ -23,6 +23,7 @@ from aiokafka.errors import InvalidConfigurationError, KafkaError, PolicyViolati
 from aiokafka.protocol.metadata import MetadataRequest
 from faust.transport.drivers import aiokafka as driver
 
+from tidelog.log.kafka.leaders import fetch_from_leaders
 from tidelog.log.kafka.topic_configs import MIN_INSYNC
 
 if TYPE_CHECKING:
@@ -48,9 +49,11 @@ class _CommittedConsumerThread(driver.AIOKafkaConsumerThread):
         writes_in_transactions = self.consumer.in_transaction
         self.consumer.in_transaction = True
         try:
-            return super()._create_worker_consumer(transport)
+            consumer = super()._create_worker_consumer(transport)
         finally:
             self.consumer.in_transaction = writes_in_transactions
+        fetch_from_leaders(consumer)
+        return consumer
 
     def topic_partitions(self, topic: str) -> int | None:
         # aiokafka says 0 for a topic that it has not loaded yet, which a table would report as a mismatch.

@@ -106,6 +106,15 @@ async def pause_late(revoked, assigned, rebalance=app.agents.on_rebalance):
 
 Fetcher.fetched_records, app.agents.on_rebalance = fetch_long, pause_late
 """
+VERSIONS = """
+from aiokafka.protocol.fetch import FetchRequest
+
+def build_and_note(request, version, build=FetchRequest.build):
+    note("versions", version.API_VERSION)
+    return build(request, version)
+
+FetchRequest.build = build_and_note
+"""
 PAGE = """
 @app.page("/counts/")
 async def page(web, request):
@@ -257,6 +266,14 @@ async def test_a_kill_misses_no_event_in_progress(log: Log, topics: Topics, tmp_
     assert await stream.committed(1) <= 10  # an event and its marker take two offsets
     with stream.worker(HANGING):
         await until(lambda: set(stream.seen("seen")) == set(range(45)))
+
+
+@pytest.mark.long
+async def test_its_fetches_have_the_version_that_only_a_leader_answers(stream: Stream) -> None:
+    await stream.write(range(2))
+    with stream.worker(HANGING + VERSIONS):
+        await until(lambda: len(stream.seen("seen")) == 2)
+    assert set(stream.seen("versions")) == {10}
 
 
 @pytest.fixture

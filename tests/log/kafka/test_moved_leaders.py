@@ -1,17 +1,17 @@
 """A partition gets another leader while the former one keeps running, as after each restart of a broker."""
 
 import asyncio
+import time
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
+from aiokafka.errors import NotLeaderForPartitionError
 from aiokafka.protocol.fetch import FetchRequest
-from tests.log.conformance.cluster import SECONDS, record, values
+from tests.log.conformance.cluster import SECONDS, append, read_to_end, record, values
 from tests.providers.kafka_cluster import SIZE, running_cluster
 
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition, TopicSpec
-
-pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -20,6 +20,7 @@ def three(java, tmp_path):  # noqa: ARG001
         yield cluster
 
 
+@pytest.mark.long
 async def test_a_reader_follows_a_partition_back_to_its_restarted_broker(three, monkeypatch):
     asked, send = {}, AIOKafkaConnection.send
 
@@ -52,3 +53,20 @@ async def test_a_reader_follows_a_partition_back_to_its_restarted_broker(three, 
         await three.until_whole()
         await exchange("after")
         assert set(asked.values()) == {broker.address for broker in three.brokers}
+
+
+async def test_a_reader_pauses_while_the_new_leader_is_not_ready(cluster, log, monkeypatch):
+    refused_at, send = [], AIOKafkaConnection.send
+
+    async def sending(connection, request, **options):
+        response = await send(connection, request, **options)
+        if isinstance(request, FetchRequest) and len(refused_at) < 10:
+            refused_at.append(time.monotonic())
+            ((_, partitions),) = response.topics
+            partitions[0] = (0, NotLeaderForPartitionError.errno, *partitions[0][2:-1], b"")
+        return response
+
+    await append(log, record(topic := await cluster.new_topic(), "one"))
+    monkeypatch.setattr(AIOKafkaConnection, "send", sending)
+    assert values(await read_to_end(log, topic)) == ["one"]
+    assert refused_at[9] - refused_at[0] > 0.4

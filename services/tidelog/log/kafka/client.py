@@ -79,9 +79,6 @@ _LONG_FETCH_MS: Final = 4_500
 _KNOWN_SECONDS: Final = 10.0
 _LONGEST_REQUEST_MS: Final = 3_600_000
 """For aiokafka's own timeout of a request, which ignores progress."""
-_LEADER_FETCH_VERSION: Final = 10
-"""Only a leader answers a fetch up to this version. A former leader would answer later ones (KIP-392), since
-aiokafka names no epoch in them. It answers late, and can take the newest offset for out of range."""
 _BATCH_START: Final = struct.Struct(">8xii")
 """A batch of records begins with its offset, the length of all after these 12 bytes, and its epoch."""
 
@@ -103,7 +100,6 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
     """aiokafka's network client, which each producer and consumer has inside, with these differences:
 
     - It gets past a silent broker, as described above.
-    - It fetches only from leaders.
     - A metadata request does not create topics. aiokafka allows it, and brokers then create a topic that was
       deleted with one partition and a retention of a week.
     - A transaction starts without delay. For some milliseconds after a commit, brokers answer the next
@@ -355,7 +351,6 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             async with self._timeout():
                 _, writer = await connection.connect()
             connection.transport = writer.transport
-            connection.prefer_version(FetchRequest.API_KEY, _LEADER_FETCH_VERSION)
         except (OSError, KafkaError) as error:
             self.on_sign_in(f"{host}:{port}", error)
             raise
@@ -443,12 +438,6 @@ class _CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka s
     """A connection that notices a rejected token. aiokafka takes the broker's error for a success."""
 
     transport: asyncio.BaseTransport
-
-    def prefer_version(self, api_key: int, version: int) -> None:
-        """Use this version of a request if the broker supports it. aiokafka takes the newest."""
-        lowest, highest = self._versions.get(api_key, (0, 0))
-        if lowest <= version <= highest:
-            self._versions[api_key] = lowest, version
 
     def close(self, reason: CloseReason | None = None, exc: Exception | None = None) -> asyncio.Future[None]:
         """Close without waiting for the broker to take unsent bytes, or to end TLS."""

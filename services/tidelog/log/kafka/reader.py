@@ -16,6 +16,7 @@ from aiokafka.structs import ConsumerRecord
 from tidelog.log.adapter import not_opened_for, out_of_range
 from tidelog.log.kafka.client import broker_client, fetch_after_metadata
 from tidelog.log.kafka.connection import Connection, stop
+from tidelog.log.kafka.leaders import fetch_from_leaders
 from tidelog.log.port import (
     Isolation,
     LogError,
@@ -179,6 +180,7 @@ class KafkaReader(Reader):
         )
         await connection.start(client, "opening a reader")
         fetch_after_metadata(client)
+        fetch_from_leaders(client)
         reader = cls(connection, lookup, client, offsets, isolation)
         client.assign(list(reader._partitions.values()))
         for tp, offset in offsets.items():
