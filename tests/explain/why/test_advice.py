@@ -436,7 +436,7 @@ CASES = {
     ),
     "called-saga": Case(
         lambda q: q.enqueue("calls", {"path": ["calls", "saga"]}),
-        "have failed because of it",
+        "up to Q/job have failed because of it",
         [
             "job Q/child-1",
             "-requeue Q/child-1 --retry-failed",
