@@ -252,6 +252,14 @@ async def read_count(reader: Reader, count: int) -> list[Record]:
     return found
 
 
+async def next_values(reader: Reader) -> list[str]:
+    """The values of the next read that returns any."""
+    async with asyncio.timeout(SECONDS):
+        while not (records := await reader.read(max_records=10, timeout=SECONDS)):
+            pass
+    return values(records)
+
+
 def fold(records: Sequence[Record]) -> Mapping[bytes | None, bytes]:
     """The newest value of each key."""
     state: dict[bytes | None, bytes] = {}

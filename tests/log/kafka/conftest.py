@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from uuid import uuid4
 
 import pytest
@@ -13,6 +13,7 @@ from tests.log.conformance.cluster import KafkaCluster
 from tests.log.kafka.second_broker import SecondBroker
 from tests.providers.kafka import GivenBroker
 from tests.providers.kafka_broker import Broker
+from tests.providers.kafka_cluster import Cluster, running_cluster
 
 from tidelog.log.port import Log
 from tidelog.log.topics import Topics
@@ -32,6 +33,12 @@ async def shaky_cluster(own_kafka: Broker) -> AsyncIterator[KafkaCluster]:
     cluster = KafkaCluster(own_kafka.address)
     yield cluster
     await cluster.close()
+
+
+@pytest.fixture
+def three_brokers(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:  # noqa: ARG001
+    with running_cluster(tmp_path_factory.mktemp("brokers")) as cluster:
+        yield cluster
 
 
 @pytest.fixture

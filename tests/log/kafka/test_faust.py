@@ -15,7 +15,7 @@ import psutil
 import pytest
 from msgspec.structs import replace
 from tests.events.samples import LIFE
-from tests.providers.kafka_cluster import running_cluster
+from tests.providers.kafka_cluster import Cluster
 from tests.providers.ports import free_ports
 
 from tidelog.log.address import open_log
@@ -276,17 +276,11 @@ async def test_its_fetches_have_the_version_that_only_a_leader_answers(stream: S
     assert set(stream.seen("versions")) == {10}
 
 
-@pytest.fixture
-def three_brokers(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:  # noqa: ARG001
-    with running_cluster(tmp_path_factory.mktemp("brokers")) as cluster:
-        yield cluster.address
-
-
 @pytest.mark.long
 async def test_a_changelog_has_the_replication_of_the_log(
-    three_brokers: str, topics: Topics, tmp_path
+    three_brokers: Cluster, topics: Topics, tmp_path
 ) -> None:
-    async with await open_log(f"kafka://{three_brokers}") as log:
+    async with await open_log(f"kafka://{three_brokers.address}") as log:
         await log.create_topics(topics.specs(2, 1))
         stream, name = Stream(log, topics, tmp_path), f"{topics.prefix}-counts-changelog"
         await stream.write(range(10))

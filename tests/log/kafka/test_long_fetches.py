@@ -7,7 +7,7 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.consumer.fetcher import Fetcher
 from aiokafka.protocol.fetch import FetchRequest
 from tests.client.core_engine import until
-from tests.log.conformance.cluster import SECONDS, record, values
+from tests.log.conformance.cluster import SECONDS, next_values, record, values
 
 from tidelog.log.kafka import client
 from tidelog.log.port import TopicPartition
@@ -31,13 +31,6 @@ def waits(monkeypatch):
     monkeypatch.setattr("tidelog.log.kafka.connection._REQUEST_TIMEOUT_MS", 2 * _LONG_MS)
     monkeypatch.setattr("tidelog.log.kafka.reader._SILENT_SECONDS", 2 * SECONDS)
     return found
-
-
-async def next_values(reader):
-    async with asyncio.timeout(SECONDS):
-        while not (records := await reader.read(max_records=10, timeout=SECONDS)):
-            pass
-    return values(records)
 
 
 async def test_a_record_a_seek_and_a_resumed_partition_do_not_wait_for_it(cluster, log, waits, caplog):

@@ -7,21 +7,15 @@ import pytest
 from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import NotLeaderForPartitionError
 from aiokafka.protocol.fetch import FetchRequest
-from tests.log.conformance.cluster import SECONDS, append, read_to_end, record, values
-from tests.providers.kafka_cluster import SIZE, running_cluster
+from tests.log.conformance.cluster import SECONDS, append, next_values, read_to_end, record, values
+from tests.providers.kafka_cluster import SIZE
 
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition, TopicSpec
 
 
-@pytest.fixture
-def three(java, tmp_path):  # noqa: ARG001
-    with running_cluster(tmp_path) as cluster:
-        yield cluster
-
-
 @pytest.mark.long
-async def test_a_reader_follows_a_partition_back_to_its_restarted_broker(three, monkeypatch):
+async def test_a_reader_follows_a_partition_back_to_its_restarted_broker(three_brokers, monkeypatch):
     asked, send = {}, AIOKafkaConnection.send
 
     def sending(connection, request, **options):
@@ -33,26 +27,23 @@ async def test_a_reader_follows_a_partition_back_to_its_restarted_broker(three, 
     async def exchange(text):
         for tp, reader in readers.items():
             await producer.append([record(tp.topic, text, partition=tp.partition)], timeout=SECONDS)
-            async with asyncio.timeout(SECONDS):
-                while not (records := await reader.read(max_records=10, timeout=SECONDS)):
-                    pass
-            assert values(records) == [text]
+            assert await next_values(reader) == [text]
 
     monkeypatch.setattr(AIOKafkaConnection, "send", sending)
-    async with await open_log(f"kafka://{three.address}") as log:
+    async with await open_log(f"kafka://{three_brokers.address}") as log:
         await log.create_topics([TopicSpec("moving", SIZE)])
         producer = await log.producer()
-        await asyncio.to_thread(three.brokers[0].shut_down)
-        await three.until_replaced(0)
+        await asyncio.to_thread(three_brokers.brokers[0].shut_down)
+        await three_brokers.until_replaced(0)
         partitions = [TopicPartition("moving", number) for number in range(SIZE)]
         readers = {tp: await log.reader({tp: 0}) for tp in partitions}
         await exchange("before")
-        assert three.brokers[0].address not in asked.values()
+        assert three_brokers.brokers[0].address not in asked.values()
 
-        await asyncio.to_thread(three.brokers[0].start)
-        await three.until_whole()
+        await asyncio.to_thread(three_brokers.brokers[0].start)
+        await three_brokers.until_whole()
         await exchange("after")
-        assert set(asked.values()) == {broker.address for broker in three.brokers}
+        assert set(asked.values()) == {broker.address for broker in three_brokers.brokers}
 
 
 async def test_a_reader_pauses_while_the_new_leader_is_not_ready(cluster, log, monkeypatch):
