@@ -6,10 +6,13 @@ import asyncio
 from collections.abc import Iterator
 
 import pytest
+from aiokafka.conn import AIOKafkaConnection
+from aiokafka.errors import GroupCoordinatorNotAvailableError
+from aiokafka.protocol.coordination import FindCoordinatorRequest
 from tests.at_work import BOUND
-from tests.log.conformance.cluster import append
+from tests.log.conformance.cluster import append, next_values
 from tests.providers.kafka_broker import JavaBroker, single_broker
-from tests.providers.kafka_cluster import SIZE, Cluster, running_cluster
+from tests.providers.kafka_cluster import SIZE, Cluster
 from tests.providers.ports import free_ports
 
 from tidelog.log.address import open_log
@@ -55,6 +58,30 @@ async def test_no_coordinators(with_defaults: str, topics: Topics) -> None:
         await asyncio.gather(open_writer(), join_group())
 
 
+async def test_the_setting_is_named_if_the_time_is_up_just_as_a_refusal_arrives(log, monkeypatch) -> None:
+    caller, limits = asyncio.current_task(), []
+    send, timeout = AIOKafkaConnection.send, asyncio.timeout
+
+    def noted_timeout(seconds):
+        limit = timeout(seconds)
+        if asyncio.current_task() is caller:
+            limits.append(limit)
+        return limit
+
+    async def refusing(connection, request, **options):
+        response = await send(connection, request, **options)
+        if isinstance(request, FindCoordinatorRequest):
+            response.error_code = GroupCoordinatorNotAvailableError.errno
+            if not limits[0].expired():
+                limits[0].reschedule(0)
+        return response
+
+    monkeypatch.setattr(asyncio, "timeout", noted_timeout)
+    monkeypatch.setattr(AIOKafkaConnection, "send", refusing)
+    with pytest.raises(LogUnavailable, match=r"NOT_AVAILABLE.*transaction\.state\.log\.replication\.factor"):
+        await log.writer("engine")
+
+
 @pytest.mark.parametrize(("timeout", "is_accepted"), [("2s", False), ("45s", True)])
 async def test_the_session_timeout(
     kafka_address: str, topics: Topics, timeout: str, is_accepted: bool
@@ -78,12 +105,6 @@ def test_a_wrong_session_timeout(timeout: str) -> None:
         Settings(log="kafka://127.0.0.1:1", kafka_session_timeout=timeout)
 
 
-@pytest.fixture
-def three_brokers(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:  # noqa: ARG001
-    with running_cluster(tmp_path_factory.mktemp("brokers")) as cluster:
-        yield cluster
-
-
 @pytest.mark.long
 async def test_too_few_replicas(three_brokers: Cluster, topics: Topics) -> None:
     settings = Settings(log=f"kafka://{three_brokers.address}", kafka_min_insync_replicas=3)
@@ -101,15 +122,13 @@ async def test_too_few_replicas(three_brokers: Cluster, topics: Topics) -> None:
 async def test_a_reader_of_epochs_finds_a_leader_that_has_returned(
     three_brokers: Cluster, topics: Topics
 ) -> None:
-    """The former leader goes on answering fetches, but refuses to tell the end of an epoch."""
+    """Only the new leader tells the end of an epoch."""
 
     async def send_and_read(value: bytes) -> None:
         await append(log, *(NewRecord(*tp, b"key", value) for tp in tps))
         for reader in readers:
             async with asyncio.timeout(BOUND):
-                while not (records := await reader.read(max_records=10, timeout=1)):
-                    pass
-            assert [record.value for record in records] == [value]
+                assert await next_values(reader) == [value.decode()]
 
     async with await open_log(f"kafka://{three_brokers.address}") as log:
         await log.create_topics(topics.specs(SIZE, 1)[:1])  # each broker leads one partition

@@ -205,7 +205,6 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """The broker that coordinates a group or a transactional id. Raises `KafkaError`."""
         response = await self.ask_any(FindCoordinatorRequest(coordinator_key, coordinator_type))
         if response.error_code:
-            self._refusals[FindCoordinatorRequest] = response.error_code, coordinator_type, time.monotonic()
             raise for_code(response.error_code)()
         return int(response.coordinator_id)
 
@@ -300,7 +299,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
                 raise RequestTimedOutError from error
             raise
         if code := error_code(request, response):
-            self._refusals[type(request)] = code, None, time.monotonic()
+            coordinator = request._coordinator_type if isinstance(request, FindCoordinatorRequest) else None  # noqa: SLF001 - there is no public name for it
+            self._refusals[type(request)] = code, coordinator, time.monotonic()
         elif self._refusals:
             self._refusals.pop(type(request), None)
         return response
