@@ -53,9 +53,13 @@ async def test_no_coordinators(with_defaults: str, topics: Topics) -> None:
         with pytest.raises(LogUnavailable, match=r"NOT_AVAILABLE.*offsets\.topic\.replication\.factor"):
             await until_assigned(await log.join("engine", topics.commands))
 
+    async def read_offsets() -> None:
+        with pytest.raises(LogUnavailable, match=r"NOT_AVAILABLE.*offsets\.topic\.replication\.factor"):
+            await log.committed("engine", topics.commands)
+
     async with await open_log(with_defaults) as log:
         await log.create_topics(topics.specs(1, 1))
-        await asyncio.gather(open_writer(), join_group())
+        await asyncio.gather(open_writer(), join_group(), read_offsets())
 
 
 async def test_the_setting_is_named_if_the_time_is_up_just_as_a_refusal_arrives(log, monkeypatch) -> None:

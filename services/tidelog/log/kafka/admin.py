@@ -11,6 +11,7 @@ from aiokafka.admin.config_resource import ConfigResourceType
 from aiokafka.client import CoordinationType
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
 from aiokafka.errors import (
+    GroupCoordinatorNotAvailableError,
     GroupIdNotFound,
     IncompatibleBrokerVersion,
     InvalidConfigurationError,
@@ -523,7 +524,9 @@ class KafkaAdmin:
                         last = error
                     await asyncio.sleep(_RETRY_SECONDS)
         except TimeoutError:
-            raise self._connection.unavailable(action, last) from last
+            # The client is shared, so any other refusal that it remembers may be that of another request.
+            refused = self._client if isinstance(last, GroupCoordinatorNotAvailableError) else None
+            raise self._connection.unavailable(action, last, refused) from last
 
 
 def _period(seconds: float | None) -> str:
