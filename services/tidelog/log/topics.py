@@ -28,7 +28,7 @@ _CHECK_SECONDS = 0.5
 """The interval between checks: a request after each read would slow every job down. A topic that is deleted,
 created and filled beyond the reader's offset within this time is noticed at the next check."""
 _IDLE_CHECK_SECONDS = 30.0
-"""The interval for a reader without records, which can do no harm."""
+"""The interval for a reader without records since the last check, which can do no harm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,17 +257,25 @@ class TopicWatch:
         self._log = log
         self._ids = ids
         self._checked_at = -inf
+        self._interval = _IDLE_CHECK_SECONDS
 
     async def check(self, *, is_idle: bool = False) -> None:
         """Check the ids before the records of a read are used. Raises `TopicReplaced`, `LogUnavailable`."""
-        now = time.monotonic()
-        if not self._ids or now - self._checked_at < (_IDLE_CHECK_SECONDS if is_idle else _CHECK_SECONDS):
+        if not is_idle:
+            self._interval = _CHECK_SECONDS
+        if time.monotonic() - self._checked_at >= self._interval:
+            await self.check_now()
+
+    async def check_now(self) -> None:
+        """The same, however recent the last check is."""
+        if not self._ids:
             return
+        now = time.monotonic()
         # A missing topic does not count: a broker that has just started reports none.
         for topic, found in (await self._log.topic_ids(list(self._ids))).items():
             if is_another(self._ids[topic], found):
                 raise TopicReplaced(f"The topic {topic} was deleted and created again.")
-        self._checked_at = now
+        self._checked_at, self._interval = now, _IDLE_CHECK_SECONDS
 
 
 def is_another(known: str | None, found: str | None) -> bool:

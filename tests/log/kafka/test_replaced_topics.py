@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TypeVar
 
 import orjson
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions
+from aiokafka.protocol.fetch import FetchRequest
 from tests.at_work import BOUND, at_work
 from tests.log.conformance.cluster import KafkaCluster
 from tests.roles.engine.house import eventually
@@ -25,9 +27,10 @@ from tidelog.admin.doctor.topics import check_topics
 from tidelog.cli.admin import initialise
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.origin import ForeignState
+from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.port import Log, NewRecord, Record, TopicMismatch, TopicPartition
 from tidelog.log.scan import newest_values, scan
-from tidelog.log.topics import Topics
+from tidelog.log.topics import TopicReplaced, Topics, TopicWatch
 from tidelog.roles.engine import Engine
 from tidelog.roles.engine.takeover import take_over
 from tidelog.roles.observer.offsets import followed_topic, reset_offsets
@@ -237,8 +240,47 @@ async def test_engines_and_doctor_refuse_added_partitions(operated: Operated, is
         await initialise(settings)
 
 
+@pytest.fixture
+def watch_clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """It stands still, so that a topic is replaced right after a check of its id."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("tidelog.log.topics.time", clock)
+    return clock
+
+
+@pytest.fixture
+def between_fetches(monkeypatch: pytest.MonkeyPatch) -> asyncio.Lock:
+    """While a test holds this, no reader sees that a topic is missing or short."""
+    lock, send = asyncio.Lock(), BrokerClient.send
+
+    async def send_in_turn(self, node_id, request, **options):
+        async with lock if isinstance(request, FetchRequest) else nullcontext():
+            return await send(self, node_id, request, **options)
+
+    monkeypatch.setattr(BrokerClient, "send", send_in_turn)
+    return lock
+
+
+async def test_a_read_between_two_checks_is_checked_soon_although_no_record_follows(
+    operated: Operated, watch_clock: SimpleNamespace
+) -> None:
+    log, topic = operated.log, operated.topics.transitions
+    watch = TopicWatch(log, await log.topic_ids([topic]))
+    await watch.check()
+    await operated.recreate(topic)
+    await until(lambda: log.topic_ids([topic]), bool)
+    await watch.check()
+    watch_clock.now += 1
+    with pytest.raises(TopicReplaced):
+        await watch.check(is_idle=True)
+
+
 @LONG
-async def test_a_running_projector_stops_at_a_new_topic(operated: Operated, postgres_dsn: str) -> None:
+@pytest.mark.usefixtures("watch_clock")
+@pytest.mark.parametrize("is_sudden", [False, True])
+async def test_a_running_projector_stops_at_a_new_topic(
+    operated: Operated, postgres_dsn: str, between_fetches: asyncio.Lock, is_sudden: bool
+) -> None:
     """The new topic has valid events with the sequences that follow, at every offset."""
     log, topics = operated.log, operated.topics
     events = await operated.records(topics.transitions)
@@ -253,11 +295,13 @@ async def test_a_running_projector_stops_at_a_new_topic(operated: Operated, post
         with pytest.raises((AnotherLog, PositionNotInLog), match="tidelog rebuild"):  # noqa: PT012
             async with at_work(projector) as task:
                 await eventually(lambda: projector.counters.records == len(events))
-                await operated.recreate(topics.transitions)
-                await operated.append(
-                    [NewRecord(topics.transitions, 0, b"mail", orjson.dumps(e)) for e in others]
-                )
-                await eventually(task.done)
+                async with between_fetches if is_sudden else nullcontext():
+                    await operated.recreate(topics.transitions)
+                    await operated.append(
+                        [NewRecord(topics.transitions, 0, b"mail", orjson.dumps(e)) for e in others]
+                    )
+                await eventually(lambda: task.done() or projector.counters.records > len(events))
+        assert projector.counters.records == len(events)
 
 
 @LONG

@@ -326,7 +326,11 @@ class Projector:
 
     async def _write(self, reader: Reader, records: list[Record], assigned: frozenset[Partition]) -> bool:
         """Write records, all partitions at the same time. Returns whether a partition was stopped."""
-        await self._watch.check(is_idle=not records)
+        if records:
+            # Once a record of a new topic is written, `_open` takes that topic for the right one.
+            await self._watch.check_now()
+        else:
+            await self._watch.check(is_idle=True)
         by_partition: defaultdict[Partition, list[Record]] = defaultdict(list)
         for record in records:
             by_partition[Partition(record.partition)].append(record)
