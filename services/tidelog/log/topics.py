@@ -268,7 +268,7 @@ class TopicWatch:
 
     async def check_now(self) -> None:
         """The same, however recent the last check is."""
-        if not self._ids:
+        if not any(self._ids.values()):
             return
         now = time.monotonic()
         # A missing topic does not count: a broker that has just started reports none.
