@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TypeVar
+from unittest.mock import AsyncMock
 
 import orjson
 import pytest
@@ -275,6 +276,12 @@ async def test_a_read_between_two_checks_is_checked_soon_although_no_record_foll
         await watch.check(is_idle=True)
 
 
+async def test_brokers_without_topic_ids_are_not_asked_for_them_again() -> None:
+    log = AsyncMock(Log)
+    await TopicWatch(log, {"transitions": ""}).check_now()
+    log.topic_ids.assert_not_called()
+
+
 @LONG
 @pytest.mark.usefixtures("watch_clock")
 @pytest.mark.parametrize("is_sudden", [False, True])
@@ -302,6 +309,27 @@ async def test_a_running_projector_stops_at_a_new_topic(
                     )
                 await eventually(lambda: task.done() or projector.counters.records > len(events))
         assert projector.counters.records == len(events)
+
+
+@LONG
+@pytest.mark.parametrize("projected", [0, 3])
+async def test_a_projector_continues_on_a_new_topic_with_the_projected_records_at_their_offsets(
+    operated: Operated, postgres_dsn: str, projected: int
+) -> None:
+    log, topic = operated.log, operated.topics.transitions
+    events = [NewRecord(topic, 0, event.key, event.value) for event in await operated.records(topic)]
+
+    async def project_new_topic(records: list[NewRecord]) -> int:
+        await operated.recreate(topic)
+        await operated.append(records)
+        projector = Projector(log, operated.topics, projection)
+        async with at_work(projector) as task:
+            await eventually(lambda: task.done() or list(projector.next_offsets.values()) == [len(records)])
+        return projector.counters.records
+
+    async with await Projection.connect(postgres_dsn, migrate=True) as projection:
+        assert await project_new_topic(events[:projected]) == projected
+        assert await project_new_topic(events) == len(events) - projected
 
 
 @LONG
