@@ -153,3 +153,25 @@ async def work[T](ctx: StrictContext, value: T) -> T:
     return await ctx.step("same", same, value)
 """
         assert run(source, value=7)[0].output_value == 7
+
+    def test_a_type_parameter_hides_a_global_of_its_name(run):
+        source = """
+T = Decimal
+
+@traced
+def same[T](value: T) -> list[T]:
+    return [value]
+
+@app.job("work")
+async def work[T](ctx: StrictContext, value: T):
+    seen.extend([value, *await ctx.step("same", same, value)])
+"""
+        assert run(source, value="1.5")[1] == ["1.5", "1.5"]
+
+    def test_a_lambda_in_a_hint_sees_a_type_parameter(run):
+        source = """
+@app.job("work")
+async def work[T](value: Annotated[T, (lambda: T)()]):
+    return value
+"""
+        assert run(source, value=7)[0].output_value == 7

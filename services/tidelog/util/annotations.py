@@ -31,11 +31,12 @@ _CLASS: Final = re.compile(r"""['"]?((?:\w+\.)*(\w+))(?:\[.*\])?['"]?""")
 def hints_of(function: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
     """The hints that a function has for these parameters, or for `return`. Raises one of `HINT_ERRORS`."""
     written = _annotations_of(function)
-    needed = SimpleNamespace(
-        __annotations__={name: written[name] for name in names if name in written},
-        __type_params__=getattr(function, "__type_params__", ()),
-    )
-    return get_type_hints(needed, _globals_of(function), include_extras=True)
+    needed = SimpleNamespace(__annotations__={name: written[name] for name in names if name in written})
+    scope = _globals_of(function)
+    # Before Python 3.12.4, `typing` does not find the `T` of `def f[T]` by itself.
+    if type_parameters := getattr(function, "__type_params__", ()):
+        scope = scope | {each.__name__: each for each in type_parameters}
+    return get_type_hints(needed, scope, include_extras=True)
 
 
 def handler_hints(handler: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
