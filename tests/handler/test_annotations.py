@@ -1,6 +1,7 @@
 """Only the hints of arguments and results must be readable. Others may be written just for type checkers."""
 
 import sys
+from decimal import Decimal
 
 import pytest
 
@@ -175,3 +176,14 @@ async def work[T](value: Annotated[T, (lambda: T)()]):
     return value
 """
         assert run(source, value=7)[0].output_value == 7
+
+    def test_a_quoted_name_in_a_generic_hint_is_not_that_of_another_module(run):
+        source = """
+Amount = {kind}
+
+@app.job("work")
+async def work[T](value: typing.Optional["Amount"]):
+    seen.append(value)
+"""
+        assert run(source.format(kind="Decimal"), value="1.5")[1] == [Decimal("1.5")]
+        assert run(source.format(kind="str"), value="1.5")[1] == ["1.5"]

@@ -36,7 +36,8 @@ def hints_of(function: Callable[..., object], names: Iterable[str]) -> dict[str,
     # Before Python 3.12.4, `typing` does not find the `T` of `def f[T]` by itself.
     if type_parameters := getattr(function, "__type_params__", ()):
         scope = scope | {each.__name__: each for each in type_parameters}
-    return get_type_hints(needed, scope, include_extras=True)
+    # With separate locals, `typing` does not reuse what a quoted name meant in another function.
+    return get_type_hints(needed, scope, {} if type_parameters else None, include_extras=True)
 
 
 def handler_hints(handler: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
