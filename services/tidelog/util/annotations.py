@@ -36,8 +36,11 @@ def hints_of(function: Callable[..., object], names: Iterable[str]) -> dict[str,
     # Before Python 3.12.4, `typing` does not find the `T` of `def f[T]` by itself.
     if type_parameters := getattr(function, "__type_params__", ()):
         scope = scope | {each.__name__: each for each in type_parameters}
-    # With separate locals, `typing` does not reuse what a quoted name meant in another function.
-    return get_type_hints(needed, scope, {} if type_parameters else None, include_extras=True)
+    # `typing` shares `Optional["Item"]` between modules. Separate locals make it look `Item` up again.
+    with suppress(*HINT_ERRORS):
+        return get_type_hints(needed, scope, {}, include_extras=True)
+    # A name in an imported alias may be missing here. `typing` remembers what it meant the last time.
+    return get_type_hints(needed, scope, include_extras=True)
 
 
 def handler_hints(handler: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
