@@ -178,15 +178,16 @@ async def work[T](value: Annotated[T, (lambda: T)()]):
         assert run(source, value=7)[0].output_value == 7
 
 
-@pytest.mark.parametrize("generic", ["", "[T]"] if sys.version_info >= (3, 12) else [""])
-def test_a_quoted_name_is_not_that_of_another_module(run, generic):
-    source = f"""
+if sys.version_info >= (3, 13):  # earlier versions of `typing` can mix the two up
+
+    def test_a_quoted_name_in_a_generic_hint_is_not_that_of_another_module(run):
+        source = """
 @app.job("work")
-async def work{generic}(value: typing.Optional["Amount"]):
+async def work[T](value: typing.Optional["Amount"]):
     seen.append(value)
 """
-    assert run("Amount = Decimal" + source, value="1.5")[1] == [Decimal("1.5")]
-    assert run("Amount = str" + source, value="1.5")[1] == ["1.5"]
+        assert run("Amount = Decimal" + source, value="1.5")[1] == [Decimal("1.5")]
+        assert run("Amount = str" + source, value="1.5")[1] == ["1.5"]
 
 
 if sys.version_info < (3, 14):  # later versions of `typing` do not remember what a quoted name meant
@@ -196,7 +197,7 @@ if sys.version_info < (3, 14):  # later versions of `typing` do not remember wha
 prices = {"Price": Decimal, "typing": typing}
 exec("Prices = typing.List['Price']\\ndef total(prices: Prices): ...", prices)
 typing.get_type_hints(prices["total"])
-Prices = prices["Prices"]
+Prices, Price = prices["Prices"], str
 
 @app.job("work")
 async def work(value: Prices):

@@ -31,15 +31,14 @@ _CLASS: Final = re.compile(r"""['"]?((?:\w+\.)*(\w+))(?:\[.*\])?['"]?""")
 def hints_of(function: Callable[..., object], names: Iterable[str]) -> dict[str, Any]:
     """The hints that a function has for these parameters, or for `return`. Raises one of `HINT_ERRORS`."""
     written = _annotations_of(function)
-    needed = SimpleNamespace(__annotations__={name: written[name] for name in names if name in written})
+    type_parameters = getattr(function, "__type_params__", ())
+    needed = SimpleNamespace(
+        __annotations__={name: written[name] for name in names if name in written},
+        __type_params__=type_parameters,
+    )
     scope = _globals_of(function)
-    # Before Python 3.12.4, `typing` does not find the `T` of `def f[T]` by itself.
-    if type_parameters := getattr(function, "__type_params__", ()):
+    if type_parameters:  # before Python 3.12.4, `typing` does not find the `T` of `def f[T]` by itself
         scope = scope | {each.__name__: each for each in type_parameters}
-    # `typing` shares `Optional["Item"]` between modules. Separate locals make it look `Item` up again.
-    with suppress(*HINT_ERRORS):
-        return get_type_hints(needed, scope, {}, include_extras=True)
-    # A name in an imported alias may be missing here. `typing` remembers what it meant the last time.
     return get_type_hints(needed, scope, include_extras=True)
 
 
