@@ -187,6 +187,7 @@ def upgrade_in_reverse(site: Site, old: dict[str, Process], version: str) -> Non
             raise UpgradeFailed(f"{new.name} is wrong about whether its engine is too old")
         if role == "worker":
             enqueue_saga(site)
+        if role == "worker" and version < "0.7.0":
             log = f"{new.name}.log"
             site.wait_until("the saga to wait", lambda log=log: "Job trips/saga" in str(site.lines(log)))
             if site.lines("saga.txt"):

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import asyncpg
 import pytest
 from tests.cli.running import Installation, wait_until
-from tests.releases import studio, travel, vault
+from tests.releases import sagas, studio, travel, vault
 from tests.releases.checkout import ROOT
 from tests.releases.stored import FOLDER, KEEP_EVERYTHING, RELEASES, migrations
 
@@ -343,3 +343,47 @@ def test_stored_marks_notes_dropped_tries_and_cursors_guide_the_next_version(ins
         "theatre/crowded:rehearse": 2,
         "theatre/failed_race:card": 1,
     }
+
+
+@pytest.mark.parametrize("release", RELEASES[6:], ids=str)
+def test_stored_undos_run_once_in_order_and_lost_commands_are_repeated(release, installation, postgres_dsn):
+    stored = release.json("installation.json")["jobs"]
+    [sleeping] = [
+        job_id for job_id, job in stored.items() if job["queue"] == "undos" and not job["terminal_at"]
+    ]
+    expected = {
+        "waiting": ["undo-car", "undo-seat", "undo-room"],
+        "failed": ["undo-car", "undo-seat", "undo-room"],
+        "lost-cancel": ["undo-car", "undo-seat", "undo-room"],
+        "past-pivot": ["undo-car"],
+        "undoing": ["undo-seat", "undo-room"],
+        "undo-failed": ["undo-seat", "undo-room"],
+        "undone": [],
+    }
+
+    async def finish():
+        async with App(Settings(postgres=postgres_dsn), encryption=sagas.app.encryption).client() as client:
+            await client.reschedule(sleeping)
+            for key in ("waiting", "failed", "past-pivot"):
+                await client.cancel(f"sagas/{key}")
+            await client.requeue("sagas/undo-failed")
+            return {key: await client.wait(f"sagas/{key}", 60) for key in (*expected, "lost-signal")}
+
+    (installation.folder / "tests").symlink_to(FOLDER.parent)
+    (installation.folder / "repaired").touch()
+    assert installation.run("init").exit_code == 0
+    saved = asyncio.run(query(postgres_dsn, "SELECT DISTINCT action FROM tidelog.lost_changes ORDER BY 1"))
+    assert saved == [("cancel",), ("end",), ("signal_job",), ("step",)]
+    with installation.start("up", "tests.releases.sagas:app", "--no-monitor") as process:
+        process.expect("Tidelog is up")
+        assert "Repeated 2 commands" in installation.run("repeat-lost", "--timeout", "60").output
+        ended = asyncio.run(finish())
+        process.stop()
+
+    assert ended.pop("lost-signal").output_value == "approved by gus"
+    assert {job.state for job in ended.values()} == {"Cancelled"}
+    ran = [
+        line.split(":") for line in (installation.folder / "steps.txt").read_text(encoding="utf-8").split()
+    ]
+    assert {key: [step for job_id, step in ran if job_id == f"sagas/{key}"] for key in expected} == expected
+    assert len(ran) == sum(map(len, expected.values()))
