@@ -184,8 +184,8 @@ class Driver:
         reason = self._attempts.check(now)
         if reason is not None:
             self._drain_for_restart(f"{reason}: {self._attempts.describe_hanging(now)}", now)
-        if self._suspects.chosen is not None:
-            self._start_suspect(now)
+        if self._suspects.chosen:
+            self._start_suspects(now)
         if self._settings.prefetch:
             self._start_prefetched(now)
         if self._retirement is not None and not (self.is_draining or self.running) and self._reports.is_empty:
@@ -205,7 +205,7 @@ class Driver:
         now = self._now
         if not self._takes_jobs:
             claims = self._claims.withdraw(now)
-        elif self._suspects.chosen is not None and self._suspects.stops_claims(now):
+        elif self._suspects.chosen and self._suspects.stops_claims(now):
             claims = self._claims.end_polls(now)
         else:
             free = self._settings.concurrency - self._attempts.running
@@ -224,7 +224,7 @@ class Driver:
         if self.is_draining:
             deadlines = (self._drain_from + WITHDRAW_SECONDS, self._grace_ends, self._closes_at)
             wake = min([wake, *(deadline for deadline in deadlines if deadline > now)])
-        if self._suspects.chosen is not None:
+        if self._suspects.chosen:
             wake = min(wake, self._suspects.next_wake(now))
         return min(wake, self._prefetched.return_at)
 
@@ -302,14 +302,14 @@ class Driver:
         if self._attempts.started == self._max_jobs:
             self._retire(f"it has started {plural(self._attempts.started, 'job')}, which is its limit")
 
-    def _start_suspect(self, now: float) -> None:
+    def _start_suspects(self, now: float) -> None:
         suspects, claims = self._suspects, self._claims
-        if ready := suspects.advance(now, has_claims=claims.are_open, is_stopping=not self._takes_jobs):
+        for ready in suspects.advance(now, has_claims=claims.are_open, is_stopping=not self._takes_jobs):
             self._start(*ready, now)
-        claims.may_park = suspects.chosen is None
+        claims.may_park = not suspects.chosen
 
     def _start_prefetched(self, now: float) -> None:
-        slots = self._settings.concurrency - self._claims.reserved - (self._suspects.waiting is not None)
+        slots = self._settings.concurrency - self._claims.reserved - len(self._suspects.waiting)
         while self._takes_jobs and now < self._prefetched.return_at:
             if self.running >= slots or (held := self._prefetched.take()) is None:
                 return

@@ -29,7 +29,6 @@ from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
 from tidelog.roles.worker.group_stop import is_group_stop
 from tidelog.roles.worker.outcomes import job_fields, log_failure, logger
 from tidelog.roles.worker.registry import UnroutableJob
-from tidelog.roles.worker.suspects import MAX_SUSPECT_RETURNS
 from tidelog.util.clock import Clock
 from tidelog.util.formatting import escape
 from tidelog.util.redaction import Redact, redacted
@@ -39,6 +38,9 @@ from tidelog_events.commands import Failure, Outcome
 from tidelog_events.identity import QueueName
 from tidelog_events.instants import from_seconds, later
 from tidelog_events.replies import Grant
+
+_SUSPECT_RETURNS = 120
+"""How often workers of any release may have released a job only because it has lost leases."""
 
 
 class Endings:
@@ -70,7 +72,7 @@ class Endings:
         """Return a job that no handler accepts, since a newer release may run it. Later, quarantine it."""
         reason = redacted(self._redact, str(error), "UnroutableJob")
         is_final = isinstance(error, UnroutableJob) and error.is_final
-        returns = outcomes.returns_of(grant) - (MAX_SUSPECT_RETURNS if grant.lost_leases else 0)
+        returns = outcomes.returns_of(grant) - (_SUSPECT_RETURNS if grant.lost_leases else 0)
         waited = sum(map(outcomes.average_delay, range(returns)))
         if is_final or waited >= self._quarantine_after:
             return _quarantined(grant, reason)
