@@ -103,17 +103,27 @@ def test_a_stopped_worker_ends_although_a_handler_blocks_its_event_loop(installa
 
 
 @long
-def test_a_worker_ends_once_the_threads_of_timeouts_fill_its_pool(installation):
-    with installation.start("engine"), start(installation, SMALL_POOL, "worker") as worker:
-        for key, limit in ("a", 1), ("b", None):
-            installation.enqueue("fetch", f"web/{key}", {"seconds": 3600, "limit": limit})
-        worker.expect("have filled asyncio's pool: web/a (fetch), web/b (fetch)")
+def test_a_worker_ends_once_too_many_threads_hang_whoever_gave_them_up(installation):
+    code = """
+import tidelog.roles.worker.pool_watch as watch
+watch._FULL_SECONDS = watch._HANGING_SECONDS = 1
+watch.ThreadPoolExecutor = lambda **_: ThreadPoolExecutor(8)
+asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(16))
+
+@app.job("insist", queue="web", timeout=2, retry=Retry(100, delays=[0]))
+async def insist(limit: float | None) -> None:
+    await asyncio.wait_for(asyncio.to_thread(call_bank), limit)
+"""
+    with installation.start("engine"), start(installation, code, "worker") as worker:
+        for key, limit in ("a", 0.2), ("b", None):
+            installation.enqueue("insist", f"web/{key}", {"limit": limit})
+        worker.expect("Threads hang in asyncio's pool: web/a (insist)")
         assert worker.end() == ExitCode.HANGING
 
 
 @long
 def test_up_goes_on_with_a_new_pool(installation):
-    code = SMALL_POOL + "\nimport tidelog.roles.worker.pool_watch as watch; watch._HANGING_SECONDS = 5"
+    code = SMALL_POOL + "\nimport tidelog.roles.worker.pool_watch as watch; watch._FULL_SECONDS = 5"
     with start(installation, code, "up") as up:
         up.expect("Tidelog is up")
         for key in "ab":

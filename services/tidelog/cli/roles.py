@@ -287,7 +287,6 @@ async def up(
     if reload:
         await _run_and_reload("up", options, lifeline)
         return
-    from tidelog.roles.worker.settings import WorkerLimits
     from tidelog.runtime.engine_role import open_engine
     from tidelog.runtime.observer_role import open_observers, select_observers
     from tidelog.runtime.projector_role import open_projector
@@ -328,7 +327,6 @@ async def up(
             prune=prune_schedules,
             give_up=_exit_at_once,
             metrics_enabled=metrics_enabled,
-            limits=WorkerLimits(hanging_in_pool=_MAX_HANGING_IN_UP),
         ) as work,
     ):
         await first_connection.aclose()

@@ -98,7 +98,7 @@ async def open_worker(
             gc.freeze()  # so that collections skip everything that was imported
             report_ready(lifeline)
             async with _declared_schedules(app, prune=prune):
-                watching = asyncio.create_task(watch_pool(worker.request_restart, limits.hanging_in_pool))
+                watching = asyncio.create_task(watch_pool(worker.report_hanging_threads))
                 try:
                     await worker.run(stopped, scoreboard)
                 finally:

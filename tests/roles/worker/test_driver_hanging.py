@@ -7,7 +7,7 @@ import logging
 import pytest
 from tests.roles.worker.simulation import Simulation, granting, key_of
 
-from tidelog.roles.worker.driver_port import Began, Drain, StopUnstarted
+from tidelog.roles.worker.driver_port import Began, Drain, StopUnstarted, ThreadsHang
 from tidelog_events.commands import Failure
 from tidelog_events.replies import Grant
 
@@ -64,6 +64,16 @@ def test_with_too_many_hanging_handlers_the_worker_finishes_the_others_and_ends(
     sim.confirm(sim.reports[0])
     sim.advance(5)  # for the claim of the last free slot
     assert sim.driver.is_done()
+
+
+def test_hanging_threads_and_handlers_share_one_limit() -> None:
+    sim = Simulation(concurrency=3, max_hanging=2)
+    begin(sim, *sim.run("handler"))
+    sim.step(threads := ThreadsHang(["q/a (w)", "q/b (w)"]))
+    assert sim.driver.failure is None
+    sim.advance(35)
+    sim.step(threads)
+    assert "Threads hang in asyncio's pool: q/a (w), q/b (w)" in str(sim.driver.failure)
 
 
 def test_the_limit_is_at_least_the_concurrency() -> None:

@@ -368,6 +368,10 @@ class Attempts:
                 lease.abandon_at = min(lease.abandon_at, now + SHUTDOWN_CANCEL_SECONDS)
                 self._schedule_check(lease)
 
+    def too_many_hang(self, threads: int = 0) -> bool:
+        """Whether the handlers that hang, together with these threads, require a restart."""
+        return self._hanging + threads >= self._max_hanging
+
     def describe_hanging(self, now: float) -> str:
         """Which handlers hang, and how long they have been running."""
         return first_few(
@@ -431,7 +435,7 @@ class Attempts:
             self.describe_hanging(now),
             extra=job_fields(lease.grant),
         )
-        return f"{count} handlers do not stop after their timeout" if count >= self._max_hanging else None
+        return f"{count} handlers do not stop after their timeout" if self.too_many_hang() else None
 
     @property
     def _hanging(self) -> int:

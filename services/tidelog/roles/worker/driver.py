@@ -30,10 +30,10 @@ from tidelog.roles.worker.driver_port import (
     LeaseKey,
     Outgoing,
     Progressed,
-    Restart,
     Retire,
     SendFailed,
     Stored,
+    ThreadsHang,
 )
 from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.leases import Heartbeats
@@ -42,7 +42,7 @@ from tidelog.roles.worker.prefetch import Prefetched
 from tidelog.roles.worker.reports import Reports
 from tidelog.roles.worker.settings import WorkerRetired, WorkerSettings
 from tidelog.roles.worker.suspects import Suspects
-from tidelog.util.formatting import plural
+from tidelog.util.formatting import first_few, plural
 from tidelog_events.commands import Outcome
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import CommandId, JobId, WorkerId
@@ -264,8 +264,8 @@ class Driver:
                 self._drain(grace_seconds, now)
             case Retire(reason):
                 self._retire(reason)
-            case Restart(reason):
-                self._drain_for_restart(reason, now)
+            case ThreadsHang(jobs):
+                self._count_hanging_threads(jobs, now)
             case _:
                 assert_never(event)
 
@@ -359,6 +359,10 @@ class Driver:
         if self._takes_jobs:
             self._retirement = WorkerRetired(f"The worker retires: {reason}.")
             logger.info("%s It finishes its running jobs, and then ends to be restarted.", self._retirement)
+
+    def _count_hanging_threads(self, jobs: list[str], now: float) -> None:
+        if self._attempts.too_many_hang(threads=len(jobs)):
+            self._drain_for_restart(f"Threads hang in asyncio's pool: {first_few(jobs)}", now)
 
     def _drain_for_restart(self, reason: str, now: float) -> None:
         """Finish the other jobs, then end. Only a new process gets rid of handlers that hang."""

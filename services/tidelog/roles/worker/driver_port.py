@@ -106,14 +106,14 @@ class Retire(Struct, frozen=True):
     reason: str
 
 
-class Restart(Struct, frozen=True):
-    """Threads of handlers hang. Stop as for `Drain`, and then end with `WorkerHangs`."""
+class ThreadsHang(Struct, frozen=True):
+    """Threads that handlers have left behind do not end. `jobs` names the job of each."""
 
-    reason: str
+    jobs: list[str]
 
 
 HandlerEvent: TypeAlias = Began | Progressed | CursorChanged | HasNotes | Ended
-Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain | Retire | Restart
+Event: TypeAlias = Answered | HandlerEvent | SendFailed | Stored | Drain | Retire | ThreadsHang
 
 
 class Start(Struct, frozen=True):

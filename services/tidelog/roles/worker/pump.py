@@ -32,11 +32,11 @@ from tidelog.roles.worker.driver_port import (
     HandlerEvent,
     HasNotes,
     Outgoing,
-    Restart,
     Retire,
     SendFailed,
     Start,
     Stored,
+    ThreadsHang,
 )
 from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.runner import Runner
@@ -115,7 +115,7 @@ class Pump:
         self._stalls = StallWatch(self._settings.lease_seconds)
         self._thread.start(lambda: self._run(runner))
 
-    def add_event(self, event: HandlerEvent | Drain | Restart) -> None:
+    def add_event(self, event: HandlerEvent | Drain | ThreadsHang) -> None:
         """Pass an event to the driver. Thread-safe, and signal handlers may pass a `Drain`."""
         self._events.append(event)
         if not isinstance(event, Drain):

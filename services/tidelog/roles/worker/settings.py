@@ -62,7 +62,8 @@ class WorkerSettings:
         cancel_by_exception: whether the async handler of a cancelled job gets an `asyncio.CancelledError`.
             Otherwise only `ctx.cancelled` is set.
         max_hanging: the worker ends, to be restarted, when this many handlers still run after their timeout.
-            At least `concurrency` is used, since a short outage may make all jobs time out.
+            At least `concurrency` is used, since a short outage may make all jobs time out. Threads that
+            hang in asyncio's pool count too.
         quarantine_after: for how many seconds a job that no handler accepts is returned to its queue, before
             it is quarantined. During a deploy, another worker may be able to run it.
         prefetch: how many jobs it may lease beyond its free slots, while a queue has a backlog of short ones.
@@ -125,7 +126,6 @@ class WorkerLimits:
         jobs: how many attempts it starts.
         memory: bytes of resident memory. It is checked when an attempt ends, so even a process that is over
             the limit from its start gets work done.
-        hanging_in_pool: how many threads may hang in asyncio's pool before a full pool ends the worker.
         hard_timeout: whether it ends at the first handler that hangs. It leaves the attempts whose handlers
             still run for its supervisor to report.
     """
@@ -133,7 +133,6 @@ class WorkerLimits:
     jobs: int | None = None
     memory: int | None = None
     hard_timeout: bool = False
-    hanging_in_pool: int = 0
 
 
 NO_LIMITS: Final = WorkerLimits()

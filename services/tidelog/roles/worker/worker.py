@@ -15,7 +15,7 @@ from tidelog.client.sending.inbox import reply_id
 from tidelog.log.topics import Topics
 from tidelog.roles.worker.attempts import SHUTDOWN_CANCEL_SECONDS
 from tidelog.roles.worker.driver import CLOSE_SECONDS, WorkerHangs
-from tidelog.roles.worker.driver_port import Drain, Restart
+from tidelog.roles.worker.driver_port import Drain, ThreadsHang
 from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.pump import LogFactory, Pump
 from tidelog.roles.worker.registry import JobRegistry
@@ -99,9 +99,9 @@ class Worker:
         """
         return self._pump.finished
 
-    def request_restart(self, reason: str) -> None:
-        """Stop within the grace time, and let `run` raise `WorkerHangs`."""
-        self._pump.add_event(Restart(reason))
+    def report_hanging_threads(self, jobs: list[str]) -> None:
+        """Count threads like handlers that hang. If too many do, `run` raises `WorkerHangs`."""
+        self._pump.add_event(ThreadsHang(jobs))
 
     def request_stop(self, *, grace_seconds: float | None = None) -> None:
         """Stop claiming jobs, and end within `grace_seconds`, by default the grace time of the settings.
