@@ -156,3 +156,29 @@ async def test_a_restart_after_a_pause_does_not_switch_to_a_server_that_was_behi
         server.advance(hours * HOUR)
         async with house.running(house.log):
             assert await hours_ahead(house, str(hours)) == hours
+
+
+@pytest.mark.parametrize("idle_seconds", [0, HOUR])
+@pytest.mark.parametrize("error", [-1_800, -90, 90])
+async def test_idle_and_busy_partitions_keep_a_healthy_hosts_clock(
+    house, host, server, caplog, error, idle_seconds
+):
+    async with house.running(house.log):
+        await hours_ahead(house, "a")
+    host.advance(idle_seconds)
+    server.advance(idle_seconds + error)
+    async with house.running(house.log):
+        await hours_ahead(house, "b")
+    assert abs(parse_instant((await house.transitions())[-1]["at"]) / SECOND - host()) < 45
+    assert "goes by the host's clock" in caplog.text
+    assert (" early." if error < 0 else " late.") in caplog.text
+
+
+@pytest.mark.usefixtures("server")
+async def test_the_warning_says_what_is_late_while_a_slow_server_is_followed(house, host, caplog):
+    async with house.running(house.log):
+        await hours_ahead(house, "a")
+        host.advance(8 * HOUR + 5.5 * 60)
+        await hours_ahead(house, "b")
+    assert "goes by the server's clock" in caplog.text
+    assert "schedules, due times, deadlines and the delays of clients are 8 h 5 min late" in caplog.text

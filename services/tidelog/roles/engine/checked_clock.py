@@ -16,20 +16,19 @@ from math import inf
 
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import Log, NewRecord, Record, TopicPartition
-from tidelog.log.tail import newest_records
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock
-from tidelog.util.formatting import ahead_or_behind
+from tidelog.util.formatting import ahead_or_behind, span
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.jsontext import NotJson, loads
 
 logger = logging.getLogger("tidelog.engine")
 
-_LEAD_HEADER = "ahead-of-server"
-"""By how much the partition is ahead of a server that it does not follow. The next owner keeps that."""
-_SEARCH_SECONDS = 10.0
 _MAX_WORKERS = 10
 _MAX_NAME = 200
 _MIN_JUMP = SECOND
+_MAX_TAKEOVER_ERROR = 3_600 * SECOND + MAX_CLOCK_DIFFERENCE
+"""At a takeover, a host this close to the server is believed, so that busy and idle partitions choose the
+same clock. Kafka 4 also allows an hour."""
 _MAX_FIRST_LEAD = 86_400 * SECOND
 """A new partition has no time that would show a jump. It risks this much, since the server may be behind."""
 _RECHECK_INTERVAL = 5 * SECOND
@@ -82,33 +81,31 @@ class CheckedClock:
         had_agreed, self._has_server_time = self._disagreement is None, earliest is not None
         self._host_offset, self._check_at = host - monotonic, inf
         if earliest is not None:
-            latest = earliest + monotonic - asked_at
-            if not self._highest and host > latest + MAX_CLOCK_DIFFERENCE and (lead := await self._lead()):
-                self._now = max(self._now, Instant(earliest + lead))
-            self._compare(host, monotonic, earliest, latest)
+            self._compare(host, monotonic, earliest, earliest + monotonic - asked_at)
         self._advance(host, monotonic)
-        if had_agreed and self._disagreement is not None:
+        if had_agreed and (clocks := self._disagreement) is not None:
+            follows_host = self._server_offset is None
             logger.warning(
-                "This host's clock is %s that of %s. Partition %d goes by the %s clock. Check NTP on both.",
-                ahead_or_behind(*self._disagreement),
+                "This host's clock is %s that of %s. Partition %d goes by the %s clock. If that clock is the"
+                " wrong one, schedules, due times, deadlines and the delays of clients are %s %s."
+                " Check NTP on both.",
+                ahead_or_behind(*clocks),
                 self._log.address,
                 self._state.partition,
-                "host's" if self._server_offset is None else "server's",
+                "host's" if follows_host else "server's",
+                span(min(clocks), max(clocks)),
+                "early" if follows_host == (clocks.own > clocks.other) else "late",
             )
         return had_agreed != (self._disagreement is None)
-
-    async def _lead(self) -> int:
-        """The last owner's lead. The time of its last decision may be too old to tell the clocks apart."""
-        found = await newest_records(self._log, [self._state], timeout=_SEARCH_SECONDS)
-        return int(dict(found[self._state].headers).get(_LEAD_HEADER) or 0) if found else 0
 
     def _compare(self, host: Instant, monotonic: int, earliest: int, latest: int) -> None:
         """The server's clock is now between `earliest` and `latest`, since its answer took time."""
         self._server_offset = self._disagreement = None
         if earliest - MAX_CLOCK_DIFFERENCE <= host <= latest + MAX_CLOCK_DIFFERENCE:
             return
-        is_free_to_choose = not self._now and host < latest + _MAX_FIRST_LEAD
-        expected = host if is_free_to_choose else self._now + monotonic - self._read_at
+        is_close = earliest - _MAX_TAKEOVER_ERROR < host < latest + _MAX_TAKEOVER_ERROR
+        is_believed = (is_close and not self._highest) or (not self._now and host < latest + _MAX_FIRST_LEAD)
+        expected = host if is_believed else self._now + monotonic - self._read_at
         server = Instant(min(max(expected, earliest), latest))
         self._disagreement, self._check_at = WrongClock(host, server), monotonic + _RECHECK_INTERVAL
         if abs(server - expected) < abs(host - expected):
@@ -130,9 +127,8 @@ class CheckedClock:
         """
         self()
         headers = position.headers
-        if (clocks := self._disagreement) is not None:
-            lead = clocks.own - clocks.other if self._server_offset is None else 0
-            headers += (clocks.header(), (_LEAD_HEADER, b"%d" % lead))
+        if self._disagreement is not None:
+            headers += (self._disagreement.header(),)
         if self._workers:
             recent = [one for one in self._workers.items() if one[1].other > self._now - WORKER_NAMED_FOR]
             self._workers = dict(recent[-_MAX_WORKERS:])
