@@ -19,7 +19,7 @@ from tidelog_events.transitions import JobTransition
 from tidelog_projections.apply import apply, begin, end_batches, put_position, write_changes
 from tidelog_projections.errors import LockLost, ProjectionRefused, RebuildRunning
 from tidelog_projections.postgres.asyncpg_driver import CLOSED_ERRORS, ERRORS
-from tidelog_projections.postgres.exclusive import SILENT_SECONDS, ExclusiveLock, exclusive
+from tidelog_projections.postgres.exclusive import SILENT_SECONDS, ExclusiveLock, exclusive, long_transaction
 from tidelog_projections.postgres.migration import SWAP_LOCK
 from tidelog_projections.read import lost_jobs
 from tidelog_projections.read.lost_changes import Forks
@@ -193,7 +193,8 @@ class Rebuild:
 
     async def count_jobs(self) -> int:
         """The number of jobs in the new tables."""
-        return int(await self._connection.fetchval(f"SELECT count(*) FROM {NEW_SCHEMA}.jobs"))  # noqa: S608
+        async with long_transaction(self._connection):
+            return int(await self._connection.fetchval(f"SELECT count(*) FROM {NEW_SCHEMA}.jobs"))  # noqa: S608
 
     async def finish(
         self, catch_up: Callable[[], Awaitable[None]] | None = None, is_lost: Mapping[int, bool] | None = None
@@ -262,8 +263,7 @@ async def _fenced(connection: Connection, lock: ExclusiveLock) -> AsyncIterator[
     If the process freezes, Postgres ends the transaction after `SILENT_SECONDS`.
     """
     await lock.check()
-    is_nested = connection.is_in_transaction()
-    async with connection.transaction(isolation=None if is_nested else "read_committed"):
+    async with long_transaction(connection):
         await connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = '{SILENT_SECONDS}s'")
         yield
         await lock.check()
@@ -273,7 +273,7 @@ async def _fenced(connection: Connection, lock: ExclusiveLock) -> AsyncIterator[
 async def _unless_damaged(connection: Connection) -> AsyncIterator[None]:
     """Go on if a table, a column or a grant is missing, because only a rebuild repairs the schema."""
     try:
-        async with connection.transaction():
+        async with long_transaction(connection):
             yield
     except asyncpg.SyntaxOrAccessError as error:
         _logger.warning("If the log lacks changes, they are not saved in tidelog.lost_changes: %s", error)

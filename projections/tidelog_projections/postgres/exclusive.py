@@ -30,6 +30,11 @@ if TYPE_CHECKING:
 _logger: Final = logging.getLogger(__name__)
 
 SILENT_SECONDS: Final = 60
+NO_TIME_LIMITS: Final = (
+    "SELECT set_config(name, '0', true) FROM pg_settings"
+    " WHERE name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')"
+)
+"""Lifts the limits of a database role for one transaction. Servers before Postgres 17 lack the last one."""
 _HEARTBEAT_SECONDS: Final = 2.0
 _RETRY_SECONDS: Final = 0.2
 
@@ -82,13 +87,23 @@ async def exclusive(
                 await connection.execute("ROLLBACK")
 
 
+@asynccontextmanager
+async def long_transaction(connection: Connection) -> AsyncIterator[None]:
+    """A transaction without the time limits of the database role. A nested one keeps the outer settings."""
+    is_nested = connection.is_in_transaction()
+    async with connection.transaction(isolation=None if is_nested else "read_committed"):
+        if not is_nested:
+            await connection.execute(NO_TIME_LIMITS)
+        yield
+
+
 async def _try_lock(connection: Connection, key: int) -> bool:
     """Try to take the lock, in a transaction that stays open. Returns whether the lock was taken.
 
     A session lock would not do, because a pooler may switch server connections between transactions.
     """
     await connection.execute(
-        "BEGIN ISOLATION LEVEL READ COMMITTED;"
+        f"BEGIN ISOLATION LEVEL READ COMMITTED; {NO_TIME_LIMITS};"
         f" SET LOCAL idle_in_transaction_session_timeout = '{SILENT_SECONDS}s'"
     )
     is_locked: bool = await connection.fetchval("SELECT pg_try_advisory_xact_lock($1)", key)

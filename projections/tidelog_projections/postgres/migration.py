@@ -31,6 +31,7 @@ from tidelog_projections.errors import ProjectionRefused, SchemaTooNew
 from tidelog_projections.postgres import holders, old_stats
 from tidelog_projections.postgres.attachments import keeping_attachments
 from tidelog_projections.postgres.connection import SCHEMA
+from tidelog_projections.postgres.exclusive import long_transaction
 from tidelog_projections.postgres.jit import NO_JIT
 
 if TYPE_CHECKING:
@@ -168,8 +169,8 @@ async def ensure_schema(connection: Connection, schema: Schema = PROJECTION) -> 
         LockNotAvailableError, DeadlockDetectedError: another session is in the way. Nothing has changed.
     """
     # In "read committed", the statements after the lock see what another process has migrated.
-    async with connection.transaction(isolation="read_committed"):
-        await connection.execute(f"SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; {NO_JIT}")
+    async with long_transaction(connection):
+        await connection.execute(NO_JIT)
         await connection.execute(
             "SELECT pg_advisory_xact_lock($1)", _MIGRATION_LOCK, timeout=_MIGRATION_SECONDS
         )

@@ -8,6 +8,7 @@ from tidelog_events.identity import JobId
 from tidelog_events.instants import Instant
 from tidelog_events.record import JobRecord
 from tidelog_events.wire import decode, encode
+from tidelog_projections.postgres.exclusive import long_transaction
 from tidelog_projections.read import queries
 
 if TYPE_CHECKING:
@@ -49,13 +50,15 @@ class LostJob(NamedTuple):
 
 async def partitions_with_jobs(connection: Connection) -> list[int]:
     """The partitions of which the tables have jobs."""
-    return [number for (number,) in await connection.fetch("SELECT DISTINCT partition FROM tidelog.jobs")]
+    async with long_transaction(connection):
+        return [number for (number,) in await connection.fetch("SELECT DISTINCT partition FROM tidelog.jobs")]
 
 
 async def enqueues(connection: Connection, partition: int) -> dict[JobId, tuple[int, Instant]]:
     """The sequence and the time of the enqueue of each job of a partition."""
     query = "SELECT job_id, enqueue_sequence, enqueued_at FROM tidelog.jobs WHERE partition = $1"
-    return {row[0]: (row[1], row[2]) for row in await connection.fetch(query, partition)}
+    async with long_transaction(connection):
+        return {row[0]: (row[1], row[2]) for row in await connection.fetch(query, partition)}
 
 
 async def save(
@@ -63,7 +66,7 @@ async def save(
 ) -> None:
     """Copy jobs from the tables. A job that is saved already changes only if it has ended since."""
     for start in range(0, len(job_ids), _AT_ONCE):
-        async with connection.transaction():
+        async with long_transaction(connection):
             jobs = [await queries.job(connection, job_id) for job_id in job_ids[start : start + _AT_ONCE]]
             await connection.executemany(_SAVE, [(j.job_id, encode(j), may_have_ended) for j in jobs if j])
             await lock.check()

@@ -17,6 +17,7 @@ from tidelog.log.port import LogError, LogUnavailable
 from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.postgres.reader import PUBLISHED_AT_ONCE
 from tidelog.log.postgres.session import MOVED, STATEMENT_SECONDS, channel_of
+from tidelog_projections.postgres.exclusive import long_transaction
 
 if TYPE_CHECKING:
     from tidelog.log.postgres.session import Connection
@@ -220,7 +221,7 @@ class MovingLog(PostgresLog):
 
         async def attempt(connection: Connection) -> bool:
             try:
-                async with connection.transaction():
+                async with long_transaction(connection):
                     await connection.execute(_LOCK)
                     await work(connection)
             except asyncpg.LockNotAvailableError:
