@@ -11,7 +11,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 from typer.main import get_command
 
-pytest_plugins = [f"tests.plugins.{name}" for name in ("isolation", "clock", "leaks", "needs", "services")]
+pytest_plugins = [
+    f"tests.plugins.{name}" for name in ("isolation", "clock", "eager_tasks", "leaks", "needs", "services")
+]
 
 # A test should fail because of a change, not by chance or because the machine is busy.
 settings.register_profile(

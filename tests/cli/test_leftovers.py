@@ -1,6 +1,7 @@
 """What an application leaves in a process: threads, a full pool, a loop policy and gevent's patches."""
 
 import signal
+import sys
 
 import pytest
 from tests.cli.running import begin, is_alive, wait_until
@@ -133,6 +134,25 @@ def test_up_goes_on_with_a_new_pool(installation):
         assert installation.ended("web/healthy")["state"] == "Succeeded"
         up.signal(signal.SIGTERM)
         assert up.end() == 0
+
+
+@pytest.mark.main_path
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+def test_a_worker_and_its_client_run_with_eager_tasks(installation):
+    code = """
+from tidelog import StrictContext
+asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+
+@app.job("publish", queue="web", retry=Retry(1))
+async def publish(ctx: StrictContext) -> int:
+    await ctx.step("wait", time.sleep, 0)
+    return await ctx.call("convert", convert.job())
+"""
+    with start(installation, code, "up") as up:
+        up.expect("Tidelog is up")
+        installation.enqueue("publish", "web/k")
+        assert installation.ended("web/k")["state"] == "Succeeded"
+        up.stop()
 
 
 def test_supervisors_and_handlers_start_programs_under_the_policy_of_uvloop(installation):

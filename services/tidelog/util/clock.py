@@ -83,16 +83,17 @@ async def unless_stopped(stop: asyncio.Event, wait: Coroutine[Any, Any, T]) -> T
         await stop.wait()
         timeout.reschedule(0)
 
-    watching = asyncio.create_task(interrupt())
     try:
         async with timeout:
-            return await wait
+            watching = asyncio.create_task(interrupt())  # an eager task needs the timeout to be entered
+            try:
+                return await wait
+            finally:
+                watching.cancel()
     except TimeoutError:
         if not timeout.expired():
             raise
         return None
-    finally:
-        watching.cancel()
 
 
 class Reminder:

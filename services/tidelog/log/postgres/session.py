@@ -252,6 +252,7 @@ class Session:
         """
 
         async def fetch_all() -> Rows:
+            await asyncio.sleep(0)  # an eager task starts before the first call is added
             calls, _ = self._together.pop(sql)
             return await self.fetch(sql, *map(as_array, zip(*sorted(calls), strict=True)))
 

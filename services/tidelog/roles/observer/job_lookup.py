@@ -81,7 +81,7 @@ class PartitionJobs:
         if not isinstance(event, (JobEvent, Purged)):
             return None
         while self._jobs is None:
-            if self._loading is None:
+            if self._loading is None or self._loading.done():
                 self._loading = asyncio.create_task(self._keep_loaded())
             # It may take longer than the timeout of a handler. The next try then waits for the rest.
             await asyncio.shield(self._loading)
@@ -131,10 +131,7 @@ class PartitionJobs:
         return self._wire_name in (None, job.wire_name)
 
     async def _keep_loaded(self) -> None:
-        try:
-            self._jobs = await self._load()
-        finally:
-            self._loading = None
+        self._jobs = await self._load()
 
     async def _load(self) -> dict[JobId, JobRecord]:
         """The jobs as the last event left them, without those that were already final before it."""

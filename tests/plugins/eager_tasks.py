@@ -1,0 +1,34 @@
+"""`--eager-tasks` runs the async tests on event loops whose tasks start before `create_task` returns."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--eager-tasks", action="store_true", help="use eager tasks; needs Python 3.12 or later")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.eager_tasks:
+        config.pluginmanager.register(EagerLoops())
+
+
+def _new_task(loop, coroutine, **options):
+    """An engine has a loop of its own, which no application configures. Only tests share it."""
+    if getattr(coroutine, "__qualname__", "").startswith("Engine."):
+        return asyncio.Task(coroutine, loop=loop, **options)
+    return asyncio.eager_task_factory(loop, coroutine, **options)
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    loop.set_task_factory(_new_task)
+    return loop
+
+
+class EagerLoops:
+    def pytest_asyncio_loop_factories(self):
+        return {"eager": _new_loop}
