@@ -12,6 +12,7 @@ from tests.log.conformance.cluster import MemoryCluster, read_to_end
 from tests.roles.engine.house import House, eventually
 from tests.roles.observer.stage import Stage
 
+from tidelog.log.port import LogUnavailable
 from tidelog.log.scan import scan_events
 from tidelog.observer.context import ObserverContext
 from tidelog.roles.observer.job_lookup import PartitionJobs
@@ -238,6 +239,29 @@ async def test_purged_jobs_are_not_loaded(
     async with stage.observing(ask_late, share=1):
         await eventually(lambda: len(loaded) > 1)
     assert loaded == ["q/waits", "q/last"]
+
+
+async def test_a_load_that_fails_at_once_is_tried_again(
+    house: House, stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With eager tasks, it fails before `create_task` has returned."""
+
+    async def fail_once(_jobs: PartitionJobs) -> None:
+        patch.undo()
+        raise LogUnavailable("the log is closed")
+
+    async def ask_twice(context: ObserverContext) -> None:
+        with pytest.raises(LogUnavailable):
+            await context.job()
+        await found.find(context)
+
+    await enqueue(house, "a")
+    found = Found()
+    with monkeypatch.context() as patch:
+        patch.setattr(PartitionJobs, "_load", fail_once)
+        async with stage.observing(ask_twice, share=1):
+            await eventually(lambda: len(found) == 1)
+    assert [job and job.job_id for job in found.values()] == ["q/a"]
 
 
 async def test_an_ended_job_is_kept_until_its_last_event(house: House, stage: Stage) -> None:
