@@ -199,6 +199,8 @@ def test_reading_one_job_reads_none_of_its_steps(postgres_dsn, tmp_path):
 
 @pytest.mark.parametrize("revoked", ["job_steps", "queues"])
 async def test_lost_changes_are_closed_to_roles_without_the_steps(revoked, role, owner, postgres_dsn):
+    if await owner.tuples("SELECT WHERE to_regclass('lost_changes') IS NOT NULL"):
+        pytest.skip("the release has this table, so its upgrade does not choose the grants")
     await owner.connection.execute(
         f"GRANT SELECT ON {ALL_TABLES} TO {role}; REVOKE ALL ON {revoked} FROM {role};"  # noqa: S608
         f"ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO {role}"
