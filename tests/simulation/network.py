@@ -149,9 +149,9 @@ class Connection(MemoryLog):
         await self.request(lambda: None)
         return self._register(_Reader(self, offsets, isolation))
 
-    async def join(self, group, topic):
+    async def join(self, group, topic, copies=None):
         await self.partitions(topic)
-        return self._register(Member(self, group, topic))
+        return self._register(Member(self, group, topic, copies))
 
 
 class _Client:
@@ -260,13 +260,14 @@ class _Reader(MemoryReader):
 class Member(_Client, SignalledMember):
     """A member that learns of each rebalance a little late, so that two may have the same partition."""
 
-    def __init__(self, connection, group, topic):
+    def __init__(self, connection, group, topic, copies):
         _Client.__init__(self, connection)
         SignalledMember.__init__(self)
         self.group = group, topic
         self._loop = asyncio.get_running_loop()
         self._known = frozenset()
         self._id = None
+        self._copies = copies
         self._network.members.append(self)
         self._learn()
 
@@ -275,6 +276,11 @@ class Member(_Client, SignalledMember):
         if self._id is not None:
             member, self._id = self._id, None
             self._network.store.leave(*self.group, member)
+            self._on_rebalance()
+
+    def announce(self, copies):
+        if copies != self._copies:
+            self._copies = copies
             self._on_rebalance()
 
     def _on_rebalance(self):
@@ -287,7 +293,9 @@ class Member(_Client, SignalledMember):
         if left := max(map(self.connection.seconds_left, (Fault.LOG_AWAY, Fault.LOG_SILENT))):
             self._loop.call_later(left, self._on_rebalance)
             return
-        self._id = self._id or store.join(*self.group, (self._loop, self._on_rebalance))
+        self._id = self._id or store.join(*self.group, (self._loop, self._on_rebalance), self._copies)
+        store.announce(*self.group, self._id, self._copies)
+        self._next_duties = store.duties(*self.group, self._id)
         self._known = store.assignment(*self.group, self._id)
         self._refresh()
         self._signal.set()

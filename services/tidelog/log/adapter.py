@@ -17,6 +17,7 @@ from typing import Final
 
 from tidelog.log.port import (
     MAX_RECORD_BYTES,
+    Duties,
     GroupInUse,
     InvalidRecord,
     LogError,
@@ -242,10 +243,14 @@ def not_opened_for(tp: TopicPartition) -> LogError:
 
 
 class SignalledMember(Member):
-    """A member for a log that can signal rebalances. Subclasses implement `_share` and set `self._signal`."""
+    """A member for a log that can signal rebalances. Subclasses implement `_share` and set `self._signal`.
+
+    They keep the duties that came with their share in `_next_duties`.
+    """
 
     def __init__(self) -> None:
         self._assignment: frozenset[int] = frozenset()
+        self._next_duties: Duties | None = None
         self._signal = asyncio.Event()
         self._changes = 0
         self._reported = 0
@@ -277,6 +282,6 @@ class SignalledMember(Member):
     def _refresh(self) -> None:
         """Update the assignment. The first one counts as a change, even if it is empty."""
         share = self._share()
-        if not self._changes or share != self._assignment:
-            self._assignment = share
+        if not self._changes or (share, self._next_duties) != (self._assignment, self.duties):
+            self._assignment, self.duties = share, self._next_duties
             self._changes += 1

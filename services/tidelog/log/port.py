@@ -27,6 +27,8 @@ from math import inf
 from types import MappingProxyType
 from typing import Final, NamedTuple, Self, TypeAlias
 
+import msgspec
+
 from tidelog.log.traffic import Traffic
 from tidelog_events.codec import arrays_of
 from tidelog_events.errors import TidelogError
@@ -255,6 +257,39 @@ class TopicDescription:
     replaces_times: bool = False
 
 
+class Copies(msgspec.Struct, frozen=True):
+    """What a member tells its group about the partitions on its disk. Other releases read it as JSON.
+
+    Attributes:
+        ready: the partitions that it can serve without a long read.
+        stored: the other partitions of which it has an old or a partial copy.
+        large: those of its own partitions that would take another member long to read.
+        is_warming: whether it has just started, and still copies. It then gets no partition from a group that
+            assigns no duties, unless no other member can take the partition.
+    """
+
+    ready: frozenset[int] = frozenset()
+    stored: frozenset[int] = frozenset()
+    large: frozenset[int] = frozenset()
+    is_warming: bool = False
+
+
+class Duties(msgspec.Struct, frozen=True):
+    """What a group answers to the `Copies` of a member. Other releases read it as JSON.
+
+    Attributes:
+        incoming: the partitions that the member gets once it is ready for them.
+        standby: the partitions that it gets if their owners fail.
+        exposed: those of its large partitions for which no other member is ready.
+        is_alone: whether the group has no other member.
+    """
+
+    incoming: frozenset[int] = frozenset()
+    standby: frozenset[int] = frozenset()
+    exposed: frozenset[int] = frozenset()
+    is_alone: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class GroupMember:
     """A live member of a consumer group, with the partitions that are assigned to it."""
@@ -262,6 +297,7 @@ class GroupMember:
     id: str
     host: str
     partitions: frozenset[TopicPartition]
+    copies: Copies | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -424,7 +460,15 @@ class Member(ABC):
 
     Partitions are assigned evenly, and a rebalance moves as few as possible. A member that crashes loses its
     partitions within about ten seconds. One whose event loop is busy for a few seconds keeps them.
+
+    If all members have joined with `Copies`, a partition moves only to a member that is ready for it, unless
+    it has lost its owner and no member is ready.
+
+    Attributes:
+        duties: the partitions to keep copies of. None if a member has joined without `Copies`.
     """
+
+    duties: Duties | None = None
 
     @property
     @abstractmethod
@@ -440,7 +484,7 @@ class Member(ABC):
     async def changed(self, *, timeout: float) -> bool:
         """Wait until the assignment has changed since the last call (True), or for `timeout` seconds (False).
 
-        The first assignment counts as a change, even if it is empty.
+        The first assignment counts as a change, even if it is empty. So does a change of `duties`.
         """
 
     @abstractmethod
@@ -460,6 +504,10 @@ class Member(ABC):
                 It is truncated to `MAX_NOTE_BYTES`. The next commit of the partition replaces or removes it.
                 A log may drop notes, so nothing may depend on them.
         """
+
+    @abstractmethod
+    def announce(self, copies: Copies) -> None:
+        """Replace the `Copies` with which this member has joined."""
 
     def decline(self, partitions: frozenset[int]) -> None:  # noqa: ARG002
         """Ask the group to give these partitions to other members. Each call replaces the one before.
@@ -636,7 +684,7 @@ class Log(ABC):
         """Open a reader that starts at these offsets. Raises `UnknownTopic`."""
 
     @abstractmethod
-    async def join(self, group: str, topic: str) -> Member:
+    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
         """Join a consumer group. Returns before partitions are assigned. Raises `UnknownTopic`."""
 
     @abstractmethod

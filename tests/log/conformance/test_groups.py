@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.log.conformance.cluster import SECONDS, Cluster, own_id, until
 
-from tidelog.log.port import Log, Member
+from tidelog.log.port import Copies, Log, Member
 
 
 def covers(partitions: int, *members: Member) -> bool:
@@ -106,3 +106,31 @@ async def test_a_commit_for_an_unassigned_partition_is_ignored(cluster: Cluster,
     await first.commit({mine: 3, foreign: 4}, timeout=SECONDS)
     assert await first.committed(mine) == 3
     assert await first.committed(foreign) is None
+
+
+async def test_a_partition_moves_to_a_member_with_copies_only_when_that_is_ready(
+    cluster: Cluster, log: Log
+) -> None:
+    topic, both = await cluster.new_topic(2), frozenset({0, 1})
+    first = await log.join(topic, topic, Copies(ready=both))
+    await until(lambda: first.assignment == both, first)
+    second = await (await cluster.connect()).join(topic, topic, Copies(is_warming=True))
+    await until(lambda: second.has_joined, first, second)
+    assert (second.assignment, second.duties.incoming | second.duties.standby) == (set(), both)
+    second.announce(copies := Copies(ready=frozenset({1})))
+    await until(lambda: (first.assignment, second.assignment) == ({0}, {1}), first, second)
+    (group,) = await log.groups(topic)
+    assert {member.copies for member in group.members} == {Copies(ready=both), copies}
+
+
+async def test_beside_a_member_without_copies_a_member_gets_partitions_when_it_has_warmed(
+    cluster: Cluster, log: Log
+) -> None:
+    topic = await cluster.new_topic(2)
+    plain = await log.join(topic, topic)
+    await until(lambda: len(plain.assignment) == 2, plain)
+    warming = await (await cluster.connect()).join(topic, topic, Copies(is_warming=True))
+    await until(lambda: warming.has_joined, plain, warming)
+    assert (warming.assignment, warming.duties) == (set(), None)
+    warming.announce(Copies())
+    await until(lambda: len(plain.assignment) == len(warming.assignment) == 1, plain, warming)

@@ -13,6 +13,7 @@ from tidelog.log.adapter import SignalledMember, SignalledReader
 from tidelog.log.port import (
     NO_NOTES,
     TRANSACTION_SECONDS,
+    Copies,
     GroupDescription,
     Isolation,
     Log,
@@ -102,13 +103,13 @@ class MemoryReader(_Connected, SignalledReader):
 
 
 class _MemoryMember(_Connected, SignalledMember):
-    def __init__(self, store: MemoryStore, group: str, topic: str) -> None:
+    def __init__(self, store: MemoryStore, group: str, topic: str, copies: Copies | None) -> None:
         _Connected.__init__(self, store)
         SignalledMember.__init__(self)
         self._group = group
         self._topic = topic
         self._id = ""
-        self._id = store.join(group, topic, (asyncio.get_running_loop(), self._on_change))
+        self._id = store.join(group, topic, (asyncio.get_running_loop(), self._on_change), copies)
         self._on_change()
 
     def _on_change(self) -> None:
@@ -118,7 +119,11 @@ class _MemoryMember(_Connected, SignalledMember):
             self._signal.set()
 
     def _share(self) -> frozenset[int]:
-        return self._open_store().assignment(self._group, self._topic, self._id)
+        self._next_duties = self._open_store().duties(self._group, self._topic, self._id)
+        return self._store.assignment(self._group, self._topic, self._id)
+
+    def announce(self, copies: Copies) -> None:
+        self._store.announce(self._group, self._topic, self._id, copies)
 
     async def committed(self, partition: int) -> int | None:
         return self._open_store().committed(self._group, self._topic, partition)
@@ -204,8 +209,8 @@ class MemoryLog(_Connected, Log):
     ) -> Reader:
         return self._register(MemoryReader(self._open_store(), offsets, isolation))
 
-    async def join(self, group: str, topic: str) -> Member:
-        return self._register(_MemoryMember(self._open_store(), group, topic))
+    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
+        return self._register(_MemoryMember(self._open_store(), group, topic, copies))
 
     async def close(self) -> None:
         if not self._closed:

@@ -16,7 +16,6 @@ from operator import attrgetter
 from typing import NamedTuple, TypeAlias
 
 from tidelog.log.adapter import (
-    assign,
     check_sizes,
     check_specs,
     group_in_use,
@@ -29,6 +28,8 @@ from tidelog.log.adapter import (
 from tidelog.log.port import (
     MAX_NOTE_BYTES,
     Cleanup,
+    Copies,
+    Duties,
     Fenced,
     GroupDescription,
     GroupMember,
@@ -39,6 +40,7 @@ from tidelog.log.port import (
     TopicPartition,
     TopicSpec,
 )
+from tidelog.log.standbys import share_out
 from tidelog_events.bounds import cut_text
 
 TOMBSTONE_SECONDS = 3_600.0
@@ -141,6 +143,8 @@ class _Group:
 
     members: dict[str, Listener] = field(default_factory=dict)
     assignment: dict[int, str] = field(default_factory=dict)
+    copies: dict[str, Copies | None] = field(default_factory=dict)
+    duties: dict[str, Duties] = field(default_factory=dict)
     committed: dict[int, int] = field(default_factory=dict)
     notes: dict[int, str] = field(default_factory=dict)
 
@@ -152,6 +156,7 @@ def _describe_group(name: str, parts: Sequence[tuple[str, _Group]]) -> GroupDesc
             member,
             "",
             frozenset(TopicPartition(topic, p) for p, owner in state.assignment.items() if owner == member),
+            state.copies[member],
         )
         for topic, state in parts
         for member in state.members
@@ -322,7 +327,7 @@ class MemoryStore:
             for tp in tps:
                 self._partition(*tp).listeners.remove(listener)
 
-    def join(self, group: str, topic: str, listener: Listener) -> str:
+    def join(self, group: str, topic: str, listener: Listener, copies: Copies | None = None) -> str:
         """Add a member, and return its id."""
         with self._lock:
             self._partitions(topic)
@@ -330,10 +335,25 @@ class MemoryStore:
             # Padded, so that ids sort in the order of joining.
             member = f"member-{self._members:06}"
             self._groups.setdefault((group, topic), _Group()).members[member] = listener
+            self._groups[group, topic].copies[member] = copies
             listeners = self._rebalance(group, topic)
         for other in listeners:
             _call(other)
         return member
+
+    def announce(self, group, topic, member, copies):
+        with self._lock:
+            state = self._groups[group, topic]
+            if member not in state.members or state.copies[member] == copies:
+                return
+            state.copies[member] = copies
+            listeners = self._rebalance(group, topic)
+        for other in listeners:
+            _call(other)
+
+    def duties(self, group, topic, member):
+        with self._lock:
+            return self._groups[group, topic].duties.get(member)
 
     def delete_group(self, name: str) -> None:
         with self._lock:
@@ -404,7 +424,13 @@ class MemoryStore:
 
     def _rebalance(self, group: str, topic: str) -> list[Listener]:
         state = self._groups[group, topic]
-        state.assignment = assign(len(self._topics[topic]), state.members, state.assignment)
+        copies = {member: state.copies[member] for member in state.members}
+        if None in copies.values():
+            owners = set(state.assignment.values())
+            copies = {
+                name: one for name, one in copies.items() if name in owners or not (one and one.is_warming)
+            }
+        state.assignment, state.duties = share_out(range(len(self._topics[topic])), copies, state.assignment)
         return list(state.members.values())
 
     def _partitions(self, topic: str) -> list[_Partition]:

@@ -6,7 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TypeVar
+from pathlib import Path
+from typing import Any, TypeVar
+from unittest.mock import DEFAULT, Mock
+
+import pytest
+from rocksdict import Rdict
 
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
@@ -169,8 +174,33 @@ class FaultyLog(Log):
     ) -> Reader:
         return await self._log.reader(offsets, isolation)
 
-    async def join(self, group: str, topic: str) -> Member:
-        return await self._log.join(group, topic)
+    async def join(self, group: str, topic: str, copies=None) -> Member:
+        return await self._log.join(group, topic, copies)
 
     async def close(self) -> None:
         await self._log.close()
+
+
+def fail_writes(monkeypatch: pytest.MonkeyPatch, marker: Path, status: str) -> None:
+    """While a file exists, RocksDB acts as after an error in the background: writing and closing fail.
+
+    That concerns the stores in the folder two levels above the file.
+    """
+
+    def open_database(*arguments: Any, **options: Any) -> Mock:
+        database = Rdict(*arguments, **options)
+        if marker.parent.parent not in Path(arguments[0]).parents:
+            return database
+
+        def fail(*_: object, text: str = status) -> object:
+            if marker.exists():
+                raise Exception(text)  # noqa: TRY002  as rocksdict does
+            return DEFAULT
+
+        def close() -> None:
+            database.close()
+            fail(text="IO error: Writer has previous error.")
+
+        return Mock(wraps=database, close=close, **{"write.side_effect": fail, "put.side_effect": fail})
+
+    monkeypatch.setattr("tidelog.roles.engine.store.Rdict", Mock(wraps=Rdict, side_effect=open_database))

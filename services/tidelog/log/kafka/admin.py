@@ -46,6 +46,7 @@ from tidelog.log.adapter import (
     unknown_partition,
     unknown_topic,
 )
+from tidelog.log.kafka.assignor import copies_in
 from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.kafka.connection import REQUEST_SECONDS, Connection, logger
 from tidelog.log.kafka.options import DEFAULT_REPLICATION, KafkaReplication
@@ -539,7 +540,9 @@ def _raise_for(code: int, detail: object) -> None:
 
 
 def _group_member(described: tuple[str, str, str, bytes, bytes]) -> GroupMember:
-    member_id, _client_id, host, _metadata, assignment = described
+    member_id, _client_id, host, metadata, assignment = described
     # Empty during a rebalance.
     tps = ConsumerProtocolMemberAssignment.decode(assignment).partitions() if assignment else []
-    return GroupMember(member_id, host.lstrip("/"), frozenset(TopicPartition(*tp) for tp in tps))
+    return GroupMember(
+        member_id, host.lstrip("/"), frozenset(TopicPartition(*tp) for tp in tps), copies_in(metadata)
+    )

@@ -9,20 +9,25 @@ import msgspec
 from aiokafka.cluster import ClusterMetadata
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
 
-from tidelog.log.adapter import assign
+from tidelog.log.port import Copies, Duties
+from tidelog.log.standbys import share_out
 
 _VERSION: Final = 0
+_NO_PARTITION: Final = -1
+"""A member that is warming declines this. So even a leader of 0.7.0 gives it no new partitions."""
 
 
 class _Share(msgspec.Struct):
     """The partitions that a member got, and the number of that rebalance. Of two claims, the later counts.
 
-    `declined` are the partitions that it cannot serve.
+    `declined` are the partitions that it cannot serve. A member sends `copies`, and the leader `duties`.
     """
 
     rebalance: int = 0
     partitions: list[int] = []
     declined: list[int] = []
+    copies: Copies | None = None
+    duties: Duties | None = None
 
 
 class StickyAssignor:
@@ -33,21 +38,32 @@ class StickyAssignor:
     leader ignores the shares and assigns ranges; an older member reports no share.
 
     Attributes:
-        declined: as in `Member.decline`. It takes effect at the next rebalance.
-        announced: what it had declined when it last joined.
+        declined, copies: as in `Member.decline` and `Member.announce`. The next rebalance sends them.
+        duties: those of the last rebalance.
     """
 
     name = "range"
 
-    def __init__(self) -> None:
+    def __init__(self, copies: Copies | None = None) -> None:
         self._share = _Share()
         self.declined: frozenset[int] = frozenset()
-        self.announced = self.declined
+        self.copies = copies
+        self.duties: Duties | None = None
+        self._announced = self.declined, self.copies
+
+    @property
+    def has_news(self) -> bool:
+        """Whether the group needs a rebalance. A member that is alone sends its copies when another joins."""
+        declined, copies = self._announced
+        return declined != self.declined or (
+            copies != self.copies and not (self.duties and self.duties.is_alone)
+        )
 
     def metadata(self, topics: Iterable[str]) -> ConsumerProtocolMemberMetadata:
         """What this member sends when it joins."""
-        self.announced = self.declined
-        share = msgspec.structs.replace(self._share, declined=sorted(self.announced))
+        declined, copies = self._announced = self.declined, self.copies
+        warming = [_NO_PARTITION] if copies is not None and copies.is_warming else []
+        share = msgspec.structs.replace(self._share, declined=[*warming, *sorted(declined)], copies=copies)
         return ConsumerProtocolMemberMetadata(_VERSION, list(topics), msgspec.json.encode(share))
 
     def assign(
@@ -57,46 +73,55 @@ class StickyAssignor:
         shares = {name: _read(member.user_data) for name, member in members.items()}
         oldest_first = sorted(members, key=lambda name: shares[name].rebalance)
         assigned: dict[str, dict[str, list[int]]] = {name: {} for name in members}
+        duties: dict[str, Duties] = {}
         for topic in {topic for member in members.values() for topic in member.subscription}:
             names = [name for name in oldest_first if topic in members[name].subscription]
             current = {partition: name for name in names for partition in shares[name].partitions}
             count = len(cluster.partitions_for_topic(topic) or ())
-            owners = _assign_to_able(count, {name: shares[name].declined for name in names}, current)
+            owners, duties = _assign_to_able(count, {name: shares[name] for name in names}, current)
             for partition, name in sorted(owners.items()):
                 assigned[name].setdefault(topic, []).append(partition)
-        rebalance = msgspec.json.encode(_Share(shares[oldest_first[-1]].rebalance + 1))
+        rebalance = shares[oldest_first[-1]].rebalance + 1
         return {
-            name: ConsumerProtocolMemberAssignment(_VERSION, list(by_topic.items()), rebalance)
+            name: ConsumerProtocolMemberAssignment(
+                _VERSION,
+                list(by_topic.items()),
+                msgspec.json.encode(_Share(rebalance, duties=duties.get(name))),
+            )
             for name, by_topic in assigned.items()
         }
 
     def on_assignment(self, assignment: ConsumerProtocolMemberAssignment) -> None:
         """Remember this member's share for the next rebalance."""
-        partitions = [tp.partition for tp in assignment.partitions()]
-        self._share = _Share(_read(assignment.user_data).rebalance, partitions)
+        answer = _read(assignment.user_data)
+        self._share = _Share(answer.rebalance, [tp.partition for tp in assignment.partitions()])
+        self.duties = answer.duties
+
+
+def copies_in(metadata: bytes) -> Copies | None:
+    """The copies that a member has announced, from its metadata in the description of a group."""
+    return _read(ConsumerProtocolMemberMetadata.decode(metadata).user_data).copies if metadata else None
 
 
 def _assign_to_able(
-    count: int, declined: Mapping[str, list[int]], current: Mapping[int, str]
-) -> dict[int, str]:
-    """Assign the partitions, taking into account the partitions that members have declined.
+    count: int, shares: Mapping[str, _Share], current: Mapping[int, str]
+) -> tuple[dict[int, str], dict[str, Duties]]:
+    """As `share_out`, taking into account the partitions that members have declined.
 
     A member that has declined partitions keeps its other partitions, but gets no new ones, which might fail
     too. If every member has declined some, the members are not at fault, and share the partitions as usual.
     """
-    able = [name for name, partitions in declined.items() if not partitions]
-    if not able:
-        return assign(count, declined.keys(), current)
+    has_duties = all(share.copies is not None for share in shares.values())
+    ignored = {_NO_PARTITION} if has_duties else set()
+    able = [name for name, share in shares.items() if ignored.issuperset(share.declined)] or list(shares)
     kept = {
         partition: name
         for partition, name in current.items()
-        if partition < count and declined[name] and partition not in declined[name]
+        if partition < count and name not in able and partition not in shares[name].declined
     }
     rest = [partition for partition in range(count) if partition not in kept]
-    owners = assign(
-        len(rest), able, {index: current[one] for index, one in enumerate(rest) if one in current}
-    )
-    return kept | {rest[index]: name for index, name in owners.items()}
+    owners, duties = share_out(rest, {name: shares[name].copies for name in able}, current)
+    return kept | owners, dict.fromkeys(shares, Duties()) | duties if has_duties else {}
 
 
 def _read(user_data: bytes | None) -> _Share:

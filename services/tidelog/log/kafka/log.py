@@ -17,6 +17,7 @@ from tidelog.log.kafka.reader import KafkaOffsets, KafkaReader
 from tidelog.log.kafka.writer import KafkaWriter
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
+    Copies,
     GroupDescription,
     GroupOffsets,
     Isolation,
@@ -164,10 +165,10 @@ class KafkaLog(Log, EpochLog):
             await KafkaReader.open(self._connection, self._offsets, offsets, isolation)
         )
 
-    async def join(self, group: str, topic: str) -> Member:
+    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
         self._check_open()
         await self._admin.partitions(topic)
-        return await self._register(await KafkaMember.join(self._connection, group, topic))
+        return await self._register(await KafkaMember.join(self._connection, group, topic, copies))
 
     async def close(self) -> None:
         if self._closed:

@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener
@@ -16,7 +17,7 @@ from tidelog.log.adapter import SignalledMember, process_name
 from tidelog.log.kafka.assignor import StickyAssignor
 from tidelog.log.kafka.client import last_refusal, rejoin_group
 from tidelog.log.kafka.connection import CLOSE_SECONDS, REQUEST_SECONDS, Connection, logger, stop
-from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError, TopicPartition
+from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, TopicPartition
 from tidelog.util.threads import LoopThread
 from tidelog_events.bounds import cut_text
 
@@ -58,7 +59,7 @@ class KafkaMember(SignalledMember):
     During a rebalance the old assignment stays in place, so that work continues.
     """
 
-    def __init__(self, connection: Connection, group: str, topic: str) -> None:
+    def __init__(self, connection: Connection, group: str, topic: str, copies: Copies | None) -> None:
         super().__init__()
         self._connection = connection
         self._group = group
@@ -71,16 +72,16 @@ class KafkaMember(SignalledMember):
         self._client: AIOKafkaConsumer  # used only on the thread
         self._tasks: list[asyncio.Task[None]] = []
         self._reporting: asyncio.Task[None] | None = None
-        self._assignor = StickyAssignor()
+        self._assignor = StickyAssignor(copies)
         self._failure: LogError | None = None
         self._assigned: frozenset[int] | None = None
         self.closed = False
 
     @classmethod
-    async def join(cls, connection: Connection, group: str, topic: str) -> KafkaMember:
+    async def join(cls, connection: Connection, group: str, topic: str, copies: Copies | None) -> KafkaMember:
         """Connect. Raises `LogUnavailable`."""
         with connection.explain_errors(f"joining the group {group!r}"):
-            member = cls(connection, group, topic)
+            member = cls(connection, group, topic, copies)
         try:
             await member._thread.run(member._connect())
         except BaseException:
@@ -105,10 +106,15 @@ class KafkaMember(SignalledMember):
         self._check_open()
         await self._thread.run(self._commit(dict(offsets), timeout, notes))
 
+    def announce(self, copies: Copies) -> None:
+        if copies != self._assignor.copies and not self.closed:
+            self._assignor.copies = copies
+            self._thread.call_soon(self._tell_group)
+
     def decline(self, partitions: frozenset[int]) -> None:
         if partitions != self._assignor.declined and not self.closed:
             self._assignor.declined = partitions
-            self._thread.call_soon(self._announce_declines)
+            self._thread.call_soon(self._tell_group)
 
     def report_offsets(self, offsets: Callable[[], Mapping[TopicPartition, int]]) -> None:
         self._reporting = asyncio.create_task(self._report(offsets))
@@ -201,11 +207,11 @@ class KafkaMember(SignalledMember):
         """Called by the listener with the new assignment."""
         self._client.pause(*assigned)
         partitions = frozenset(tp.partition for tp in assigned)
-        self._call(lambda: self._set_assignment(partitions))
-        self._announce_declines()  # aiokafka forgets a request that comes while it joins
+        self._call(partial(self._set_assignment, partitions, self._assignor.duties))
+        self._tell_group()  # aiokafka forgets a request that comes while it joins
 
-    def _announce_declines(self) -> None:
-        if self._assignor.declined != self._assignor.announced:
+    def _tell_group(self) -> None:
+        if self._assignor.has_news:
             rejoin_group(self._client)
 
     async def _read_committed(self, partition: int) -> int | None:
@@ -250,8 +256,8 @@ class KafkaMember(SignalledMember):
     def _set_caller_ran(self) -> None:
         self._caller_ran_at = time.monotonic()
 
-    def _set_assignment(self, partitions: frozenset[int]) -> None:
-        self._assigned = partitions
+    def _set_assignment(self, partitions: frozenset[int], duties: Duties | None) -> None:
+        self._assigned, self._next_duties = partitions, duties
         self._refresh()
         self._signal.set()
 

@@ -12,6 +12,7 @@ from weakref import WeakSet
 from tidelog.log.adapter import check_specs, group_in_use
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
+    Copies,
     GroupDescription,
     GroupMember,
     Isolation,
@@ -31,7 +32,7 @@ from tidelog.log.port import (
 )
 from tidelog.log.postgres.append import PostgresProducer, PostgresWriter
 from tidelog.log.postgres.cleaner import Cleaner
-from tidelog.log.postgres.member import PostgresMember
+from tidelog.log.postgres.member import PostgresMember, copies_in
 from tidelog.log.postgres.reader import PUBLISH, PUBLISHED_AT_ONCE, PostgresReader, read_stored
 from tidelog.log.postgres.session import AS_LOG, Purpose, Session
 from tidelog.log.postgres.topics import Topic, TopicCatalog
@@ -45,8 +46,11 @@ SELECT t.name, t.cleanup, t.retention_ms, count(*)
 FROM tidelog_log.topics t JOIN tidelog_log.partitions p ON p.topic_id = t.id
 WHERE t.name = ANY($1) GROUP BY t.id
 """
+# `tidelog doctor` may run it before `tidelog init` has added the column `copies`.
 _GROUPS: Final = """
-SELECT g.name, t.name AS topic, m.member, m.partitions, o.partition, o.next_offset, o.note
+SELECT g.name, t.name AS topic, m.member, m.partitions, o.partition, o.next_offset, o.note, (
+    SELECT to_jsonb(r) ->> 'copies' FROM tidelog_log.members r WHERE r.group_id = g.id AND r.member = m.member
+) AS copies
 FROM tidelog_log.groups g JOIN tidelog_log.topics t ON t.id = g.topic_id
 LEFT JOIN LATERAL tidelog_log.living_members(g.id) m ON true
 LEFT JOIN LATERAL tidelog_log.committed_offsets(g.id) o ON true
@@ -178,6 +182,7 @@ class PostgresLog(Log):
 
     async def groups(self, prefix: str) -> list[GroupDescription]:
         members: dict[str, dict[str, set[TopicPartition]]] = {}
+        copies: dict[str, Copies | None] = {}
         committed: dict[str, dict[TopicPartition, int]] = {}
         notes: dict[str, dict[TopicPartition, str]] = {}
         for row in await self._session.scan(_GROUPS, prefix):
@@ -185,6 +190,7 @@ class PostgresLog(Log):
             if row["member"] is not None:
                 share = members.setdefault(name, {}).setdefault(row["member"], set())
                 share.update(TopicPartition(topic, partition) for partition in row["partitions"])
+                copies[row["member"]] = copies_in(row)
             if row["partition"] is not None:
                 tp = TopicPartition(topic, row["partition"])
                 committed.setdefault(name, {})[tp] = row["next_offset"]
@@ -195,7 +201,7 @@ class PostgresLog(Log):
                 name,
                 True,
                 tuple(
-                    GroupMember(member, "", frozenset(share))
+                    GroupMember(member, "", frozenset(share), copies[member])
                     for member, share in members.get(name, {}).items()
                 ),
                 committed.get(name, {}),
@@ -270,8 +276,8 @@ class PostgresLog(Log):
         ids = {tp: await self._topics.partition_id(tp) for tp in offsets}
         return self._adopted(PostgresReader(self._session, offsets, ids))
 
-    async def join(self, group: str, topic: str) -> Member:
-        member = await PostgresMember.join(self._session, group, await self._topics.find(topic))
+    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
+        member = await PostgresMember.join(self._session, group, await self._topics.find(topic), copies)
         if self._cleaning is None:  # the roles clean, not every client
             self._cleaning = asyncio.create_task(
                 self._cleaner.keep_cleaning(self._member_ids), name="tidelog log cleaner"

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
-from tidelog.log.adapter import SignalledMember, assign, process_name
-from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, LogError, LogUnavailable
+import msgspec
+
+from tidelog.log.adapter import SignalledMember, process_name
+from tidelog.log.port import MAX_NOTE_BYTES, NO_NOTES, Copies, Duties, LogError, LogUnavailable
 from tidelog.log.postgres.session import SCHEMA, STATEMENT_SECONDS, Session, transaction
 from tidelog.log.postgres.topics import Topic
+from tidelog.log.standbys import share_out
 from tidelog.util.clock import Reminder
 from tidelog_events.bounds import cut_text
 
 if TYPE_CHECKING:
+    from asyncpg import Record
+
     from tidelog.log.postgres.session import Connection
 
 logger = logging.getLogger(__name__)
@@ -31,6 +36,8 @@ ON CONFLICT (name, topic_id) DO UPDATE SET name = excluded.name RETURNING id
 """
 _HEARTBEAT: Final = "SELECT * FROM tidelog_log.renew_member($1, $2, $3)"
 _LIVING: Final = "SELECT * FROM tidelog_log.living_members($1)"
+_HEARTBEAT_WITH_COPIES: Final = "SELECT * FROM tidelog_log.renew_copies($1, $2, $3, $4)"
+_LIVING_WITH_COPIES: Final = "SELECT * FROM tidelog_log.living_copies($1)"
 _COMMITTED: Final = "SELECT next_offset FROM tidelog_log.committed_offsets($1) WHERE partition = $2"
 _COMMIT: Final = "SELECT tidelog_log.commit_offsets($1, $2, $3, $4, $5)"
 
@@ -40,10 +47,33 @@ def group_channel(group_id: int) -> str:
     return f"{SCHEMA}_group_{group_id}"
 
 
+def copies_in(row: Record) -> Copies | None:
+    """The copies that a member has announced."""
+    text = row.get("copies")
+    return None if text is None else msgspec.json.decode(text, type=Copies)
+
+
+class _Group:
+    """The living members as their rows show them, and the assignment that they should have."""
+
+    def __init__(self, partitions: int, rows: Iterable[Record]) -> None:
+        found = {row["member"]: row for row in rows}
+        self.shares: dict[str, list[int]] = {member: row["partitions"] for member, row in found.items()}
+        copies = {member: copies_in(row) for member, row in found.items()}
+        self.has_duties = None not in copies.values()
+        claims = sorted((one, member) for member, share in self.shares.items() for one in share)
+        self.owners, self.duties = share_out(range(partitions), copies, dict(claims))
+        self.needs_change = claims != sorted(self.owners.items())  # after a crash, a partition may have two
+
+    def rebalance(self) -> None:
+        """Give each member the share that it should have."""
+        self.shares = {name: [p for p, owner in self.owners.items() if owner == name] for name in self.shares}
+
+
 class PostgresMember(SignalledMember):
     """Sends heartbeats, and rebalances the group when members come or go. Create it with `join`."""
 
-    def __init__(self, session: Session, topic: Topic, group_id: int) -> None:
+    def __init__(self, session: Session, topic: Topic, group_id: int, copies: Copies | None) -> None:
         super().__init__()
         self._session = session
         self._partitions = len(topic.partition_ids)
@@ -54,12 +84,14 @@ class PostgresMember(SignalledMember):
         self._beating: asyncio.Task[None] | None = None
         self._is_closed = False
         self._has_declined = False
+        self._copies = copies
+        self._living = _LIVING if copies is None else _LIVING_WITH_COPIES
 
     @classmethod
-    async def join(cls, session: Session, group: str, topic: Topic) -> PostgresMember:
+    async def join(cls, session: Session, group: str, topic: Topic, copies: Copies | None) -> PostgresMember:
         """Become a member of a group, which is created if it does not exist."""
         ((group_id,),) = await session.fetch(_GROUP, group, topic.id)
-        member = cls(session, topic, group_id)
+        member = cls(session, topic, group_id, copies)
         await member._beat()
         session.subscribe([group_channel(group_id)], member._hear)
         member._beating = asyncio.create_task(member._keep_beating(), name=f"tidelog group {group}")
@@ -82,6 +114,11 @@ class PostgresMember(SignalledMember):
             await self._session.fetch(
                 _COMMIT, self._group_id, self.id, list(offsets), list(offsets.values()), said, timeout=timeout
             )
+
+    def announce(self, copies: Copies) -> None:
+        if copies != self._copies:
+            self._copies = copies
+            self._wake.set()
 
     def decline(self, partitions: frozenset[int]) -> None:
         """Give up all partitions while there are other members: the rows cannot name single ones."""
@@ -121,43 +158,53 @@ class PostgresMember(SignalledMember):
 
     async def _beat(self) -> None:
         """Send a heartbeat. If the assignment does not fit the living members, change it."""
-        rows = await self._session.fetch(_LIVING, self._group_id) if self._has_declined else []
-        if not rows or any(row["member"] == self.id for row in rows):
-            rows = await self._session.fetch(_HEARTBEAT, self._group_id, self.id, MEMBER_SECONDS)
-        shares = {row["member"]: row["partitions"] for row in rows}
-        if self._must_leave(shares) or _needs_change(self._partitions, shares):
-            shares = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
-        self._assigned = frozenset(shares.get(self.id, ()))
+        may_wait = self._has_declined or (self._copies is not None and self._copies.is_warming)
+        rows = await self._session.fetch(self._living, self._group_id) if may_wait else []
+        group = _Group(self._partitions, rows)
+        # A warming member stays out of a group without duties, which would give it partitions at once.
+        if not rows or self.id in group.shares or (group.has_duties and not self._has_declined):
+            group = _Group(self._partitions, await self._renew())
+        if self._must_leave(group.shares) or group.needs_change:
+            group = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
+        self._assigned = frozenset(group.shares.get(self.id, ()))
+        has_duties = group.has_duties and self._copies is not None
+        self._next_duties = group.duties.get(self.id, Duties()) if has_duties else None
         self._refresh()
         self._signal.set()
 
-    async def _assign(self, connection: Connection) -> dict[str, list[int]]:
+    async def _renew(self) -> list[Record]:
+        arguments = self._group_id, self.id, MEMBER_SECONDS
+        if self._copies is None:
+            return await self._session.fetch(_HEARTBEAT, *arguments)
+        announced = msgspec.json.encode(self._copies, order="deterministic").decode()
+        return await self._session.fetch(_HEARTBEAT_WITH_COPIES, *arguments, announced)
+
+    async def _assign(self, connection: Connection) -> _Group:
         """Assign the partitions to the living members, without this one if it has to leave."""
         async with transaction(connection):
             await connection.execute(
                 "SELECT FROM tidelog_log.groups WHERE id = $1 FOR UPDATE", self._group_id
             )
-            rows = await connection.fetch(_LIVING, self._group_id)
-            shares = {row["member"]: row["partitions"] for row in rows}
-            if self._is_closed or self._must_leave(shares):
-                shares.pop(self.id, None)
+            rows = await connection.fetch(self._living, self._group_id)
+            if self._is_closed or self._must_leave([row["member"] for row in rows]):
                 await connection.execute(
                     "DELETE FROM tidelog_log.members WHERE group_id = $1 AND member = $2",
                     self._group_id,
                     self.id,
                 )
-            if _needs_change(self._partitions, shares):
-                owners = _owners(self._partitions, shares)
-                shares = {member: [p for p, owner in owners.items() if owner == member] for member in shares}
+                rows = [row for row in rows if row["member"] != self.id]
+            group = _Group(self._partitions, rows)
+            if group.needs_change:
+                group.rebalance()
                 await connection.executemany(
                     "UPDATE tidelog_log.members SET partitions = $3 WHERE group_id = $1 AND member = $2",
-                    [(self._group_id, member, share) for member, share in shares.items()],
+                    [(self._group_id, member, share) for member, share in group.shares.items()],
                 )
         self._session.notify([group_channel(self._group_id)])
-        return shares
+        return group
 
-    def _must_leave(self, shares: Mapping[str, list[int]]) -> bool:
-        return self._has_declined and self.id in shares and len(shares) > 1
+    def _must_leave(self, members: Collection[str]) -> bool:
+        return self._has_declined and self.id in members and len(members) > 1
 
     def _share(self) -> frozenset[int]:
         self._check_open()
@@ -166,14 +213,3 @@ class PostgresMember(SignalledMember):
     def _check_open(self) -> None:
         if self._is_closed:
             raise LogUnavailable("This member has left its group. Join again.")
-
-
-def _owners(partitions: int, shares: Mapping[str, list[int]]) -> dict[int, str]:
-    """Who should own each partition."""
-    return assign(partitions, shares, {p: member for member, share in shares.items() for p in share})
-
-
-def _needs_change(partitions: int, shares: Mapping[str, list[int]]) -> bool:
-    """Whether the group needs a rebalance. After a crash, a partition may even have two owners."""
-    owners = _owners(partitions, shares)
-    return sorted((p, member) for member, share in shares.items() for p in share) != sorted(owners.items())

@@ -521,6 +521,26 @@ BEGIN
     RETURN QUERY SELECT * FROM living_members($1);
 END $$;
 
+-- As `living_members`, with the copies that each has announced.
+CREATE OR REPLACE FUNCTION living_copies(group_id integer) RETURNS TABLE (member text, partitions integer[], copies text)
+LANGUAGE sql STABLE SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+    SELECT m.member, m.partitions, m.copies FROM living_members($1) l
+    JOIN members m ON m.group_id = $1 AND m.member = l.member ORDER BY m.member
+$$;
+
+-- As `renew_member`, for a member that keeps copies. The others never see its row without them, since they would then
+-- give it partitions at once.
+CREATE OR REPLACE FUNCTION renew_copies(group_id integer, sender text, seconds double precision, announced text)
+RETURNS TABLE (member text, partitions integer[], copies text)
+LANGUAGE plpgsql SET search_path FROM CURRENT SET jit = off SET enable_seqscan = off SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    PERFORM renew_member($1, sender, seconds);
+    UPDATE members m SET copies = announced
+    WHERE m.group_id = $1 AND m.member = sender AND m.copies IS DISTINCT FROM announced;
+    RETURN QUERY SELECT * FROM living_copies($1);
+END $$;
+
 -- Commit a member's offsets, except for partitions that it does not own. Observers handle an event again if its
 -- offset is lost in a crash, so the commit need not wait for the disk.
 CREATE OR REPLACE FUNCTION commit_offsets(
