@@ -167,6 +167,37 @@ def test_a_standby_engine_is_ready(embedded: Installation, postgres_dsn: str) ->
             engine.wait_for("/readyz", 200)
 
 
+SLOW_COPY = """
+import asyncio, os
+from tidelog.roles.engine.replica import Replica
+
+async def update(*arguments, update=Replica.update):
+    while not os.path.exists("copied"):
+        await asyncio.sleep(0.05)
+    await update(*arguments)
+
+Replica.update = update
+"""
+
+
+@pytest.mark.parametrize(("setting", "status"), [("off", 200), ("on", 503)])
+def test_a_rollout_may_wait_for_the_copies_of_a_standby(embedded, postgres_dsn, setting, status) -> None:
+    installation = embedded.having(
+        log=postgres_dsn, postgres=postgres_dsn, partitions="1", ready_needs_copies=setting
+    )
+    assert installation.run("init").exit_code == 0
+    with ExitStack() as stack:
+        start(stack, installation, "engine").process.expect("Serving partition 0")
+        (installation.folder / "site/sitecustomize.py").write_text(SITE + SLOW_COPY)
+        standby = start(stack, installation, "engine")
+        standby.process.expect("standby")
+        standby.wait_for("/readyz", status)
+        stay_alive(standby)
+        assert standby.statuses("/readyz") == {status}
+        (installation.folder / "copied").touch()
+        standby.wait_for("/readyz", 200)
+
+
 @pytest.mark.long
 def test_up_answers_for_each_of_its_roles_but_not_for_handlers(installation: Installation) -> None:
     with ExitStack() as stack:

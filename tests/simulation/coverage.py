@@ -42,6 +42,7 @@ class Coverage:
             days=result.seconds / _DAY,
             suspended=result.suspended / _DAY,
             takeovers=result.takeovers,
+            from_copies=result.from_copies,
             prefetched=result.prefetched,
             cpu=result.cpu_seconds,
         )
@@ -60,7 +61,8 @@ class Coverage:
         paragraphs.append(f"Did NOT occur: {', '.join(self.missing) or 'nothing'}.")
         cpu = totals["cpu"] / max(totals["runs"], 1)
         paragraphs.append(
-            f"Seeds: {totals['runs']}. Failed: {totals['failed']}. Takeovers checked: {totals['takeovers']}."
+            f"Seeds: {totals['runs']}. Failed: {totals['failed']}. Takeovers checked: {totals['takeovers']},"
+            f" of which {totals['from_copies']} began with a standby's copy."
             f" Jobs prefetched: {totals['prefetched']}."
             f" {totals['days']:.1f} simulated days, of which all processes were suspended for"
             f" {totals['suspended']:.1f}. {cpu:.3f} s of CPU for each seed."

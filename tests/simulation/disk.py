@@ -6,13 +6,16 @@ only the newest batches, a folder has one user, and damage is noticed by the rea
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from zlib import crc32
 
 from tests.simulation.conditions import Fault
+
+from tidelog.roles.engine.disk import Room
 
 
 @dataclass(slots=True)
@@ -59,9 +62,21 @@ class Disks:
             "shutil": SimpleNamespace(rmtree=lambda path, **_: self.folders.pop(str(path), None)),
             "create_folder": lambda _: None,
             "make_private": lambda _: None,
-            "_stores_beside": lambda _: (),
             "_options": lambda: None,
         }
+
+    def replacements_of_folder(self):
+        """The names to replace in `tidelog.roles.engine.disk`. Each store has a size of one byte."""
+
+        def store_sizes(folder, prefix):
+            names = [Path(path).name for path in self.folders if Path(path).parent == folder]
+            return Counter({int(name.removeprefix(prefix).split("-")[1]): 1 for name in names})
+
+        def room(_folder):
+            is_full = self.conditions.seconds_left(Fault.DISK_FULL, self.scheduler.process.host.name)
+            return Room(0 if is_full else 2**40, 2**40)
+
+        return {"store_sizes": store_sizes, "room": room, "stores_in": lambda *_: []}
 
     def spoil(self, fault):
         """Let each store be lost, old or damaged when it is opened next."""

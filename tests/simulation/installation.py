@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import traceback
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from math import inf
@@ -170,7 +171,8 @@ class Installation:
             TOPICS,
             retention=self.retention,
             store=Path("/simulated", "shared" if setup.shares_disk else host),
-            settings=_ENGINE,
+            settings=replace(_ENGINE, copy_interval=setup.copy_interval),
+            keeps_copies=setup.copy_interval > 0,
             processor_settings=ProcessorSettings(
                 max_commands=setup.max_commands,
                 max_timers=setup.max_timers,

@@ -39,6 +39,7 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     Attributes:
         has_markers, max_read: see `Network`.
         shares_disk: whether all engines keep their stores in one folder.
+        copy_interval: the seconds between two updates of a standby's copy. With 0, engines keep no copies.
         retention, remember, lease: in seconds.
         session: a member of a consumer group that is silent for so many seconds loses its partitions.
         checkpoint: the seconds after which the entries of dirty jobs are written.
@@ -59,6 +60,7 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     has_markers: bool = False
     max_read: int = 1_000
     shares_disk: bool = False
+    copy_interval: float = 0.0
     retention: float = 24 * HOUR
     remember: float = 90 * 24 * HOUR
     lease: float = 60.0
@@ -160,6 +162,7 @@ def plan_of(seed, size=1):
     else:
         for number in range(rng.choice([0, 0, 1, 2]) * size):
             steps += _strict_job(rng, rng.choice(times), (actions + 3) * size + 2 + number, {"saga": 1})
+    setup.copy_interval = rng.choice([0.0, 1.0, 1.0, 3.0, 15.0])
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 

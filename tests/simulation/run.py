@@ -29,6 +29,7 @@ from tests.torture import audit
 
 from tidelog.observer.dead_letters import request_redrive
 from tidelog.roles.engine import processor
+from tidelog.roles.engine.replica import Replica
 from tidelog.roles.engine.store import StoreFailed
 from tidelog.roles.worker.reports import Reports
 from tidelog.util.clock import wall_clock
@@ -61,6 +62,7 @@ class Result:
     suspended: float
     cpu_seconds: float
     takeovers: int
+    from_copies: int
     prefetched: int
     occurred: dict[str, list[str]]
 
@@ -92,7 +94,7 @@ class _Run(logging.Handler):
         self._scheduler, self._ledger = installation.scheduler, installation.ledger
         self._projections = [Projection() for _ in self._ledger.folds]
         self._real_take_over = processor.take_over
-        self._takeovers = 0
+        self._takeovers = self._from_copies = 0
         self._owners = {}
         self._rng = Random(plan.seed)  # noqa: S311 - not for cryptography
         self._checked_after = set()
@@ -106,6 +108,7 @@ class _Run(logging.Handler):
             "tidelog.core.state.checkpoint:_INTERVAL": checkpoint,
             "tidelog.core.state.checkpoint:_MAX_INTERVAL": 2 * checkpoint,
             "tidelog.roles.engine.store:_SLICE": setup.store_slice,
+            "tidelog.roles.engine.replica:_SCANNED_BYTES": setup.max_bytes,
             "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
             "tidelog.handler.durable.strict.waves:_MAX_RECORDS": min(setup.chunk, 100),  # it must fit a chunk
             "tidelog.core.rules.signals:_MAX_REACHED": setup.chunk,
@@ -140,6 +143,7 @@ class _Run(logging.Handler):
                 "seconds": scheduler.now,
                 "suspended": installation.suspended_seconds,
                 "takeovers": self._takeovers,
+                "from_copies": self._from_copies,
                 "prefetched": ledger.prefetched.by_queue.total(),
                 "occurred": {group: sorted(names) for group, names in occurred.items()},
             }
@@ -254,15 +258,18 @@ class _Run(logging.Handler):
         for folder in dict.fromkeys(path.parent for path in map(Path, installation.disks.folders)):
             for partition in range(partitions):
                 with suppress(StoreFailed):  # it is damaged, and an engine would start again without it
+                    replica = Replica(log, TOPICS, partition, folder)
                     term = await self._take_over(
-                        log, TOPICS, partition, partitions, installation.retention, folder
+                        log, TOPICS, partition, partitions, installation.retention, replica
                     )
                     await term.close()
 
-    async def _take_over(self, *args, **kwargs):
-        term = await self._real_take_over(*args, **kwargs)
+    async def _take_over(self, *args):
+        has_copy = args[-1].store is not None and args[-1].store.checkpoint is not None
+        term = await self._real_take_over(*args)
         if self._installation.network.store.is_newest(term.writer.fence):  # or it can never commit
             self._takeovers += 1
+            self._from_copies += has_copy
             state = term.state
             previous, self._owners[state.partition] = self._owners.get(state.partition), state
             self._note(f"has taken over partition {state.partition} at {term.positions}")

@@ -32,6 +32,8 @@ from tidelog.handler.durable.strict.tries import StepOperation
 from tidelog.handler.durable.strict.waves import Waves
 from tidelog.roles.engine import intake, processor, takeover
 from tidelog.roles.engine.checked_clock import CheckedClock
+from tidelog.roles.engine.copies import CopyKeeper
+from tidelog.roles.engine.replica import Replica
 from tidelog.roles.observer.delivery import Deliveries
 from tidelog.roles.observer.job_lookup import PartitionJobs
 from tidelog.roles.observer.partition import DeliveryPosition, PartitionConsumer
@@ -89,16 +91,24 @@ def zombie_may_commit(real, writer, *fields):
     return real(writer, *fields)
 
 
-@_sabotage(takeover, "_update", {Invariant.TAKEOVER})
-async def stale_store_is_trusted(real, store, *args):
+@_sabotage(Replica, "update", {Invariant.TAKEOVER})
+async def stale_store_is_trusted(real, replica, *args):
     """It is not brought up to date."""
-    if store.checkpoint is None:
-        await real(store, *args)
+    if (await replica.open()).checkpoint is None:
+        await real(replica, *args)
 
 
-@_sabotage(takeover, "is_usable", {Invariant.TAKEOVER})
-def store_older_than_tombstones_is_used(_real, *_):
+@_sabotage(Replica, "_has_tombstones", {Invariant.TAKEOVER})
+async def store_older_than_tombstones_is_used(_real, *_):
     return True
+
+
+@_sabotage(CopyKeeper, "_update", {Invariant.TAKEOVER})
+async def copy_skips_entries(real, keeper, partition, held):
+    await real(keeper, partition, held)
+    store = held.replica.store
+    store.write({}, structs.replace(store.checkpoint, offset=store.checkpoint.offset + 3))
+    await asyncio.sleep(15)
 
 
 @_sabotage(checkpoint.DirtyJobs, "_take_due", {Invariant.TAKEOVER})

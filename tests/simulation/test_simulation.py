@@ -78,6 +78,7 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
         coverage.add(result)
     assert COMMANDS_BY_TYPE.keys().isdisjoint(coverage.missing)
     assert sum(result.prefetched for result in results.values()) >= 20
+    assert sum(result.from_copies for result in results.values()) >= 20
     assert set(FEATURES).isdisjoint(coverage.missing)
     assert {"undone work", "failed undo", "undos behind open children"}.isdisjoint(coverage.missing)
     assert len(coverage.missing - SAGA_FEATURES.keys()) <= 6, (

@@ -288,7 +288,6 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
         "TIDELOG_POSTGRES": settings.postgres,
         "TIDELOG_PREFIX": settings.prefix,
         "TIDELOG_PARTITIONS": str(settings.partitions),
-        "TIDELOG_STORE": str(folder / "store"),
         **{
             f"TIDELOG_RETENTION_{state}": str(options.retention)
             for state in ("SUCCEEDED", "CANCELLED", "DEAD_LETTERED", "QUARANTINED")
@@ -314,7 +313,10 @@ def _make_roles(options: Options, settings: Settings, folder: Path, *, pipes: bo
         ],
     }
     roles = {
-        name: [Role(f"{name}-{number}", of_role, environment, folder) for number in range(2)]
+        name: [
+            Role(f"{name}-{n}", of_role, environment | {"TIDELOG_STORE": str(folder / f"store-{n}")}, folder)
+            for n in range(2)
+        ]
         for name, of_role in arguments.items()
     }
     with_keys = ["worker", "tests.torture.jobs:app", "--weights", f"{encrypted.QUEUE}=1", *limits]

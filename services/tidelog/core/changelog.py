@@ -237,20 +237,26 @@ def dirty_range(raw: bytes) -> range:
     return range(first, position.sequence)
 
 
-def continues(raw: bytes, earlier: bytes) -> bool:
-    """Whether a position comes after an earlier one of the same history.
+def term_name(unique: str, offset: int) -> str:
+    """The name of a term that begins at an offset of the changelog. Earlier releases pass it on."""
+    return f"{unique}@{offset}"
 
-    It does not if the log was replaced or restored from a backup in the meantime. It may also be False after
-    several takeovers.
+
+def continues(raw: bytes, earlier: bytes, offset: int = 0) -> bool:
+    """Whether a position comes after an earlier one of the same history, which was read up to an offset.
+
+    It does not if the log was replaced or restored from a backup in the meantime. If the log has lost only
+    transactions without events, the offset alone shows that. It may also be False after several takeovers.
     """
     position, before = (_decode(_Position, "the position", text) for text in (raw, earlier))
     if not (before.terms and position.terms):
         return False
     term, _ = before.terms[-1]
     # Each term ends where the next one begins.
-    ends = [first for _, first in position.terms[1:]] + [position.sequence]
+    ends = [*position.terms[1:], ("", position.sequence)]
     return any(
-        known == term and before.sequence <= end for (known, _), end in zip(position.terms, ends, strict=True)
+        known == term and before.sequence <= end and offset <= int(successor.partition("@")[2] or offset)
+        for (known, _), (successor, end) in zip(position.terms, ends, strict=True)
     )
 
 

@@ -46,11 +46,19 @@ class StateReader:
         """
         return await self._log.end_offset(self.state, Isolation.UNCOMMITTED)
 
-    async def entries(self, end: int, *, begin: int | None = None) -> AsyncGenerator[list[Change], None]:
-        """Yield the entries between two offsets, in the order of the log. The last one of a key counts."""
+    async def entries(self, end: int) -> AsyncGenerator[list[Change], None]:
+        """Yield the entries before an offset, in the order of the log. The last one of a key counts."""
+        async with aclosing(self.parts(end)) as parts:
+            async for entries, _ in parts:
+                yield entries
+
+    async def parts(
+        self, end: int, *, begin: int | None = None
+    ) -> AsyncGenerator[tuple[list[Change], int], None]:
+        """As `entries`, from the offset `begin` on. Each list comes with the offset after it."""
         async with aclosing(scan(self._log, self.state, end, begin=begin)) as parts:
-            async for records, _ in parts:
-                yield [Change((record.key or b"").decode(), record.value) for record in records]
+            async for records, offset in parts:
+                yield [Change((record.key or b"").decode(), record.value) for record in records], offset
 
     async def deferred_events(self, position: bytes | None, last: Sequence | None = None) -> DeferredEvents:
         """Read the events that the entries of jobs lack.

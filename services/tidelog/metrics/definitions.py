@@ -115,6 +115,13 @@ COMMANDS_BEHIND = _define(
 )
 COMMITS = _define("histogram", "engine_commit_seconds", "Duration of transactions.")
 TAKEOVERS = _define("histogram", "engine_takeover_seconds", "How long it took to take over a partition.")
+WITHOUT_STANDBY = _define(
+    "gauge",
+    "engine_partitions_without_standby",
+    "Large partitions of this engine of which no other engine has a recent copy, although several run.",
+)
+DISK_FREE = _define("gauge", "engine_disk_free_bytes", "Free space on the disk of `TIDELOG_STORE`.")
+DISK_SIZE = _define("gauge", "engine_disk_size_bytes", "The size of the disk of `TIDELOG_STORE`.")
 ENGINE_FAILURES = _define(
     "counter",
     "engine_failures_total",

@@ -46,7 +46,7 @@ def _check_store(folder: Path) -> None:
 
 
 async def _report_ready(engine: Engine, on_ready: Callable[[], object]) -> None:
-    while not engine.is_ready:  # noqa: ASYNC110  it follows from the group and from each partition
+    while not engine.is_at_work:  # noqa: ASYNC110  it follows from the group and from each partition
         await asyncio.sleep(0.02)
     on_ready()
 
@@ -65,7 +65,7 @@ async def open_engine(
         settings: the settings of the installation.
         metrics_enabled: whether anybody reads its metrics.
         exempt_jobs: whether to exempt jobs from garbage collection: only for processes without handlers.
-        on_ready: called once, when the engine first serves all of its partitions, or is a standby.
+        on_ready: called once, when the engine first serves all of its partitions, or has none yet.
 
     Raises:
         SettingsError: the store cannot be written.
@@ -80,6 +80,7 @@ async def open_engine(
             retention=settings.retention,
             store=Path(settings.store),
             processor_settings=ProcessorSettings(exempt_jobs=exempt_jobs),
+            keeps_copies=settings.standby_copies,
         )
         if on_ready is not None:
             stack.callback(asyncio.create_task(_report_ready(engine, on_ready)).cancel)
@@ -90,6 +91,8 @@ async def open_engine(
         from tidelog.metrics.serving import read_unread, reading
 
         async def is_ready() -> bool:
+            if settings.ready_needs_copies and engine.is_warming:
+                return False
             return engine.is_ready and await log_responds(log, settings.topics)
 
         engine.metrics = EngineMetrics(engine)

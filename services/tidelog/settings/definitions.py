@@ -104,6 +104,10 @@ class Settings(BaseSettings):
         remember: how long the id of a deleted job stays taken, so that the same key does not run it again.
         store: the folder in which engines keep ended jobs, on a local disk. You may delete it while no engine
             runs. The next start then takes longer.
+        standby_copies: whether engines keep copies of other engines' partitions, so that a takeover reads
+            only the latest changes. Give all engines the same value.
+        ready_needs_copies: whether `/readyz` of a starting engine also waits for these copies, so that a
+            rollout stops the next engine only then. By default, it waits for the engine's own partitions.
         history: how much of each job's history Postgres keeps.
         archive: whether purged jobs stay readable in Postgres.
         large_values: where values go that are too large for the log: `postgres`, an absolute path, or a URL
@@ -184,6 +188,8 @@ class Settings(BaseSettings):
     log_retention: Annotated[float, BeforeValidator(read_log_retention)] | None = None
     remember: Duration = 90 * DAY
     store: AbsolutePath = ".tidelog/store"
+    standby_copies: Switch = True
+    ready_needs_copies: Switch = False
     history: History = History.DETAIL
     archive: Switch = False
     large_values: Annotated[str | None, BeforeValidator(read_value_store), Field(repr=False)] = None

@@ -33,6 +33,7 @@ from tidelog.log.port import Log, NewRecord, Record, TopicMismatch, TopicPartiti
 from tidelog.log.scan import newest_values, scan
 from tidelog.log.topics import TopicReplaced, Topics, TopicWatch
 from tidelog.roles.engine import Engine
+from tidelog.roles.engine.replica import Replica
 from tidelog.roles.engine.takeover import take_over
 from tidelog.roles.observer.offsets import followed_topic, reset_offsets
 from tidelog.roles.projector.projector import AnotherLog, PositionNotInLog, Projector
@@ -177,7 +178,8 @@ async def test_queues_that_an_earlier_release_has_orphaned_are_named(operated: O
     await operated.as_release_0_3()
     count = next(count for count in range(2, 9) if partition_of("mail", count))
     await operated.add_partitions(count)
-    term = await take_over(operated.log, operated.topics, 0, count, Retention(), operated.store)
+    replica = Replica(operated.log, operated.topics, 0, operated.store)
+    term = await take_over(operated.log, operated.topics, 0, count, Retention(), replica)
     await term.close()
     assert "has jobs or settings of the queue mail, which belongs to another partition" in caplog.text
 

@@ -15,12 +15,27 @@ import pytest
 from tests.log.conformance.cluster import Cluster, cluster_for
 from tests.roles.engine.house import House
 
+from tidelog.log.scan import scan
+
 
 @pytest.fixture(params=[os.environ.get("TIDELOG_TEST_LOG", "memory")])
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
     cluster = cluster_for(request)
     yield cluster
     await cluster.close()
+
+
+@pytest.fixture
+def begins(monkeypatch: pytest.MonkeyPatch) -> list[int | None]:
+    """For each read of the state, the offset at which it began; None if it read everything."""
+    found: list[int | None] = []
+
+    def recorded(*arguments, begin):
+        found.append(begin)
+        return scan(*arguments, begin=begin)
+
+    monkeypatch.setattr("tidelog.inspection.state_reader.scan", recorded)
+    return found
 
 
 @pytest.fixture

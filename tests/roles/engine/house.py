@@ -21,6 +21,8 @@ from tidelog.log.port import Log, NewRecord, Reader, Record, TopicPartition, Top
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import Engine, EngineSettings, ProcessorSettings
 from tidelog.roles.engine.processor import Processor
+from tidelog.roles.engine.replica import Replica
+from tidelog.roles.engine.takeover import Term, take_over
 from tidelog_events.codec import values_in
 from tidelog_events.identity import Partition, partition_of, queue_of
 from tidelog_events.instants import SECOND, Instant
@@ -29,7 +31,7 @@ from tidelog_events.wire import WireObject
 REPLY_PARTITIONS = 3
 CLIENT_ID = "client"
 
-FAST = EngineSettings(poll=0.01, first_pause=0.01, longest_pause=0.05)
+FAST = EngineSettings(poll=0.01, first_pause=0.01, longest_pause=0.05, copy_interval=0.05)
 FAST_PROCESSOR = ProcessorSettings(idle_seconds=0.01)
 
 on_every_log = pytest.mark.parametrize("cluster", LOGS, indirect=True)
@@ -134,6 +136,11 @@ class House:
             clock=self.clock,
             settings=FAST_PROCESSOR,
         )
+
+    async def take_over(self, folder: Path | None = None) -> Term:
+        """Take over partition 0, with its store in a folder."""
+        replica = Replica(self.log, self.topics, 0, folder)
+        return await take_over(self.log, self.topics, Partition(0), self.partitions, Retention(), replica)
 
     async def send(self, *commands: WireObject, partition: int | None = None) -> None:
         """Append commands together, to their own partitions or to the given one."""

@@ -47,6 +47,7 @@ async def test_it_takes_its_share_again_later(wide_house: House, tmp_path: Path,
         house.store = tmp_path / "store"
         house.store.touch()
         bad = await house.engine(settings=replace(FAST, declined=3))
+        bad.keeps_copies = False  # with copies, it would never get a partition that it cannot store
         async with at_work(bad):
             await eventually(lambda: "cannot serve" in caplog.text and len(good.serving) == 4)
             assert not bad.is_ready  # although it has no partition, like a standby

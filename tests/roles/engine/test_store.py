@@ -10,12 +10,12 @@ from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from threading import Event
 from typing import Any
-from unittest.mock import DEFAULT, Mock
+from unittest.mock import Mock
 
 import pytest
-from rocksdict import Rdict
 from tests.core.playing import cancel, claim, dead, enqueue, report, requeue, revive, success
 from tests.log.conformance.cluster import SECONDS
+from tests.roles.engine.faults import fail_writes
 from tests.roles.engine.house import REPLY_PARTITIONS, House, eventually
 
 from tidelog.core.changelog import InputPositions, relocate
@@ -23,9 +23,7 @@ from tidelog.core.state.retention import Retention
 from tidelog.log.port import LogUnavailable, NewRecord, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.roles.engine import Engine
-from tidelog.roles.engine.store import Store, StoreCheckpoint, StoreFailed
-from tidelog.roles.engine.takeover import take_over
-from tidelog_events.identity import Partition
+from tidelog.roles.engine.store import Store, StoreCheckpoint, StoreFailed, delete_unused
 from tidelog_events.instants import SECOND, Micros
 
 DAY = 24 * 3_600
@@ -34,20 +32,7 @@ DAY = 24 * 3_600
 @pytest.fixture(autouse=True)
 def _save_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tidelog.roles.engine.store._SAVE_SECONDS", 0.0)
-    monkeypatch.setattr("tidelog.roles.engine.takeover._SCANNED_BYTES", 1)
-
-
-@pytest.fixture
-def begins(monkeypatch: pytest.MonkeyPatch) -> list[int | None]:
-    """For each takeover, the offset from which it read the state; None if it read everything."""
-    found: list[int | None] = []
-
-    def recorded(*arguments: Any, begin: int | None) -> AsyncGenerator[Any, None]:
-        found.append(begin)
-        return scan(*arguments, begin=begin)
-
-    monkeypatch.setattr("tidelog.inspection.state_reader.scan", recorded)
-    return found
+    monkeypatch.setattr("tidelog.roles.engine.replica._SCANNED_BYTES", 1)
 
 
 async def with_same_names(house: House) -> House:
@@ -121,8 +106,7 @@ async def test_a_cancelled_takeover_waits_for_its_thread_and_closes_the_store(
         return original(argument)
 
     monkeypatch.setattr(Store, step, wait_first)
-    arguments = house.log, house.topics, Partition(0), 1, Retention(), tmp_path
-    taking = asyncio.create_task(take_over(*arguments))
+    taking = asyncio.create_task(house.take_over(tmp_path))
     await eventually(entered.is_set)
     for _ in range(2):
         taking.cancel()
@@ -132,7 +116,7 @@ async def test_a_cancelled_takeover_waits_for_its_thread_and_closes_the_store(
     await asyncio.wait([taking])
     assert taking.cancelled()
     assert not ended_early
-    await (await take_over(*arguments)).close()
+    await (await house.take_over(tmp_path)).close()
     assert count_stores(tmp_path) == 1, "the folder is no longer locked"
 
 
@@ -325,26 +309,6 @@ async def test_jobs_stay_in_memory_while_the_disk_is_full(
         assert (await house.ask(enqueue("q/a", command_id="5")))["state"] == "Cancelled"
 
 
-def fail_writes(monkeypatch: pytest.MonkeyPatch, marker: Path, status: str) -> None:
-    """While a file exists, RocksDB acts as after an error in the background: writing and closing fail."""
-
-    def open_database(*arguments: Any, **options: Any) -> Mock:
-        database = Rdict(*arguments, **options)
-
-        def fail(*_: object, text: str = status) -> object:
-            if marker.exists():
-                raise Exception(text)  # noqa: TRY002  as rocksdict does
-            return DEFAULT
-
-        def close() -> None:
-            database.close()
-            fail(text="IO error: Writer has previous error.")
-
-        return Mock(wraps=database, close=close, **{"write.side_effect": fail, "put.side_effect": fail})
-
-    monkeypatch.setattr("tidelog.roles.engine.store.Rdict", Mock(wraps=Rdict, side_effect=open_database))
-
-
 @pytest.mark.parametrize("status", ["Corruption: block checksum mismatch", "IO error: Input/output error"])
 async def test_a_store_is_replaced_if_its_compaction_finds_damage(
     house: House, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: str
@@ -365,7 +329,7 @@ async def test_a_takeover_names_a_full_disk(
 ) -> None:
     fail_writes(monkeypatch, tmp_path, "IO error: No space left on device")
     with pytest.raises(StoreFailed, match=r"is full .*No space left.*TIDELOG_STORE"):
-        await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
+        await house.take_over(tmp_path)
 
 
 async def test_a_failure_of_the_log_does_not_end_the_saves(
@@ -414,14 +378,14 @@ async def test_the_store_of_a_fenced_engine_does_not_claim_the_entries_of_its_su
     house.store = tmp_path
     async with house.running():
         await house.ask(enqueue("q/first", command_id="0"))
-    fenced = await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
+    fenced = await house.take_over(tmp_path)
     house.store = None
     async with house.running():
         await house.ask(cancel("q/first", command_id="1"))
     for _ in range(2):
         await fenced.store.save(house.log, TopicPartition(house.topics.state, 0), fenced.state)
     await fenced.close()
-    term = await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
+    term = await house.take_over(tmp_path)
     await term.close()
     assert term.state.sequence == len(await house.transitions())
 
@@ -433,12 +397,10 @@ async def test_a_save_after_a_suspension_does_not_make_a_store_younger(
     async with house.running():
         await house.ask(enqueue("q/a", command_id="1"))
     now = time.time()
-    term = await take_over(house.log, house.topics, Partition(0), 1, Retention(), tmp_path)
+    term = await house.take_over(tmp_path)
     monkeypatch.setattr("time.time", lambda: now + 3_500)
     await term.store.save(house.log, TopicPartition(house.topics.state, 0), term.state)
     await term.close()
-    # The files have the real time.
-    monkeypatch.setattr("tidelog.roles.engine.store._delete_unused", lambda _: None)
     async with house.running():
         pass
     assert begins[-1] is None
@@ -459,7 +421,7 @@ async def test_a_takeover_that_was_suspended_while_it_read_starts_again(
 
     monkeypatch.setattr("tidelog.inspection.state_reader.scan", suspended)
     with pytest.raises(StoreFailed, match="suspended"):
-        await (await take_over(house.log, house.topics, Partition(0), 1, Retention())).close()
+        await (await house.take_over()).close()
 
 
 def make_old(store: Path) -> None:
@@ -481,7 +443,7 @@ async def test_the_stores_of_partitions_that_moved_away_are_deleted(house: House
     for old in (name, f"{name}1", "foreign"):
         make_old(tmp_path / old)
     async with house.running():
-        assert names() == ["foreign", name, f"{name}2"]
+        await eventually(lambda: names() == ["foreign", name, f"{name}2"])
 
 
 async def test_a_store_in_use_is_kept_however_old_it_looks(
@@ -489,14 +451,14 @@ async def test_a_store_in_use_is_kept_however_old_it_looks(
 ) -> None:
     """As after a host was suspended for an hour."""
     monkeypatch.setattr("tidelog.roles.engine.store._SAVE_SECONDS", 1_000.0)
-    other = await with_same_names(house)
-    house.store = other.store = tmp_path
+    house.store = tmp_path
     async with house.running():
         store = tmp_path / f"{house.topics.prefix}-0"
         make_old(store)
-        async with other.running():
-            assert (store / "CURRENT").exists()
-    await other.cluster.close()
+        delete_unused(tmp_path, house.topics.prefix, 0, spared=())
+        assert (store / "CURRENT").exists()
+    delete_unused(tmp_path, house.topics.prefix, 0, spared=())
+    assert not (store / "CURRENT").exists()
 
 
 @pytest.mark.parametrize("is_lost", [False, True])

@@ -17,6 +17,7 @@ from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.origin import ids_by_topic, is_replaced
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import GroupDescription, TopicPartition
+from tidelog.log.standbys import without_standby
 from tidelog.log.tail import newest_records
 from tidelog.util.clock import gather
 from tidelog.util.formatting import ahead_or_behind, listed, plural
@@ -64,11 +65,31 @@ def group_roles(context: CheckContext) -> tuple[GroupRole, GroupRole]:
 
 
 async def check_owners(context: CheckContext) -> list[Finding]:
-    """Whether each partition has an engine and a projector."""
+    """Whether each partition has an engine and a projector, and a standby if it needs one."""
     groups = {group.name: group for group in await context.log.groups(f"{context.topics.prefix}-")}
-    return [
+    findings = [
         judge_owners(role, await context.log.partitions(role.topic), groups.get(role.group))
         for role in group_roles(context)
+    ]
+    return findings + judge_standbys(groups.get(context.topics.engine_group))
+
+
+def judge_standbys(group: GroupDescription | None) -> list[Finding]:
+    """Warn of large partitions that another engine would take long to take over."""
+    keepers = [member for member in group.members if member.copies] if group and group.is_stable else []
+    owners = {tp.partition: member.id for member in keepers for tp in member.partitions}
+    exposed = without_standby(owners, {member.id: member.copies for member in keepers if member.copies})
+    if not exposed:
+        return []
+    return [
+        Finding(
+            OWNERS,
+            Health.WARNING,
+            f"no other engine has a recent copy of {listed(exposed)}, so a takeover would stop jobs for long",
+            "If an engine has just started, let it finish copying before you stop another. Otherwise read the"
+            " logs of the engines: one may be short of disk space or CPU time.",
+            title=f"{plural(len(exposed), 'large partition')} without standby",
+        )
     ]
 
 

@@ -14,6 +14,7 @@ from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.origin import ForeignState, check_origins
 from tidelog.log.port import (
+    Duties,
     Fenced,
     Log,
     LogError,
@@ -25,8 +26,10 @@ from tidelog.log.port import (
     TopicPartition,
 )
 from tidelog.log.topics import PARTITIONS_ADVICE, Topics
+from tidelog.roles.engine.copies import CopyKeeper
 from tidelog.roles.engine.metrics import EngineCounters, EngineMetrics
 from tidelog.roles.engine.processor import Processor, ProcessorSettings
+from tidelog.roles.engine.replica import Replica
 from tidelog.util.clock import Backoff, Clock, Reminder, pause, unless_stopped, wall_clock
 from tidelog.util.formatting import listed
 from tidelog_events.errors import TidelogError
@@ -53,6 +56,7 @@ class EngineSettings:
         first_pause, longest_pause: the pause before a partition is taken over again after a failure. The
             pause doubles each time.
         declined: how long it leaves a partition to other engines, after it has failed to serve it.
+        copy_interval: the time between two updates of a copy. On Kafka, each opens new connections.
     """
 
     poll: float = 0.25
@@ -60,6 +64,7 @@ class EngineSettings:
     first_pause: float = 0.1
     longest_pause: float = 5.0
     declined: float = 600.0
+    copy_interval: float = 15.0
 
 
 @dataclass(slots=True)
@@ -68,12 +73,15 @@ class _Served:
 
     task: asyncio.Task[None]
     processor: Processor | None = None
+    replica: Replica | None = None
     stopping: bool = False
 
     def stop(self) -> None:
-        """Stop after the transaction in flight."""
+        """Stop after the transaction in flight, or at once while the store is being filled."""
         self.stopping = True
-        if self.processor is not None:
+        if self.replica is not None and self.replica.is_cold:
+            self.task.cancel()
+        elif self.processor is not None:
             self.processor.stop()
 
 
@@ -85,7 +93,7 @@ class Engine:
     the same partition for a moment. Then the fence ensures that only the newer one can write.
 
     `store` is a folder on the local disk for the state of its partitions. Without one, each takeover reads
-    the whole state from the log.
+    the whole state from the log. With `keeps_copies`, it also holds copies of other engines' partitions.
     """
 
     log: Log
@@ -97,12 +105,16 @@ class Engine:
     processor_settings: ProcessorSettings = field(default_factory=ProcessorSettings)
     counters: EngineCounters = field(default_factory=EngineCounters)
     metrics: EngineMetrics | None = None
+    keeps_copies: bool = True
     _member: Member | None = None
+    _keeper: CopyKeeper = field(init=False)
+    _is_warming: bool = True
+    _has_had_share: bool = False
     _partitions: int = 0
     _reply_partitions: int = 0
     _served: dict[int, _Served] = field(default_factory=dict)
     _stop: asyncio.Event = field(default_factory=asyncio.Event)
-    _term_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    _wake: asyncio.Event = field(default_factory=asyncio.Event)
     _logged: frozenset[int] | None = None
     _failures: set[str] = field(default_factory=set)
     _declined_until: dict[int, float] = field(default_factory=dict)
@@ -119,6 +131,11 @@ class Engine:
 
     @property
     def is_ready(self) -> bool:
+        """Whether it is at work, and has got the share that it had to copy at its start."""
+        return self._has_had_share and self.is_at_work
+
+    @property
+    def is_at_work(self) -> bool:
         """Whether it serves all that its group has assigned to it, which for a standby is nothing.
 
         An engine that has no partition because it failed at them is no standby.
@@ -127,6 +144,17 @@ class Engine:
             return False
         has_declined = any(until > time.monotonic() for until in self._declined_until.values())
         return self.serving >= self._member.assignment and (bool(self.serving) or not has_declined)
+
+    @property
+    def is_warming(self) -> bool:
+        """Whether it has not yet had all the copies that it should keep."""
+        return self._is_warming
+
+    @property
+    def exposed(self) -> frozenset[int]:
+        """Its large partitions for which no other engine is ready, although there are others."""
+        duties = self._member and self._member.duties
+        return duties.exposed if duties else frozenset()
 
     @property
     def states(self) -> list[PartitionState]:
@@ -162,7 +190,15 @@ class Engine:
         """
         self._stop = stop
         await self._check_topics()
-        member = self._member = await self.log.join(self.topics.engine_group, self.topics.commands)
+        keeper = self._keeper = CopyKeeper(
+            self.log, self.topics, self._partitions, self.store, self.settings.copy_interval, self._wake.set
+        )
+        self.keeps_copies &= self.store is not None
+        copies = None
+        if self.keeps_copies:
+            await keeper.measure()
+            copies = keeper.describe(frozenset(), is_warming=True)
+        member = self._member = await self.log.join(self.topics.engine_group, self.topics.commands, copies)
         try:
             member.report_offsets(lambda: self.next_offsets)
             while not stop.is_set():
@@ -170,11 +206,15 @@ class Engine:
                 now = time.monotonic()
                 member.decline(frozenset(one for one, until in self._declined_until.items() if until > now))
                 self._follow_assignment(member.assignment)
+                self._follow_duties(member)
                 self._restart_stalled()
                 self._log_assignment(member.assignment)
         finally:
-            await self._stop_serving(is_graceful=stop.is_set())
-            await member.close()
+            try:
+                await self._stop_serving(is_graceful=stop.is_set())
+                await member.close()
+            finally:
+                await keeper.close()
 
     async def _check_topics(self) -> None:
         counts = {name: await self.log.partitions(name) for name in self.topics.partitioned}
@@ -189,14 +229,14 @@ class Engine:
         self._reply_partitions = await self.log.partitions(self.topics.replies)
 
     async def _poll(self, member: Member) -> None:
-        """Wait for a stop, a new assignment, the end of an ownership term, or the next check."""
-        self._term_ended.clear()
+        """Wait for a stop, a new assignment, the end of a term, news of a copy, or the next check."""
         try:
             changed = member.changed(timeout=self._seconds_until_check(member.assignment))
-            await unless_stopped(self._stop, unless_stopped(self._term_ended, changed))
+            await unless_stopped(self._stop, unless_stopped(self._wake, changed))
         except LogError as error:
             logger.log(self._reminder.log_level, "Cannot read the partition assignment, retrying: %s", error)
             await pause(self._stop, self.settings.poll)
+        self._wake.clear()
 
     def _seconds_until_check(self, assignment: frozenset[int]) -> float:
         """When to check next. While it serves exactly its assignment, only a stall needs a check."""
@@ -208,7 +248,7 @@ class Engine:
 
     def _follow_assignment(self, assignment: frozenset[int]) -> None:
         for partition in sorted(assignment - self._served.keys()):
-            task = asyncio.create_task(self._keep_serving(Partition(partition)))
+            task = asyncio.create_task(self._own(Partition(partition)))
             self._served[partition] = _Served(task)
         for partition, served in list(self._served.items()):
             if partition not in assignment and not served.stopping:
@@ -217,6 +257,19 @@ class Engine:
                 del self._served[partition]
                 if not served.task.cancelled():
                     served.task.result()
+
+    def _follow_duties(self, member: Member) -> None:
+        """Keep the copies that the group asks for, and tell it which ones are ready."""
+        if not member.has_joined:
+            return
+        # A group without duties may give this engine any partition at any time.
+        others = frozenset(range(self._partitions) if self.keeps_copies else ()) - member.assignment
+        duties = member.duties or Duties(standby=others)
+        self._keeper.follow(duties, self._served.keys(), self.serving)
+        self._is_warming &= self._keeper.lacks_copies
+        self._has_had_share |= not (duties.incoming if member.duties else self._is_warming)
+        if self.keeps_copies:
+            member.announce(self._keeper.describe(member.assignment, is_warming=self._is_warming))
 
     def _restart_stalled(self) -> None:
         """Cancel each partition that makes no progress. It is then taken over again from the log."""
@@ -246,10 +299,16 @@ class Engine:
                     "Serving no partition: this engine is a standby, or the consumer group is still forming."
                 )
 
-    async def _keep_serving(self, partition: Partition) -> None:
+    async def _own(self, partition: Partition) -> None:
+        """Serve a partition with the engine's copy of it."""
+        served = self._served[partition]
+        async with self._keeper.lend(partition) as served.replica:
+            await self._keep_serving(partition, served)
+
+    async def _keep_serving(self, partition: Partition, served: _Served) -> None:
         """Serve a partition, and take it over again after each failure."""
         backoff = Backoff(self.settings.first_pause, self.settings.longest_pause)
-        served, failures = self._served[partition], 0
+        failures = 0
         while not self._stop.is_set() and not served.stopping:
             processor = Processor(
                 self.log,
@@ -258,7 +317,7 @@ class Engine:
                 partitions=self._partitions,
                 reply_partitions=self._reply_partitions,
                 retention=self.retention,
-                store=self.store,
+                replica=served.replica,
                 clock=self.clock,
                 settings=self.processor_settings,
                 metrics=self.metrics,
@@ -292,7 +351,7 @@ class Engine:
             else:
                 return
             finally:
-                self._term_ended.set()
+                self._wake.set()
             has_served = processor.last_progress - began > self.settings.longest_pause
             failures = 0 if has_served or cause is None or _is_outage(cause) else failures + 1
             if failures >= _FAILURES_TO_DECLINE:

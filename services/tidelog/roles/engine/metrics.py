@@ -14,6 +14,7 @@ from tidelog.core.decision import OutgoingReply
 from tidelog.core.state.limits import demand
 from tidelog.metrics import definitions
 from tidelog.metrics.definitions import MAX_HISTOGRAMS, MAX_QUEUES, Durations
+from tidelog.roles.engine import disk
 from tidelog_events.causes import is_dropped
 from tidelog_events.commands import Report
 from tidelog_events.instants import SECOND, Instant
@@ -23,6 +24,8 @@ from tidelog_events.transitions import JobTransition, Leased, ScheduleTicked
 from tidelog_projections.tables.statistics import OTHER
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from tidelog.core.decision import Decision
     from tidelog.core.state.entities import Job
     from tidelog.core.state.partition import PartitionState
@@ -67,6 +70,12 @@ class Measured(Protocol):
 
     @property
     def partitions(self) -> int: ...
+
+    @property
+    def exposed(self) -> frozenset[int]: ...
+
+    @property
+    def store(self) -> Path | None: ...
 
 
 class EngineMetrics:
@@ -124,6 +133,10 @@ class EngineMetrics:
         yield definitions.PARTITIONS, (), self._engine.partitions
         yield definitions.ENGINE_PARTITIONS, (), len(states)
         yield definitions.ENGINE_JOBS, (), sum(len(state.jobs) for state in states)
+        yield definitions.WITHOUT_STANDBY, (), len(self._engine.exposed)
+        if self._engine.store is not None and (room := disk.room(self._engine.store)).total:
+            yield definitions.DISK_FREE, (), room.free
+            yield definitions.DISK_SIZE, (), room.total
         broken = sum(
             schedule.error is not None for state in states for schedule in tuple(state.schedules.values())
         )

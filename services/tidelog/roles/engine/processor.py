@@ -7,7 +7,6 @@ import gc
 import logging
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tidelog.core.decide import commands_decided, end_parked_waits, fire_timers
@@ -20,6 +19,7 @@ from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.commit_batch import CommitBatch
 from tidelog.roles.engine.intake import Intake, is_message
 from tidelog.roles.engine.pipeline import Pipeline
+from tidelog.roles.engine.replica import Replica
 from tidelog.roles.engine.takeover import Term, release_free_memory, take_over
 from tidelog.util.clock import Backoff, Clock, PartitionClock, unless_stopped, wall_clock
 from tidelog.util.formatting import span
@@ -90,7 +90,7 @@ class Processor:
         partitions: int,
         reply_partitions: int,
         retention: Retention,
-        store: Path | None = None,
+        replica: Replica | None = None,
         clock: Clock = wall_clock,
         settings: ProcessorSettings | None = None,
         metrics: EngineMetrics | None = None,
@@ -102,7 +102,7 @@ class Processor:
         self._partitions = partitions
         self._reply_partitions = reply_partitions
         self._retention = retention
-        self._store = store
+        self._replica = replica
         self._save: asyncio.Task[None] | None = None
         self._host_clock = clock
         self._warned_of_clock = False
@@ -157,7 +157,7 @@ class Processor:
         """
         began = time.monotonic()
         term = await take_over(
-            self._log, self._topics, self._partition, self._partitions, self._retention, self._store
+            self._log, self._topics, self._partition, self._partitions, self._retention, self._replica
         )
         if self._metrics is not None:
             self._metrics.takeovers.add(round((time.monotonic() - began) * SECOND))

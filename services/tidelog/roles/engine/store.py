@@ -24,7 +24,7 @@ import shutil
 import struct
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
@@ -45,6 +45,7 @@ from tidelog.core.changelog import (
 from tidelog.core.state.entities import PURGED_JOBS, Job, PurgedJobs, id_digest
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.port import Isolation, Log, TopicPartition
+from tidelog.roles.engine import disk
 from tidelog.util.private import create_folder, make_private
 from tidelog_events.errors import TidelogError
 from tidelog_events.identity import NO_SEQUENCE, JobId, QueueName, queue_of
@@ -75,12 +76,9 @@ _SLICE: Final = 25
 """How many entries are written at once. The event loop waits for one slice after each of its system calls,
 because this thread then has the interpreter lock."""
 _FOLDERS: Final = 8
-"""An engine that hangs may still use the folder of a partition. The next one then uses another."""
-MAX_AGE: Final = 1_800.0
-"""An older store is not used. Postgres keeps tombstones for an hour. Without them, purged jobs would
-reappear."""
+"""Engines that share a disk each use a folder of their own for a partition."""
 _REFRESH_SECONDS: Final = 300.0
-"""The store of an idle partition is saved this often, so that it never reaches `MAX_AGE`."""
+"""The store of an idle partition is saved this often, so that it never gets older than the tombstones."""
 
 _STATES: Final = sorted(TERMINAL_STATES)
 _STATE_NUMBERS: Final = {state: bytes([number]) for number, state in enumerate(_STATES)}
@@ -128,7 +126,7 @@ class Store:
     """An open store. `save` and `close` use a thread. The other methods block for a moment.
 
     Attributes:
-        checkpoint: the checkpoint that the store had when it was opened; None if it was empty.
+        checkpoint: the last one that was written; None if the store has none.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -169,16 +167,16 @@ class Store:
             store._is_temporary = True
             return store
         with _opening:
-            _delete_unused(folder)
-            for file in _stores_beside(folder):  # earlier releases left them open
-                make_private(file.parent)
-            return cls._open_first_free(folder)
+            stores = disk.stores_in(folder.parent, folder.name.rpartition("-")[0])
+            for found in stores:
+                make_private(found.path)  # earlier releases left them open
+            return cls._open_newest_free(folder, {found.path: found.written_at for found in stores})
 
     @classmethod
-    def _open_first_free(cls, folder: Path) -> Store:
+    def _open_newest_free(cls, folder: Path, written_at: Mapping[Path, float]) -> Store:
         error: Exception | None = None
-        for number in range(_FOLDERS):
-            path = folder if not number else folder.with_name(f"{folder.name}-{number}")
+        paths = [folder, *(folder.with_name(f"{folder.name}-{number}") for number in range(1, _FOLDERS))]
+        for path in sorted(paths, key=lambda path: -written_at.get(path, 0)):
             try:
                 create_folder(path)
                 make_private(path)
@@ -206,10 +204,10 @@ class Store:
             self._db = _open_database(self._folder)
             self.checkpoint, self._is_damaged = None, False
 
-    async def close(self) -> None:
-        """Close it, and delete it if it is damaged or temporary."""
+    async def close(self, *, delete: bool = False) -> None:
+        """Close it. A store that is damaged or temporary is always deleted."""
         await asyncio.to_thread(self._close_database)
-        if self._is_temporary or self._is_damaged:
+        if delete or self._is_temporary or self._is_damaged:
             await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
 
     # What the engine commits
@@ -304,6 +302,7 @@ class Store:
                     time.sleep(0)
             if checkpoint is not None:
                 self._db.put(_CHECKPOINT_KEY, msgspec.json.encode(checkpoint))
+                self.checkpoint = checkpoint
             self._find_first_ends()
 
     # What a takeover reads
@@ -314,9 +313,9 @@ class Store:
 
     def entries(self) -> Iterator[tuple[str, bytes]]:
         """All entries except those that stay in the archive. Raises `StoreFailed`."""
-        for key, value in self._scan(b"t"):
-            if not key.startswith(_PURGED_PREFIX, 1):
-                yield key[1:].decode(), value
+        # The ids of purged jobs sort before all other entries.
+        for key, value in self._scan(b"t", b"t" + _PURGED_PREFIX + _LAST_KEY):
+            yield key[1:].decode(), value
         for _, value in self._scan(b"l"):
             yield _ANY_JOB, value
 
@@ -510,27 +509,12 @@ async def checkpoint_at_end(log: Log, source: TopicPartition) -> StoreCheckpoint
     return StoreCheckpoint(_FORMAT, f"{log.address} {source.topic} {source.partition}", end, now)
 
 
-def _stores_beside(folder: Path) -> Iterator[Path]:
-    """The file `CURRENT` of each store of this installation."""
-    return folder.parent.glob(f"{folder.name.rpartition('-')[0]}-[0-9]*/CURRENT")
-
-
-def _delete_unused(folder: Path) -> None:
-    """Delete the stores that are too old. Most belong to partitions that other hosts serve now."""
-    for file in _stores_beside(folder):
-        with suppress(Exception):  # it is in use, or another engine deletes it, too
-            saved_at = max(found.stat().st_mtime for found in file.parent.iterdir())
-            if time.time() - saved_at > MAX_AGE:
-                Rdict.destroy(str(file.parent), _options())
-
-
-def is_usable(checkpoint: StoreCheckpoint, wanted: StoreCheckpoint) -> bool:
-    """Whether a store is recent enough, and can be an earlier copy of the partition that `wanted` names."""
-    return (
-        (checkpoint.format, checkpoint.source) == (wanted.format, wanted.source)
-        and checkpoint.offset <= wanted.offset
-        and abs(wanted.saved_at - checkpoint.saved_at) < MAX_AGE
-    )
+def delete_unused(folder: Path, prefix: str, seconds: float, spared: Collection[int]) -> None:
+    """Delete the closed stores that were not written for some seconds, unless their partition is spared."""
+    for found in disk.stores_in(folder, prefix):
+        if found.partition not in spared and time.time() - found.written_at >= seconds:
+            with _opening, suppress(Exception):  # it is in use, or another engine deletes it, too
+                Rdict.destroy(str(found.path), _options())
 
 
 # rocksdict raises a plain `Exception` for every error, so only RocksDB's status string tells them apart.

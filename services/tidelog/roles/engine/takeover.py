@@ -1,34 +1,27 @@
 """Takes over a partition: fences the previous owner and restores the state (architecture: the engine).
 
-The store on the local disk has what this host knew last. Only entries after that are read from the log.
+The store on the local disk has what this host has served or copied. Only later entries are read from the log.
 """
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import gc
 import logging
-import time
-from collections.abc import Callable
-from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain
-from pathlib import Path
 from threading import Lock
-from typing import ParamSpec, TypeVar
 from uuid import uuid4
 
 from tidelog.core.changelog import (
-    POSITION_KEY,
     InputMarks,
     InputPositions,
     Origin,
     Restored,
-    continues,
     misplaced_queue,
     origin_in,
     restore,
+    term_name,
 )
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
@@ -45,14 +38,8 @@ from tidelog.inspection.state_reader import StateReader
 from tidelog.log.port import Isolation, Log, TopicPartition, Writer
 from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics, TopicWatch, is_another
-from tidelog.roles.engine.store import (
-    MAX_AGE,
-    Store,
-    StoreCheckpoint,
-    StoreFailed,
-    checkpoint_at_end,
-    is_usable,
-)
+from tidelog.roles.engine.replica import Replica, in_thread
+from tidelog.roles.engine.store import Store, checkpoint_at_end
 from tidelog.util.clock import wall_clock
 from tidelog.util.shell import suggest
 from tidelog_events.identity import Partition
@@ -96,11 +83,6 @@ _REPLACED_EVENTS = (
 _KNOWN_TERMS = 4
 """How many earlier owners a position names. A store that an even earlier owner saved is not used."""
 _SEARCH_SECONDS = 10.0
-_SCANNED_BYTES = 4 * 1024 * 1024
-"""Entries are written to the store in parts of about this size."""
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _LIBC = ctypes.CDLL(None)
 _restoring = Lock()
@@ -134,7 +116,7 @@ async def take_over(
     partition: Partition,
     partitions: int,
     retention: Retention,
-    folder: Path | None = None,
+    replica: Replica | None = None,
 ) -> Term:
     """Fence the previous owner, then restore everything that it committed.
 
@@ -147,7 +129,7 @@ async def take_over(
         partition: the partition to take over.
         partitions: how many there are.
         retention: how long ended jobs are kept.
-        folder: holds the stores of all partitions; None for a temporary one.
+        replica: the engine's store of the partition; None for a temporary one.
 
     Raises:
         LogError: the log failed, or the state could not be read to its end.
@@ -158,20 +140,14 @@ async def take_over(
     if partition >= partitions:
         raise partitions_added(topics, partitions, await log.partitions(topics.commands))
     writer = await log.writer(topics.transactional_id(partition))
-    store: Store | None = None
-
-    def open_store() -> Store:
-        nonlocal store  # so that it is closed even if the takeover is cancelled now
-        store = Store.open(None if folder is None else folder / f"{topics.prefix}-{partition}")
-        return store
-
+    replica = replica or Replica(log, topics, partition, None)
     try:
         # Before any offset is read: if a topic is replaced after this, the watch notices.
         origin = await current_origin(log, topics, partitions)
-        reader = StateReader(log, topics, partition)
+        reader = replica.reader
         end = await checkpoint_at_end(log, reader.state)
-        store = await _in_thread(open_store)
-        await _update(store, log, reader, end, origin)
+        await replica.update(end, origin)
+        store = await replica.open()
         position = store.position()
         notes = InputNotes()
         if origin is not None:
@@ -181,18 +157,18 @@ async def take_over(
         if lost:
             logger.error(_LOST_EVENTS, *reader.transitions, lost)
         # In a thread, because it takes seconds for 100,000 jobs, and this event loop serves other partitions.
-        restored = await _in_thread(_restore, store, events, partition, partitions, retention)
+        restored = await in_thread(_restore, store, events, partition, partitions, retention)
         positions = await _next_positions(log, topics, restored, origin, notes)
         watch = TopicWatch(log, ids_by_topic(origin, topics) | await log.topic_ids([topics.replies]))
     except BaseException:
         try:
             await writer.close()
         finally:
-            if store is not None:
-                await store.close()
+            await replica.close()
         raise
+    replica.hand_over()
     state = restored.state
-    state.terms = (*state.terms[-_KNOWN_TERMS:], (uuid4().hex[:8], state.sequence))
+    state.terms = (*state.terms[-_KNOWN_TERMS:], (term_name(uuid4().hex[:8], end.offset), state.sequence))
     if origin is not None and restored.positions is not None and restored.positions.origin is None:
         _report_orphans(state, partitions)
     marks = InputMarks(positions.last_command), InputMarks(positions.last_link)
@@ -208,56 +184,6 @@ def _report_orphans(state: PartitionState, partitions: int) -> None:
     keys = chain(state.jobs, state.settings, state.schedules)
     if (queue := misplaced_queue(keys, state.partition, partitions)) is not None:
         logger.error(_ORPHANS, state.partition, queue, suggest("jobs", queue=queue))
-
-
-async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run a function in a thread. Waits for it even after a cancellation, since the store is closed next."""
-    task = asyncio.create_task(asyncio.to_thread(function, *args, **kwargs))
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        while not task.done():
-            with suppress(asyncio.CancelledError, Exception):
-                await asyncio.shield(task)
-        raise
-
-
-async def _update(
-    store: Store, log: Log, reader: StateReader, end: StoreCheckpoint, origin: Origin | None
-) -> None:
-    """Read what the store lacks from the log: the newest entries, or all if it belongs to another log."""
-    source, begin = reader.state, None
-    if store.checkpoint is not None and is_usable(store.checkpoint, end):
-        newest = await newest_records(log, [source], timeout=_SEARCH_SECONDS, key=POSITION_KEY.encode())
-        position, saved = newest.get(source), store.position()
-        if position is not None and saved is not None and continues(position.value or b"", saved):
-            known = origin_in(saved)
-            if known is None or origin is None or not is_another(known.state, origin.state):
-                begin = store.checkpoint.offset
-    if begin is None:
-        await _in_thread(store.clear)
-    newest_values: dict[str, bytes | None] = {}
-    size, read_at = 0, end.saved_at
-    async with aclosing(reader.entries(end.offset, begin=begin)) as parts:
-        async for entries in parts:
-            read_at = _check_not_suspended(read_at)
-            for key, value in entries:
-                newest_values.pop(key, None)  # keeps the order of the log
-                newest_values[key] = value
-                size += len(key) + len(value or b"")
-            if size >= _SCANNED_BYTES:
-                await _in_thread(store.write, newest_values)
-                newest_values, size = {}, 0
-    _check_not_suspended(read_at)
-    await _in_thread(store.write, newest_values, end)
-
-
-def _check_not_suspended(read_at: float) -> float:
-    """Return the time. Raises `StoreFailed` if the log may have deleted tombstones since the last read."""
-    now = time.time()
-    if (gap := abs(now - read_at)) > MAX_AGE:  # a clock that was set back may hide a suspension
-        raise StoreFailed(f"The engine was suspended for {gap:.0f} s while it read the state.")
-    return now
 
 
 def _restore(

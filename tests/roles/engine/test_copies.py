@@ -1,0 +1,374 @@
+"""Engines keep copies of each other's partitions, so that a takeover reads only what is new."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import replace
+
+import pytest
+from aiokafka import AIOKafkaProducer
+from tests.at_work import at_work
+from tests.core.playing import cancel, enqueue
+from tests.log.conformance.cluster import SECONDS, read_to_end
+from tests.roles.engine.faults import fail_writes
+from tests.roles.engine.house import FAST, REPLY_PARTITIONS, House, eventually, on_every_log
+
+from tidelog.admin.doctor.engines import judge_standbys
+from tidelog.log.port import LogError, LogUnavailable, NewRecord, TopicPartition
+from tidelog.log.scan import scan
+from tidelog.metrics.definitions import WITHOUT_STANDBY
+from tidelog.roles.engine import disk
+from tidelog.roles.engine.metrics import EngineMetrics
+from tidelog.roles.engine.replica import Replica
+from tidelog.roles.engine.store import Store, checkpoint_at_end
+
+HOUR = 3_600
+
+
+@pytest.fixture(autouse=True)
+def _small_parts(monkeypatch):
+    monkeypatch.setattr("tidelog.roles.engine.replica._SCANNED_BYTES", 1)
+    monkeypatch.setattr("tidelog.log.scan._BATCH_RECORDS", 2)
+
+
+@pytest.fixture
+def may_copy(monkeypatch):
+    """While this event is clear, copies make no progress."""
+    event, update = asyncio.Event(), Replica.update
+    event.set()
+
+    async def wait_first(replica, end, origin, *turn):
+        if turn:
+            await event.wait()
+        await update(replica, end, origin, *turn)
+
+    monkeypatch.setattr(Replica, "update", wait_first)
+    return event
+
+
+@asynccontextmanager
+async def engine_on(house, folder, **fields):
+    """Run an engine with a disk of its own."""
+    engine = replace(await house.engine(), store=folder, **fields)
+    async with at_work(engine):
+        yield engine
+
+
+async def end_jobs(house, *names):
+    for name in names:
+        await house.send(enqueue(f"q/{name}"))
+        await house.ask(cancel(f"q/{name}", command_id=f"end-{name}"))
+
+
+async def result_of(house, name):
+    """What an enqueue with the id of an earlier job gets."""
+    reply = await house.ask(enqueue(f"q/{name}", command_id=f"again-{name}"))
+    return reply.get("state") or reply["result"]
+
+
+async def copy_into(house, folder):
+    """Update the copy of partition 0 in a folder, as a standby does."""
+    replica = Replica(house.log, house.topics, 0, folder)
+    try:
+        await replica.update(await checkpoint_at_end(house.log, replica.reader.state), None)
+    finally:
+        await replica.close()
+
+
+def stores(house, folder):
+    return set(disk.store_sizes(folder, house.topics.prefix))
+
+
+@on_every_log
+async def test_a_standby_takes_over_without_reading_the_ended_jobs_again(house, tmp_path, begins):
+    stop_owner, owner = asyncio.Event(), replace(await house.engine(), store=tmp_path / "owner")
+    owning = asyncio.create_task(owner.run(stop_owner))
+    await end_jobs(house, "early")
+    async with engine_on(house, tmp_path / "standby") as standby:
+        await eventually(lambda: not standby.is_warming)
+        await end_jobs(house, "late")
+        assert (owner.serving, standby.serving, standby.is_ready) == ({0}, set(), True)
+        begins.clear()
+        stop_owner.set()
+        await owning
+        assert [await result_of(house, name) for name in ("early", "late")] == ["Cancelled"] * 2
+    assert begins
+    assert None not in begins
+
+
+@on_every_log
+async def test_the_owner_serves_until_an_engine_with_an_empty_disk_has_copied(wide_house, tmp_path, may_copy):
+    house = wide_house
+    async with engine_on(house, tmp_path / "a") as owner:
+        await eventually(lambda: len(owner.serving) == 4)
+        may_copy.clear()
+        async with engine_on(house, tmp_path / "b") as new:
+            await eventually(lambda: new.is_at_work and len(stores(house, tmp_path / "b")) == 4)
+            await end_jobs(house, "meanwhile")
+            assert (len(owner.serving), new.serving, new.is_ready, new.is_warming) == (4, set(), False, True)
+            may_copy.set()
+            await eventually(lambda: len(owner.serving) == len(new.serving) == 2 and new.is_ready)
+            assert await result_of(house, "meanwhile") == "Cancelled"
+            assert owner.counters.failures == new.counters.failures == 0
+
+
+async def test_with_the_setting_off_an_engine_has_only_its_own_partitions_on_disk(wide_house, tmp_path):
+    house = wide_house
+    async with engine_on(house, tmp_path / "a", keeps_copies=False) as first:
+        await eventually(lambda: len(first.serving) == 4)
+        async with engine_on(house, tmp_path / "b", keeps_copies=False) as second:
+            await eventually(lambda: len(second.serving) == 2 and not second.is_warming)
+            assert stores(house, tmp_path / "b") == second.serving
+
+
+async def test_one_of_many_engines_keeps_two_shares(cluster, tmp_path):
+    house, engines = await House.build(cluster, partitions=8), []
+    async with AsyncExitStack() as stack:
+        for name in "abcd":
+            engine = engine_on(house, tmp_path / name, settings=replace(FAST, copy_interval=15))
+            engines.append(await stack.enter_async_context(engine))
+            await eventually(lambda: engines[-1].is_ready and not engines[-1].is_warming)
+        await eventually(lambda: [len(engine.serving) for engine in engines] == [2] * 4)
+        assert len(stores(house, tmp_path / "d")) <= 6
+
+
+async def test_engines_that_share_a_folder_do_not_take_each_others_stores(house, tmp_path, begins):
+    async with engine_on(house, tmp_path):
+        await end_jobs(house, "early")
+    async with engine_on(house, tmp_path) as a, engine_on(house, tmp_path) as b:
+        await eventually(lambda: not a.is_warming and not b.is_warming)
+        assert await result_of(house, "early") == "Cancelled"
+    assert begins.count(None) == 2, "the first engine, and the second store in the folder"
+
+
+async def test_of_the_stores_that_engines_have_left_in_a_folder_the_newest_is_used(house, tmp_path, begins):
+    async with engine_on(house, tmp_path):
+        await end_jobs(house, "early")
+    (store,) = tmp_path.iterdir()
+    store.rename(f"{store}-1")
+    async with engine_on(house, tmp_path):
+        assert await result_of(house, "early") == "Cancelled"
+    assert begins[-1] is not None
+
+
+@on_every_log
+async def test_an_interrupted_takeover_continues_where_it_was(house, tmp_path, begins, monkeypatch):
+    async with house.running():
+        await end_jobs(house, *range(6))
+    reached = []
+
+    async def interrupted(*arguments, begin):
+        async with aclosing(scan(*arguments, begin=begin)) as parts:
+            async for records, offset in parts:
+                yield records, offset
+                if any(record.key == b"q/2" for record in records):
+                    reached.append(offset)
+                    raise LogUnavailable("The log has gone away.")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("tidelog.inspection.state_reader.scan", interrupted)
+        with pytest.raises(LogUnavailable):
+            await house.take_over(tmp_path)
+    await house.cluster.compact()
+    async with engine_on(house, tmp_path):
+        assert [await result_of(house, name) for name in range(6)] == ["Cancelled"] * 6
+    assert begins[-1:] == reached
+
+
+async def test_a_restart_does_not_read_the_remembered_keys(tmp_path, monkeypatch):
+    store = Store.open(tmp_path / "store-0")
+    store.write({"#1": b'{"version":1,"first":1,"at":"2026-01-01T00:00:00Z","digests":""}', "%q/s": b"{}"})
+    read, real = [], Store._scan  # noqa: SLF001  only the rows that it reads show the cost
+
+    def counted(*arguments):
+        for row in real(*arguments):
+            read.append(row[0])
+            yield row
+
+    monkeypatch.setattr(Store, "_scan", counted)
+    assert [key for key, _ in store.entries()] == ["%q/s"]
+    assert read == [b"t%q/s"]
+    await store.close()
+
+
+@pytest.mark.parametrize("cluster", ["kafka"], indirect=True)
+@pytest.mark.parametrize(
+    ("hours", "is_denied", "is_used"), [(14, False, True), (24, False, False), (1, True, False)]
+)
+async def test_on_kafka_a_store_is_used_for_as_long_as_the_topic_keeps_tombstones(
+    house, tmp_path, begins, monkeypatch, hours, is_denied, is_used
+):
+    async def deny(_names):
+        (error := LogError("This needs DescribeConfigs.")).is_denied = True
+        raise error
+
+    async with house.running():
+        await end_jobs(house, "early")
+    await copy_into(house, tmp_path)
+    store = Store.open(tmp_path / f"{house.topics.prefix}-0")
+    store.checkpoint.saved_at -= hours * HOUR
+    store.write({}, store.checkpoint)
+    await store.close()
+    if is_denied:
+        monkeypatch.setattr(house.log, "describe_topics", deny)
+    await (await house.take_over(tmp_path)).close()
+    assert (begins[-1] is not None) is is_used
+
+
+@pytest.mark.parametrize("cluster", ["memory", "kafka"], indirect=True)
+async def test_a_copy_lacks_the_entries_of_an_aborted_transaction(house, tmp_path, begins):
+    async with house.running():
+        await end_jobs(house, "early")
+    entries = await house.state()
+    records = [
+        NewRecord(house.topics.state, 0, b"q/early", None),
+        NewRecord(house.topics.state, 0, b"q/ghost", entries["q/early"].replace(b"early", b"ghost")),
+        NewRecord(house.topics.state, 0, b"@position", entries["@position"]),
+    ]
+    async with open_transaction(house, records):
+        copying = asyncio.create_task(copy_into(house, tmp_path))
+        await eventually(lambda: bool(stores(house, tmp_path)))
+        await (await house.log.writer(house.topics.transactional_id(0))).close()
+        await copying
+    async with engine_on(house, tmp_path):
+        assert [await result_of(house, name) for name in ("early", "ghost")] == ["Cancelled", "Ok"]
+    assert begins[-1] is not None
+
+
+@asynccontextmanager
+async def open_transaction(house, records):
+    """Write records as an owner that dies before its commit."""
+    name = house.topics.transactional_id(0)
+    if not house.log.is_shared:
+        house.log.store.begin(records, (name, house.log.store.open_writer(name)))
+        yield
+        return
+    producer = AIOKafkaProducer(
+        bootstrap_servers=house.log.address.removeprefix("kafka://"), transactional_id=name
+    )
+    await producer.start()
+    try:
+        await producer.begin_transaction()
+        for record in records:
+            await producer.send_and_wait(record.topic, record.value, record.key, partition=0)
+        yield
+    finally:
+        await producer.stop()
+
+
+async def test_a_copy_that_has_read_what_the_log_has_lost_since_is_not_continued(house, tmp_path):
+    """As after a failover to an asynchronous replica. The lost transactions have no events."""
+    async with house.running():
+        await end_jobs(house, "early")
+    state = TopicPartition(house.topics.state, 0)
+    kept = await read_to_end(house.log, state.topic)
+    await house.append(*[NewRecord(state.topic, 0, kept[-1].key, kept[-1].value)] * 6)
+    await copy_into(house, tmp_path)
+    replica = await House.build(type(house.cluster)())
+    try:
+        replica.topics = house.topics
+        await replica.log.create_topics(house.topics.specs(1, REPLY_PARTITIONS))
+        for topic in (house.topics.commands, house.topics.transitions, house.topics.state):
+            records = kept if topic == state.topic else await read_to_end(house.log, topic)
+            await replica.append(*(NewRecord(topic, 0, one.key, one.value) for one in records))
+        async with replica.running():
+            await end_jobs(replica, *range(4))
+        async with engine_on(replica, tmp_path):
+            assert [await result_of(replica, name) for name in range(4)] == ["Cancelled"] * 4
+    finally:
+        await replica.cluster.close()
+
+
+async def test_an_owner_whose_store_is_lost_leaves_its_partition_to_the_standby(house, tmp_path, monkeypatch):
+    async with engine_on(house, tmp_path / "a") as owner:
+        await end_jobs(house, "early")
+        async with engine_on(house, tmp_path / "b") as standby:
+            await eventually(lambda: not standby.is_warming)
+
+            async def slow_from_the_start(*arguments, begin):
+                if begin is None:
+                    await asyncio.Event().wait()
+                async for part in scan(*arguments, begin=begin):
+                    yield part
+
+            monkeypatch.setattr("tidelog.inspection.state_reader.scan", slow_from_the_start)
+            shutil.rmtree(tmp_path / "a")
+            await (await house.log.writer(house.topics.transactional_id(0))).close()
+            assert await result_of(house, "early") == "Cancelled"
+            assert (owner.serving, standby.serving) == (set(), {0})
+
+
+async def test_a_damaged_copy_is_read_again(house, tmp_path, monkeypatch, begins, caplog):
+    damage = tmp_path / f"b/{house.topics.prefix}-0/damage"
+    fail_writes(monkeypatch, damage, "Corruption: block checksum mismatch")
+    async with AsyncExitStack() as owning:
+        await owning.enter_async_context(engine_on(house, tmp_path / "a"))
+        await end_jobs(house, "early")
+        async with engine_on(house, tmp_path / "b") as standby:
+            await eventually(lambda: not standby.is_warming)
+            begins.clear()
+            damage.touch()
+            await eventually(lambda: None in begins)
+            await owning.aclose()
+            assert await result_of(house, "early") == "Cancelled"
+    assert "no recent copy of partition 0" in caplog.text
+
+
+@pytest.mark.parametrize("cluster", ["memory", "postgres", "kafka"], indirect=True)
+async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
+    house, tmp_path, monkeypatch, caplog
+):
+    free = 2**40
+    monkeypatch.setattr(disk, "room", lambda folder: disk.Room(free if folder.name == "b" else 2**40, 2**40))
+    monkeypatch.setattr("tidelog.roles.engine.copies._LARGE_BYTES", 1)
+    monkeypatch.setattr("tidelog.roles.engine.copies._TIDY_SECONDS", 0.0)
+
+    async def until_doctor_says(*messages):
+        async with asyncio.timeout(SECONDS):
+            while True:
+                (group,) = await house.log.groups(house.topics.engine_group)
+                found = [finding.message.partition(",")[0] for finding in judge_standbys(group)]
+                metric = [value for name, _, value in EngineMetrics(owner).read() if name is WITHOUT_STANDBY]
+                if group.is_stable and (found, metric) == (list(messages), [len(messages)]):
+                    return
+                await asyncio.sleep(0.02)
+
+    async with engine_on(house, tmp_path / "a") as owner:
+        await end_jobs(house, "early")
+        async with engine_on(house, tmp_path / "b") as standby:
+            await eventually(lambda: not standby.is_warming)
+            free = 100
+            await until_doctor_says("no other engine has a recent copy of partition 0")
+            await eventually(lambda: "MB are free on the disk of" in caplog.text)
+            assert stores(house, tmp_path / "b") == set()
+            free = 2**40
+            await until_doctor_says()
+            assert stores(house, tmp_path / "b") == {0}
+
+
+async def test_small_copies_are_kept_on_a_disk_with_little_room(wide_house, tmp_path, monkeypatch):
+    monkeypatch.setattr(disk, "room", lambda _: disk.Room(100 * 2**20, 2**40))
+    async with engine_on(wide_house, tmp_path / "a") as a, engine_on(wide_house, tmp_path / "b") as b:
+        await eventually(lambda: len(a.serving) == len(b.serving) == 2 and not b.is_warming)
+        assert len(stores(wide_house, tmp_path / "b")) == 4
+
+
+async def test_copies_wait_while_the_event_loop_is_busy(house, tmp_path, monkeypatch):
+    is_busy, looks = True, []
+
+    def thread_time():
+        looks.append(time.monotonic())
+        return 2 * looks[-1] if is_busy else 0.0
+
+    async with house.running():
+        await end_jobs(house, *range(6))
+        monkeypatch.setattr("tidelog.roles.engine.copies.thread_time", thread_time)
+        monkeypatch.setattr("tidelog.roles.engine.copies._LOOK_SECONDS", 1e-9)
+        async with engine_on(house, tmp_path) as standby:
+            await eventually(lambda: len(looks) > 100)
+            assert standby.is_warming
+            is_busy = False
+            await eventually(lambda: not standby.is_warming)
