@@ -70,6 +70,11 @@ class RunningRole:
         self.was_ended = False
 
     @property
+    def pid(self) -> int:
+        """The id of the process."""
+        return self._process.pid
+
+    @property
     def cpu_seconds(self) -> float:
         """The CPU time of the process since its start. Raises `MeasureFailed` if it has ended."""
         try:
