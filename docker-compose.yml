@@ -103,7 +103,7 @@ services:
     deploy:
       replicas: 2
     volumes:
-      # Each engine locks the stores of its partitions. After a takeover, the other one continues with them.
+      # Each engine locks a store of its own for each partition that it serves or keeps a copy of.
       - stores:/app/.tidelog
     healthcheck: &healthcheck
       # Compose restarts no unhealthy container, so this is readiness. It also fails if the role hangs.

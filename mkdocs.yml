@@ -183,3 +183,4 @@ nav:
       - adr/0013-entries-of-jobs-are-written-later.md
       - adr/0014-blocks-in-the-postgres-log.md
       - adr/0015-the-projector-waits.md
+      - adr/0016-standbys-keep-copies.md

@@ -89,6 +89,25 @@ groups:
           description: "Engines keep unfinished jobs in memory. Run `tidelog queues` to see where they wait."
           runbook: "docs/runbooks/engine-is-down.md#an-engine-is-short-of-memory"
 
+      - alert: TidelogEngineDiskLow
+        # Engines begin to delete their copies when 1 GiB is left.
+        expr: tidelog_engine_disk_free_bytes / tidelog_engine_disk_size_bytes < 0.15
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Only {{ $value | humanizePercentage }} of an engine's disk is free"
+          description: "Engines keep ended jobs and remembered keys in TIDELOG_STORE. Enlarge that disk."
+          runbook: "docs/runbooks/engine-is-down.md#an-engine-is-short-of-disk-space"
+
+      - alert: TidelogPartitionWithoutStandby
+        expr: sum(tidelog_engine_partitions_without_standby) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "If an engine failed now, its queues would stand still for long"
+          description: "No other engine has a recent copy of a large partition. Run `tidelog doctor --only owners`."
+          runbook: "docs/runbooks/engine-is-down.md#a-partition-has-no-standby"
+
       - alert: TidelogProjectionBehind
         expr: max(tidelog_projection_behind_seconds) > 60 or absent(tidelog_projection_behind_seconds)
         for: 1m

@@ -1,4 +1,4 @@
-# Engines share the partitions. Each keeps its store over restarts, so that a takeover reads only what is new.
+# Engines share the partitions. Each also keeps copies of other partitions, so that a takeover reads only what is new.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -42,6 +42,8 @@ spec:
             limits: { memory: 2Gi }
           env:
             - { name: TIDELOG_STORE, value: /var/lib/tidelog/store }
+            # A rollout stops the next engine only when this one could take over from it.
+            - { name: TIDELOG_READY_NEEDS_COPIES, value: "on" }
           volumeMounts:
             - { name: store, mountPath: /var/lib/tidelog }
   volumeClaimTemplates:
@@ -50,7 +52,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce] # a block device, not a network file system
         resources:
-          requests: { storage: 10Gi }
+          requests: { storage: 10Gi } # see docs/scale.md#disk
 ---
 apiVersion: v1
 kind: Service

@@ -112,3 +112,14 @@ def test_an_alert_comes_before_an_engine_or_its_successor_is_full(check, gibibyt
         series[f'process_resident_memory_bytes{{instance="{number}"}}'] = f"{size * 2**30}x10"
         series[f'engine_jobs{{instance="{number}"}}'] = "1x10"
     check("TidelogEngineMemoryHigh", series, {5: ["{}"] * fires})
+
+
+@pytest.mark.parametrize(("free", "fires"), [(3.0, False), (1.4, True)])
+def test_an_alert_comes_before_the_copies_of_an_engine_give_way(check, free, fires) -> None:
+    series = {"engine_disk_free_bytes": f"{free * 2**30}x10", "engine_disk_size_bytes": f"{10 * 2**30}x10"}
+    check("TidelogEngineDiskLow", series, {8: ["{}"] * fires})
+
+
+def test_a_missing_standby_raises_an_alert_only_if_it_outlasts_a_rollout(check) -> None:
+    series = {"engine_partitions_without_standby": "1x20 0x9 1x70"}
+    check("TidelogPartitionWithoutStandby", series, {20: [], 80: [], 95: ["{}"]})
