@@ -282,7 +282,7 @@ class Requeued(JobTransition):
 
     With `kept_steps`, the job keeps only its first `kept_steps` steps, and loses its cursor. With
     `dropped_steps`, it loses only the steps at these positions, and the later steps move up. `automatic` is
-    true if the job's caller has tried the call again, or a `cancel` starts its undos. Only an automatic
+    true if the job's caller has tried the call again, or if the job is cancelled next. Only an automatic
     requeue can restart a cancelled job or set a `deadline`.
     """
 

@@ -157,7 +157,7 @@ class LoggedSteps:
         number, _ = self.tries.get(name, (0, None))
         assert (event.name, event.value) == (f"call#{number + 1}:{name}", b"null")
         assert name not in self.open_calls, "a call has one child at a time"
-        assert event.worker_id is not None or name in self.next_calls
+        assert event.worker_id is not None or name in self.next_calls or self.is_undoing
         self.next_calls, self.owes_call = [each for each in self.next_calls if each != name], False
 
     def _see_end(self, event: StepRecorded, before: Folded) -> None:
@@ -206,6 +206,9 @@ class LoggedSteps:
             is_awaited = any(each.name in names and each.kind in ("Signal", "Call") for each in waits)
             assert event.due_time == (min(before.due_time, event.at) if is_awaited else None)
             assert not is_overdue
+        elif event.kind == "Call" and self.is_undoing:  # it waits for a failed child
+            assert before.state is not JobState.LEASED
+            assert any((step.kind, step.child) == ("CallFailed", event.child) for step in self.steps)
         elif event.kind == "Call":
             assert (before.state, before.due_time) == (JobState.SCHEDULED, LAST_INSTANT)
         else:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import orjson
 from tests.simulation.replays import is_race, is_strict
-from tests.torture.undos import begins_undos
+from tests.torture.undos import begins_undos, unfinished_calls
 
 from tidelog.core.changelog import positions_in
 from tidelog_events.identity import partition_of, queue_of
@@ -51,6 +51,7 @@ class CallMessages:
         self._debts = []
         self._open = {}
         self._abandoned = set()
+        self._given_up = set()
         self._created = set()
         self._outputs = defaultdict(list)
 
@@ -79,6 +80,8 @@ class CallMessages:
                     self._abandoned.add((event.job_id, name, child.job_id))
                 else:
                     self._owe_cancellation(job, name, child.job_id)
+        if begins_undos(event):
+            self._given_up.add(job.key)
         if isinstance(event, StepRecorded) and event.kind == "Output":
             self._outputs[event.job_id, event.name].append(orjson.loads(bytes(event.value)))
         if isinstance(event, StepRecorded) and event.name.startswith("call#1:") and not is_strict(event):
@@ -90,11 +93,12 @@ class CallMessages:
         if (caller := record.caller) is not None:
             self._created.add((caller.job_id, caller.began))
             if isinstance(event, Cancelled | PurgeRequested) if job.steps.is_undoing else has_ended:
-                self._owe_end(caller, event)
+                self._owe_end(record, event)
             is_stopped = getattr(event, "terminal_cause", None) == f"caller-ended:{caller.job_id}" or (
                 is_request and event.automatic
             )
-            if is_stopped and (caller.job_id, caller.name, event.job_id) not in self._abandoned:
+            is_abandoned = (caller.job_id, caller.name, event.job_id) in self._abandoned
+            if is_stopped and not (is_abandoned or self._is_given_up(record)):
                 yield f"{event.job_id} was cancelled, although its caller may still need it"
         self._debts = [debt for debt in self._debts if not debt.is_paid()]
 
@@ -119,7 +123,18 @@ class CallMessages:
                 if not _is_final(job) and job.steps.open_calls:
                     yield f"the calls {sorted(job.steps.open_calls)} of {job.record.job_id} have not ended"
 
-    def _owe_end(self, caller, end):
+    def _is_given_up(self, record):
+        """Whether a job above this one undoes, and no output or point of no return is between them."""
+        caller = record.caller
+        job = caller and self._find(caller.job_id)
+        if not job or job.key != (caller.job_id, caller.sequence):
+            return bool(caller) and (caller.job_id, caller.sequence) in self._given_up
+        is_unfinished = any(step.child.began == caller.began for step in unfinished_calls(job.steps.steps))
+        return is_unfinished and (job.steps.is_undoing or self._is_given_up(job.record))
+
+    def _owe_end(self, record, end):
+        caller = record.caller
+
         def is_paid():
             job = self._find(caller.job_id)
             if job is None or job.key != (caller.job_id, caller.sequence) or _is_final(job):
@@ -129,6 +144,8 @@ class CallMessages:
                 return True
             if end.state is JobState.SUCCEEDED:
                 return any(step.name == caller.name for step in job.steps.steps)
+            if job.steps.is_undoing and end.state is not JobState.CANCELLED and self._is_given_up(record):
+                return True  # it gives the dead letter up, and waits for its next end
             return caller.name not in job.steps.open_calls
 
         partition = self._partition_of(caller.job_id)

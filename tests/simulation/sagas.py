@@ -23,6 +23,9 @@ SAGA_FEATURES = {
     "undos after CancelJob": _begins_with(b"CancelJob"),
     "undos of a dead letter": lambda event, _: begins_undos(event) and not event.attempt,
     "undos behind open children": lambda event, steps: begins_undos(event) and steps.open_calls,
+    "undos behind failed children": lambda event, steps: (
+        steps.is_undoing and getattr(event, "kind", None) == "Call" and event.worker_id is None
+    ),
     "point of no return": lambda event, _: "no_return" in (getattr(event, "marks", None) or ()),
     "dropped undos": lambda event, steps: (
         (event.TYPE, event.state) == ("purge_requested", "DeadLettered") and steps.has_undos

@@ -184,7 +184,9 @@ def check_steps(history: History, lines: Iterable[Line], kept: Collection[str] =
         awaits_signal = isinstance(event, Returned) and event.wait is not None and event.wait.name == SIGNAL
         if awaits_signal and SIGNAL in recorded and event.due_time > event.at:
             yield f"{job_id} waits for a signal that it has"
-    begun = Counter(call_of(step) for step in recorded.values() if step.kind == "Call")
+    calls = (step for step in recorded.values() if step.kind == "Call")
+    # With later tries of its own, the engine waits for the failed children of a job that undoes.
+    begun = Counter(call_of(step) for step in calls if step.worker_id or step.name.startswith("call#1:"))
     for name in (name for name, tries in begun.items() if tries > 1):
         yield f"{job_id}: the call {name} began again without a requeue"
     runs = [(line["step"], line["attempt"]) for line in lines if "step" in line]

@@ -1,13 +1,14 @@
 """Checks the rule of docs/contract/undo.md in the events of one job.
 
 A job that has recorded undos becomes Cancelled only after they have succeeded, newest first and after its
-open children have ended, and its handler never runs again. `CallAudit` checks that the recorded ends of the
-children and the undos are true. Nothing here uses the product's code for undos.
+open and failed children have ended, and its handler never runs again. `CallAudit` checks that the recorded
+ends of the children and the undos are true. Nothing here uses the product's code for undos.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 
 import orjson
 
@@ -34,6 +35,19 @@ def owed_undos(steps: Iterable[StepRecorded]) -> list[str]:
         elif step.kind == "Output" and step.name in owed:
             owed.remove(step.name)
     return owed
+
+
+def unfinished_calls(steps: Iterable[StepRecorded]) -> list[StepRecorded]:
+    """The beginnings of the calls whose children a job gives up when it undoes."""
+    begun: list[StepRecorded] = []
+    for step in steps:
+        if "no_return" in (step.marks or ()):
+            begun = []
+        elif step.kind == "Output":
+            begun = [each for each in begun if each.child != step.child]
+        elif step.kind == "Call" and ":undo:" not in step.name:
+            begun.append(step)
+    return begun
 
 
 def check_undos(events: Sequence[JobEvent], handled_leases: Iterable[int] = ()) -> Iterator[str]:
@@ -73,9 +87,11 @@ def _going_forward(event: JobEvent, steps: Sequence[StepRecorded]) -> Iterator[s
 
 
 def _undoing(event: JobEvent, steps: Sequence[StepRecorded]) -> Iterator[str]:
-    owed, is_call = owed_undos(steps), getattr(event, "kind", None) == "Call"
+    owed, is_call = owed_undos(steps), getattr(event, "kind", None) == "Call" and event.worker_id is not None
     if (is_call or isinstance(event, Cancelled)) and (calls := _open_calls(steps)):
         yield f"went on before {calls} had ended"
+    if is_call and (calls := _failed_calls(steps)):
+        yield f"went on without waiting for the failed children of {calls}"
     if is_call and [event.name.partition(":")[2]] != owed[:1]:
         yield f"began {event.name}, but the newest undo is {owed[:1]}"
     if isinstance(event, Cancelled) and owed:
@@ -90,3 +106,15 @@ def _open_calls(steps: Sequence[StepRecorded]) -> list[str]:
     names = {step.name for step in steps}
     begun = (step.name for step in steps if step.kind == "Call")
     return [n for n in begun if names.isdisjoint([n.partition(":")[2], n.replace("call#", "ended#", 1)])]
+
+
+def _failed_calls(steps: Sequence[StepRecorded]) -> list[str]:
+    """The calls whose last try had left a dead letter when the undos began."""
+    last = {step.name.partition(":")[2]: step.name for step in unfinished_calls(steps)}
+    failures = (
+        step for step in takewhile(lambda step: not begins_undos(step), steps) if step.kind == "CallFailed"
+    )
+    dead = {
+        step.name for step in failures if orjson.loads(bytes(step.value)).get("state") in REQUEUEABLE_STATES
+    }
+    return [name for name, begun in last.items() if begun.replace("call#", "ended#", 1) in dead]

@@ -10,9 +10,12 @@ from tidelog_events.identity import JobId
 from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_events.steps import FAILURE_NAME, StepKind, TryName, is_failure_record
+from tidelog_events.undos import Undos
 from tidelog_events.wire import decode
 from tidelog_projections.read import queries
+from tidelog_projections.read.access import READABLE_STEPS
 from tidelog_projections.read.order import order_line
+from tidelog_projections.tables.job_steps import job_steps
 
 if TYPE_CHECKING:
     from tidelog_projections.postgres.connection import Connection
@@ -72,7 +75,7 @@ async def _caller(connection: Connection, job: JobRecord) -> JobRecord | None:
 async def _children(connection: Connection, job: JobRecord) -> tuple[CallLink, ...]:
     """The children that a job waits for, or whose failure has dead-lettered it.
 
-    The values of steps are not read, since they may be encrypted.
+    Only an undo can have dead-lettered a job that undoes. No value is decoded, since it may be encrypted.
     """
     awaited = {wait.name for wait in job.wait.named} if job.wait else set()
     if not awaited and not (job.state is JobState.DEAD_LETTERED and is_call_failure(job.terminal_cause)):
@@ -92,6 +95,9 @@ async def _children(connection: Connection, job: JobRecord) -> tuple[CallLink, .
         if (kind == StepKind.CALL and name in awaited)
         or (kind == StepKind.CALL_FAILED and not awaited and not is_caught.get(name))
     }
+    if ids and not awaited and await connection.fetchval(READABLE_STEPS):
+        undos = Undos.of(await job_steps(connection, job.job_id))
+        ids = {name: job_id for name, job_id in ids.items() if undos.is_call(name) or not undos.cancellation}
     states = {job_id: JobState(state) for job_id, state in await connection.fetch(_STATES, [*ids.values()])}
     return tuple(CallLink(name, job_id, states.get(job_id)) for name, job_id in ids.items())
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Sequence as Rows
 from typing import Any, TypeAlias, TypedDict
 
@@ -17,6 +17,7 @@ from tidelog.core.messages import (
     DependentEnded,
     DependentRequeued,
     PartitionMessage,
+    StartChild,
     target_of,
 )
 from tidelog.core.state.entities import HeldCommand, Job
@@ -29,7 +30,7 @@ from tidelog_events.causes import CancelCause, is_unstored_success
 from tidelog_events.commands import Command, WatchJob
 from tidelog_events.identity import ClientId, CommandId, JobId, Partition, QueueName, Sequence
 from tidelog_events.instants import Instant
-from tidelog_events.jsontext import dumps
+from tidelog_events.jsontext import NULL, dumps
 from tidelog_events.parsing import Invalid
 from tidelog_events.replies import AnyReply, InvalidReply, Reply, Result, WatchReply
 from tidelog_events.sealing import command_id_for, seal
@@ -45,6 +46,7 @@ from tidelog_events.transitions import (
     Purged,
     Released,
     Requeued,
+    StepRecorded,
     Transition,
 )
 from tidelog_events.undos import cancellation_name
@@ -197,15 +199,20 @@ class Decision:
 
     def tell_caller(self, child: Job, caller: Caller, refusal: str | None = None) -> None:
         """Send the end of a child to its caller. `refusal` says why a new try has not requeued it."""
-        if child.state in REQUEUEABLE_STATES and child.is_undoing and not (child.purge_requested or refusal):
+        is_dead_letter = child.state in REQUEUEABLE_STATES and not child.purge_requested
+        if is_dead_letter and child.is_undoing and not refusal:
             return  # an undo has failed, and the caller must not go on before it is repaired
         cause = child.terminal_cause
         is_done = child.state is JobState.DEAD_LETTERED and is_unstored_success(cause)
         has_worked = is_done or child.is_half_done
         failure = CallFailure(state=child.state, cause=refusal or cause, lost=is_done, has_worked=has_worked)
-        fields = self.call_fields(caller, child.job_id)
         self.tell(
-            ChildEnded(**fields, output=child.output, failure=None if child.state is SUCCEEDED else failure)
+            ChildEnded(
+                **self.call_fields(caller, child.job_id),
+                output=child.output,
+                failure=None if child.state is SUCCEEDED else failure,
+                is_cancellable=is_dead_letter,
+            )
         )
 
     def cancel_children(self, job: Job, calls: Mapping[str, Child]) -> None:
@@ -213,6 +220,26 @@ class Decision:
         for name, child in calls.items():
             fields = self.call_fields(job.as_caller(name, child.began), child.job_id)
             self.messages.append(CancelChild(**fields))
+
+    def give_up(self, job: Job, calls: Iterable[tuple[str, Child]]) -> None:
+        """Cancel children through the log even if they are dead letters, and ask for their ends."""
+        for name, child in calls:
+            fields = self.call_fields(job.as_caller(name, child.began), child.job_id)
+            self.messages.append(StartChild(**fields, gives_up=True))
+
+    def settle_children(self, job: Job, journal: Journal) -> None:
+        """Give up the children of a job that undoes. Its failed calls get a last try, so that it waits."""
+        unfinished = journal.unfinished_children()
+        for name, child in unfinished:
+            if (step := journal.reopening(name, child)) is not None:
+                fields, position = self.fact_fields(job), len(journal.steps)
+                self.emit(
+                    StepRecorded(
+                        **fields, position=position, name=step, kind=StepKind.CALL, value=NULL, child=child
+                    )
+                )
+                self.state.jobs.changed[job.job_id] = None  # a restore finds open calls in the entries
+        self.give_up(job, unfinished)
 
     def tell(self, message: CallMessage) -> None:
         """Send a message about a call. One for this partition is decided at the end of this decision."""
@@ -380,6 +407,7 @@ class Decision:
         if job.paused:
             self.emit(JobResumed(**self.fact_fields(job), automatic=True))
         self.cancel_children(job, job.open_calls())
+        self.settle_children(job, journal)
         self.wake_claims(job.queue)
 
     def dead_letter(self, job: Job, error: str) -> None:

@@ -163,6 +163,9 @@ class StartChild(CallMessage):
 
     `last` is the failure of the previous try, if that try had the same child. Only then may the child be
     created again under an id that was purged.
+
+    With `gives_up`, a job above the child undoes its work, so the child is cancelled first, even if it is a
+    dead letter. That is a field of this message because an engine of 0.7.0, which ignores it, still answers.
     """
 
     TYPE = "start_child"
@@ -170,6 +173,7 @@ class StartChild(CallMessage):
     command: Enqueue | None = None
     worker_id: WorkerId | None = None
     last: CallFailure | None = None
+    gives_up: bool = False
 
 
 class CancelChild(CallMessage):
@@ -179,12 +183,16 @@ class CancelChild(CallMessage):
 
 
 class ChildEnded(CallMessage):
-    """To the caller's partition: the child has an `output`, unless there is a `failure`."""
+    """To the caller's partition: the child has an `output`, unless there is a `failure`.
+
+    `is_cancellable` says that the child is a dead letter, and that its engine knows `StartChild.gives_up`.
+    """
 
     TYPE = "child_ended"
 
     output: JsonBytes = NULL
     failure: CallFailure | None = None
+    is_cancellable: bool = False
 
     @property
     def queue(self) -> QueueName:

@@ -48,10 +48,7 @@ async def bulk_warnings(projection: Projection, action: str, filters: JobFilter)
         return ["No job can match, because the period does not begin before its end."]
     warnings = []
     if action == "cancel" and all(state.is_terminal for state in filters.states):
-        warnings.append(
-            "A dead letter without undos cannot be cancelled. Cancel children first, and their callers once "
-            "they are Cancelled."
-        )
+        warnings.append("A dead letter without undos cannot be cancelled.")
     for trait, warning in WARNINGS[action].items():
         try:
             count = await projection.read(count_with, filters, trait)

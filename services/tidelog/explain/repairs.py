@@ -152,18 +152,13 @@ class Repairs:
         has_undos, has_ended = self.undos.pending or self._has_undone, self._job.state.is_terminal
         may_undo = self._job.state in REQUEUEABLE_STATES and (has_undos or not self._is_known)
         text = "Its undos run in this order, and it then ends as Cancelled: {}. No other step is undone."
-        failed = (name for name in self._failed if name in self._calls)
-        first = (
-            "the failed child of {} has no undos, or you have cancelled it first and waited until it is "
-            "Cancelled"
-        )
+        children = "succeeded are cancelled first" if has_undos else "ended are cancelled too"
         is_awaited = self._job.caller and self._job.state not in REQUEUEABLE_STATES
         return self._repair(
             _about(text, self.undos.pending) or ("Its undos have run." if has_undos else ""),
             _about("Finished work is not undone: {}.", self._final if has_undos else self._done),
-            "Children that have not ended are cancelled too." if self._calls else "",
+            f"Children that have not {children}." if self._calls else "",
             "Its call fails, which may dead-letter its caller." if is_awaited else "",
-            condition=_about(first, failed),
             obstacle="It has ended." if has_ended and not may_undo else "",
         )
 

@@ -7,7 +7,19 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from tidelog import App, GiveUp, JobContext, Retry, SignalTimeout, Snooze, Step, StepFailed, StrictContext
+from tidelog import (
+    App,
+    CallFailed,
+    CancelJob,
+    GiveUp,
+    JobContext,
+    Retry,
+    SignalTimeout,
+    Snooze,
+    Step,
+    StepFailed,
+    StrictContext,
+)
 from tidelog.encryption import Encryption, Keys
 
 IS_NEW = "DEPLOYED" in os.environ
@@ -122,6 +134,15 @@ async def tour(ctx: StrictContext, trouble: str = "fails") -> None:
     await ctx.on_cancel("visa", None)
     await ctx.on_cancel("guide", replace(unbook.job("guide", ""), queue=ctx.queue))
     await ctx.call("trip", trip.job(trouble), queue=ctx.queue, key="child")
+
+
+@app.job("pays", retry=Retry(1))
+async def pays(ctx: StrictContext) -> None:
+    await ctx.on_cancel("card", replace(unbook.job("card", "fails"), queue=ctx.queue))
+    try:
+        await ctx.call("card", breaks.job(), queue=ctx.queue, key="child")
+    except CallFailed as failure:
+        raise CancelJob from failure
 
 
 @app.job("pinned", retry=Retry(1))

@@ -215,12 +215,10 @@ def cancelled_tour(q):
     assert "being retried" not in q.run("steps Q/job")
 
 
-def cancel_child(q):
-    assert "dead-letter its caller" not in q.run("why Q/child")
-    bulk = q.installation.run("cancel", "--queue", q.name, "--state", "DeadLettered", "--dry-run")
-    assert "Cancel children first" in bulk.stderr
-    q.run("cancel Q/child")
+def failed_child_of_a_stopped_undo(q):
+    q.enqueue("pays")
     q.until("Cancelled", "child")
+    q.until("DeadLettered")
 
 
 def requeue_undo(q):
@@ -382,11 +380,19 @@ CASES = {
     "only-the-undo": Case(
         lambda q: cancelled_trip(q, "fails"), "has failed", ["why *", REQUEUE], fix=requeue_undo, **UNDONE
     ),
-    "child-first": Case(
+    "given-up-child": Case(
+        failed_child_of_a_stopped_undo,
+        "'card' of Q/job (DeadLettered)",
+        [],
+        asked="child",
+        then=[REQUEUE],
+        ends={"job": "Cancelled", "child": "Cancelled"},
+        effects="uncard",
+    ),
+    "failed-child": Case(
         lambda q: q.enqueue("tour", {"trouble": ""}),
-        "'trip' has no undos, or you have cancelled it first and waited until it is Cancelled, go back",
+        "Children that have not succeeded are cancelled first.",
         ["why Q/child", f"-{REQUEUE}", "cancel Q/job"],
-        fix=cancel_child,
         ends={"job": "Cancelled"},
         effects="flight unhotel unflight unguide",
     ),

@@ -555,13 +555,91 @@ async def test_a_caller_leaves_a_succeeded_child_alone(a):
     await a.expect(job_id, effects=[*BOOKED, "-pay"])
 
 
-async def test_a_dead_lettered_child_is_kept_for_its_own_cancellation(a):
+@with_options({}, {"encryption": KEYS})
+async def test_a_dead_lettered_child_undoes_before_its_caller(a):
+    job_id = await a.dead_letter(a.holiday.job(catches=False))
+    await a.h.cancel(job_id)
+    await a.expect(job_id, effects=["+flight", *UNDONE[2:], "-pay"])
+    assert not a.h.jobs(state="DeadLettered")
+    assert a.h.job("default/trip").terminal_cause == f"caller-ended:{job_id}"
+
+
+async def test_a_caller_waits_for_the_failed_undo_of_a_dead_lettered_child(a):
+    job_id = await a.dead_letter(a.holiday.job(catches=False))
+    a.down.add("-hotel")
+    await a.h.cancel(job_id)
+    await a.expect(job_id, "Scheduled", ["+flight"])
+    a.down.clear()
+    await a.h.requeue("default/trip")
+    await a.expect(job_id, effects=["+flight", *UNDONE[2:], "-pay"])
+
+
+@pytest.mark.parametrize("queue", ["default", "partners"])
+@pytest.mark.parametrize("child", ["dead", "purged", "requeued", "running", "running to fail", "key taken"])
+async def test_a_failed_child_never_works_after_its_undo(a, queue, child):
+    async def body(ctx):
+        await ctx.on_cancel("pay", a.act.job("-pay"))
+        with suppress(CallFailed):
+            await ctx.call("pay", a.act.job("+pay"), queue=queue, key="pay", unique_key="pay")
+        await ctx.sleep("rest", 1_000)
+
+    a.body, a.down, child_id = body, {"+pay"}, f"{queue}/pay"
+    job_id = await a.start()
+    if child != "running to fail":
+        a.down.clear()
+    if child == "purged":
+        await a.h.purge(child_id)
+    elif child == "key taken":
+        await a.h.enqueue(a.act.job("other"), queue=queue, unique_key="pay", delay=1_000)
+    elif child != "dead":
+        await a.h.requeue(child_id)
+        await (a.h.pause_job(child_id) if child == "requeued" else a.h.advance(1))
+    await a.h.cancel(job_id)
+    await a.expect(job_id, effects=["+pay"] * (child == "running") + ["-pay"])
+    states = {"purged": [], "running": ["Succeeded"]}.get(child, ["Cancelled"])
+    children, undo = [job for job in a.h.jobs() if job.job_id == child_id], (await a.h.steps(job_id))[-2]
+    assert [job.state for job in children] == states
+    assert all(job.terminal_at <= undo.at for job in children)
+
+
+async def test_a_failed_child_is_cancelled_through_a_job_without_undos(a):
+    async def body(ctx):
+        await ctx.step("flight", a.do, "+flight")
+        await ctx.call("hotel", a.act.job("+hotel"))
+
+    a.body = body
     job_id = await a.dead_letter(a.holiday.job(catches=False))
     await a.h.cancel(job_id)
     await a.expect(job_id, effects=["+flight", "-pay"])
-    await a.h.advance(timedelta(days=60))
-    await a.h.cancel("default/trip")
-    await a.expect("default/trip", effects=["+flight", "-pay", *UNDONE[2:]])
+    assert not a.h.jobs(state="DeadLettered")
+
+
+async def test_a_point_of_no_return_keeps_the_earlier_failed_children(a):
+    async def body(ctx):
+        for name in ("early", "late"):
+            await ctx.on_cancel(f"before-{name}", None)
+            await ctx.on_cancel(name, a.act.job(f"-{name}"))
+            with suppress(CallFailed):
+                await ctx.call(name, a.act.job("+mail"), key=name)
+        raise CancelJob
+
+    a.body, a.down = body, {"+mail"}
+    await a.expect(await a.start(), effects=["-late"])
+    assert [a.h.job(f"partners/{key}").state for key in ("early", "late")] == ["DeadLettered", "Cancelled"]
+
+
+async def test_a_job_without_room_to_wait_still_cancels_its_failed_children(a):
+    async def body(ctx):
+        await ctx.on_cancel("mails", a.act.job("-mails"))
+        with suppress(CallFailed):
+            await ctx.gather(*(ctx.call(str(n), a.act.job("+mail")) for n in range(280)))
+        raise CancelJob
+
+    a.body, a.down = body, {"+mail"}
+    job_id = await a.start(seconds=600)
+    await a.expect(job_id, effects=["-mails"])
+    assert len(a.h.jobs(wire_name="act", state="Cancelled")) == 280
+    assert 0 < sum(step.name.startswith("call#2:") for step in await a.h.steps(job_id)) < 280
 
 
 @pytest.mark.parametrize("is_repaired", [True, False])

@@ -30,11 +30,11 @@ from tidelog_events.bounds import (
 )
 from tidelog_events.calls import Caller, CallFailure, Child
 from tidelog_events.causes import CancelCause, CancelKind, is_unstored_success
-from tidelog_events.commands import Enqueue, RecordStep, Report, ReturnedOutcome
+from tidelog_events.commands import Cancel, Enqueue, RecordStep, Report, ReturnedOutcome
 from tidelog_events.instants import LAST_INSTANT
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Result, StepReply
-from tidelog_events.states import JobState
+from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.steps import CALL_NAME, StepKind, TryName, WaitKind, last_try
 from tidelog_events.transitions import JobSignalled, StepRecorded
 from tidelog_events.wire import decode, derive, encode
@@ -184,6 +184,9 @@ def child_ended(decision: Decision, message: ChildEnded) -> None:
         return
     if (child := journal.child_of(name)) is None or child.began != message.caller.began:
         return  # a requeue has dropped the call
+    if message.is_cancellable and job.is_undoing and (name, child) in journal.unfinished_children():
+        decision.give_up(job, [(name, child)])  # it has failed before it could be cancelled
+        return
     failure, output = message.failure, message.output
     if journal.undos.is_call(name):  # nobody reads its output, which would take the room of other undos
         output = NULL
@@ -222,7 +225,9 @@ def start_child(decision: Decision, message: StartChild) -> None:
     """Create a child. If it exists from an earlier try, requeue it, or tell the caller how it has ended."""
     state, command, job_id = decision.state, message.command, message.child_id
     failure, last = None, message.last
-    if (child := _child(decision, message)) is not None:
+    if (child := _child(decision, message)) is not None and message.gives_up:
+        _give_up(decision, message, child)
+    elif child is not None:
         hindrance = None
         if command is not None and child.state.is_terminal and child.may_run:
             hindrance = requeue_job(decision, child, command, None)
@@ -243,7 +248,19 @@ def start_child(decision: Decision, message: StartChild) -> None:
         decision.tell(ChildEnded(**decision.call_fields(message.caller, job_id), failure=failure))
 
 
-def cancel_child(decision: Decision, message: CancelChild) -> None:
+def _give_up(decision: Decision, message: StartChild, child: Job) -> None:
+    """Cancel a child permanently. The caller waits for a dead letter whose undos need an operator."""
+    if child.state not in REQUEUEABLE_STATES or child.purge_requested:
+        if child.state.is_terminal:
+            decision.tell_caller(child, message.caller)
+    elif not child.is_undoing:
+        requeue_job(decision, child, Cancel(job_id=child.job_id), None)
+    cancel_child(decision, message)
+    if child.journal is not None and child.state is not JobState.SUCCEEDED and not child.undos.are_unfinished:
+        decision.give_up(child, child.journal.unfinished_children())
+
+
+def cancel_child(decision: Decision, message: StartChild | CancelChild) -> None:
     """Cancel a child that has not ended, since nobody waits for it any more."""
     child = _child(decision, message)
     if child is None or child.state.is_terminal:

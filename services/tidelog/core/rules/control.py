@@ -137,11 +137,12 @@ def requeue_job(
 ) -> str | None:
     """Requeue a job, or return the reason why it cannot be requeued.
 
-    `command` is an `Enqueue` if the job's caller tries the call again, and a `Cancel` if the job is to undo.
+    `command` is an `Enqueue` if the job's caller tries the call again, and a `Cancel` if it is given up.
     """
     if job.state is JobState.CANCELLED and job.is_undoing:
         return "it has undone its work"
-    if job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
+    will_run = type(command) is not Cancel or job.undos.are_unfinished
+    if will_run and job.unique_key is not None and decision.state.queue(job.queue).holders(job.unique_key):
         return "another job has its unique key"
     if isinstance(command, Enqueue) and job.journal is not None and job.journal.cleaned_up_after is not None:
         return "it has cleaned up after a failed step. Requeue it with an option first"
@@ -178,14 +179,15 @@ def requeue_job(
             dropped_steps=dropped_steps,
         )
     )
-    if job.is_undoing:
-        decision.request_undos(job, command if type(command) is Cancel else None)
     decision.wake_claims(job.queue)
     kept = job.open_calls()
     decision.cancel_children(job, {name: child for name, child in calls.items() if kept.get(name) != child})
     for name, child in kept.items():
         if calls.get(name) != child:  # the end of the call was dropped, but not its beginning
             decision.tell(StartChild(**decision.call_fields(job.as_caller(name, child.began), child.job_id)))
+    if job.journal is not None and job.is_undoing:
+        decision.request_undos(job, command if type(command) is Cancel else None)
+        decision.settle_children(job, job.journal)  # an engine of 0.7.0 may have left some
     return None
 
 
@@ -262,7 +264,7 @@ def purge(decision: Decision, command: Purge) -> None:
     if job.stops_order:
         leave_line(decision, job, command.actor)
     decision.emit(PurgeRequested(**decision.fact_fields(job, command.actor)))
-    if undos.cancellation is not None and job.caller is not None:
+    if undos.are_unfinished and job.caller is not None:
         decision.tell_caller(job, job.caller)  # it has waited for a repair
     if not decision.state.retained.is_needed(job) and decision.state.retained.keeping_batch(job) is None:
         decision.purge(job)

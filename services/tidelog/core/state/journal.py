@@ -17,10 +17,11 @@ import msgspec
 from msgspec.structs import replace
 
 from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEP_BYTES, MAX_STEPS
-from tidelog_events.calls import Child
-from tidelog_events.identity import CommandId
+from tidelog_events.calls import CallFailure, Child
+from tidelog_events.identity import CommandId, Sequence
 from tidelog_events.instants import Instant
 from tidelog_events.jsontext import NULL, JsonBytes, dumps
+from tidelog_events.states import REQUEUEABLE_STATES
 from tidelog_events.steps import (
     CALL_NAME,
     CANCEL_MARKS,
@@ -48,7 +49,7 @@ from tidelog_events.transitions import (
     StepsDropped,
 )
 from tidelog_events.undos import NO_UNDOS, Undos
-from tidelog_events.wire import Message, derive, encode
+from tidelog_events.wire import Message, decode, derive, encode
 
 _LONGEST_TIME: Final = JsonBytes(b'"2026-01-01T00:00:00.000001Z"')
 SHORTEST_FAILURE: Final = JsonBytes(b'{"state":"DeadLettered","lost":true,"has_worked":true}')
@@ -187,6 +188,36 @@ class Journal(Message, omit_defaults=True):
     def has_output(self, name: str) -> bool:
         """Whether the child of a call has succeeded."""
         return name in self.steps and self.steps[name].kind is StepKind.OUTPUT
+
+    def unfinished_children(self) -> list[tuple[str, Child]]:
+        """The children without an output since the last point of no return, each with the name of its call.
+
+        The children that run undos are left out.
+        """
+        undos, found = self.undos, dict[Sequence, tuple[str, Child]]()
+        for name, step in self.steps.items():
+            if StepMark.NO_RETURN in self.marks.get(name, ()):
+                found.clear()
+            elif step.child and step.kind is StepKind.OUTPUT:
+                found.pop(step.child.began, None)
+            elif step.child and step.kind is StepKind.CALL and not undos.is_call(name):
+                found[step.child.began] = name.partition(":")[2], step.child
+        return list(found.values())
+
+    def reopening(self, name: str, child: Child) -> str | None:
+        """The step that opens a call again if this child has ended it as a dead letter, and there is room."""
+        number = last_try(name, self.steps)
+        end = self.steps.get(TryName.ENDED.of(name, number))
+        if (
+            end is None
+            or end.child != child
+            or decode(CallFailure, end.value).state not in REQUEUEABLE_STATES
+        ):
+            return None
+        step = TryName.CALL.of(name, number + 1)
+        values = {step: NULL, TryName.ENDED.of(name, number + 1): SHORTEST_FAILURE}
+        is_free = self.steps.keys().isdisjoint((name, *values))
+        return step if is_free and self.exceeded_bound(values, child) is None else None
 
     def missed_before(self, name: str | None, attempt: int) -> tuple[StepValue, ...]:
         """The signals and ends of waits directly before a step, if they came after the attempt's grant.

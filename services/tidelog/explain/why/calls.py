@@ -22,9 +22,7 @@ def awaiting_calls(children: Sequence[CallLink], deadline: str) -> Reason:
             f"The handler waits for {count}: {named(children)}{deadline}. Next: {suggest('why', first)}."
         )
     if stuck := [each for each in children if each.state in REQUEUEABLE_STATES]:
-        sentence += (
-            f" A child that has failed while undoing must be repaired or purged first: {named(stuck)}."
-        )
+        sentence += f" A child whose undos cannot run must be repaired or purged first: {named(stuck)}."
     calls: list[Json] = [_details(child) for child in children[:MAX_HOLDERS]]
     return Reason(ReasonCode.AWAITING_CALLS, sentence, {"left": len(children), "calls": calls})
 
