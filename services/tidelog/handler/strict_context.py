@@ -276,7 +276,7 @@ class StrictContext(JobContext[StateT_co]):
             ```python
             booked = set()
 
-            @app.job("unbook")
+            @app.job("unbook", retry=Retry(max_attempts=1000))  # outlasts an outage
             async def unbook(key: str) -> None:
                 booked.discard(key)
 
