@@ -167,17 +167,6 @@ def is_unfit_value(cause: str | None, name: str) -> bool:
     return cause is not None and cause.startswith(unfit_value(name, "does not fit"))
 
 
-DROP_FAILURES: Final = "`requeue --retry-failed` drops it"
-"""The end of the terminal cause of a job whose recorded failure its new handler cannot use."""
-START_OVER: Final = "To start over, rerun the job."
-"""Part of the terminal cause of a job that a worker has stopped because it may have undone its work."""
-
-
-def is_after_undo(cause: str | None) -> bool:
-    """Whether a terminal cause has `START_OVER`."""
-    return exception_class(cause or "") == "tidelog.InvalidStep" and START_OVER in (cause or "")
-
-
 def is_unstored_success(cause: str | None) -> bool:
     """Whether a terminal cause says that the handler has finished, but its success could not be stored."""
     return exception_class(cause or "") in ("OutputNotStored", "OutputTooLarge", "FollowUpRefused")

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from tidelog.core.state.journal import Journal, StoredStep
 from tidelog.util.formatting import first_few
 from tidelog.util.shell import plain
-from tidelog_events.causes import is_after_undo, is_signal_timeout
 from tidelog_events.record import JobRecord
 from tidelog_events.states import REQUEUEABLE_STATES, JobState
 from tidelog_events.step_notes import OperationKind
@@ -129,10 +128,7 @@ class Repairs:
 
     def rerun(self) -> JobRepair:
         """A copy of the job starts from the beginning."""
-        cause = self._job.terminal_cause
-        has_given_up = (
-            self.cleaned_up_after or is_after_undo(cause) or (self._clean_up and is_signal_timeout(cause))
-        )
+        has_given_up = self.cleaned_up_after or (self._clean_up and self._job.state is JobState.DEAD_LETTERED)
         done = (name for name in self._done if name not in self._clean_up.values())
         return self._repair(
             "The copy repeats every step under a new id, and so with new idempotency keys."

@@ -23,7 +23,10 @@ from tidelog import (
 from tidelog.encryption import Encryption, Keys
 
 IS_NEW = "DEPLOYED" in os.environ
-app = App(encryption=Encryption(Keys({"one": bytes(range(32))})) if "ENCRYPTED" in os.environ else None)
+app = App(
+    edition=2 if "EDITION_2" in os.environ else 1,
+    encryption=Encryption(Keys({"one": bytes(range(32))})) if "ENCRYPTED" in os.environ else None,
+)
 
 
 def is_fixed(ctx) -> bool:
@@ -177,6 +180,14 @@ async def escrow(ctx: StrictContext) -> None:
     await ctx.step("charge", effect, ctx, "charge")
     await ctx.sleep("returns", 3_600)
     await ctx.step("pay", effect, ctx, "pay")
+
+
+@app.job("grows", version=2 if IS_NEW else 1)
+async def grows(ctx: StrictContext) -> None:
+    if IS_NEW and (ctx.first_version >= 2 or "GUARDED" not in os.environ):
+        await ctx.step("check", effect, ctx, "check")
+    await ctx.on_cancel("charge", replace(unbook.job("charge", ""), queue=ctx.queue))
+    await escrow(ctx)
 
 
 @app.job("family")

@@ -161,6 +161,14 @@ def undone_by_an_exception(q):
     q.run("requeue Q/job")
 
 
+def unguarded(q):
+    q.deploy()
+    q.enqueue("grows")
+    q.until_waiting()
+    q.deploy("DEPLOYED", "EDITION_2")
+    q.run("reschedule Q/job")
+
+
 def converted(q):
     q.deploy()
     q.enqueue("converted")
@@ -256,20 +264,20 @@ CASES = {
     "wrong-signal": Case(
         wrong_signal,
         "To send another signal",
-        [f"{REQUEUE} --from-step approval", f"-{REQUEUE}"],
+        [f"-{REQUEUE}", f"{REQUEUE} --from-step approval"],
         then=[APPROVE],
         effects="ask ship",
     ),
     "early-signal": Case(
         wrong_signal_between_tries,
         "drops the records of 'approval', 'other', 'ask', so they may be repeated.",
-        [f"{REQUEUE} --from-step approval", f"-{REQUEUE}"],
+        [f"-{REQUEUE}", f"{REQUEUE} --from-step approval"],
         then=[APPROVE],
     ),
     "child-signal": Case(
         wrong_signal_to_a_child,
         "Its callers up to",
-        ["requeue Q/child-1 --from-step approval", REQUEUE, f"-{REQUEUE}"],
+        [f"-{REQUEUE}", "requeue Q/child-1 --from-step approval", REQUEUE],
         asked="child-1",
         then=["signal-job Q/child-1 approval --payload JSON"],
         effects="before-1 ask ship",
@@ -278,7 +286,7 @@ CASES = {
     "late-signal": Case(
         lambda q: q.enqueue("approves", {"patient": False}),
         "To wait for the signal again",
-        [f"{REQUEUE} --from-step approval"],
+        [TRACEBACK, f"-{REQUEUE}", f"{REQUEUE} --from-step approval"],
         then=[APPROVE],
         effects="ask ship",
     ),
@@ -364,7 +372,7 @@ CASES = {
     "expired-saga": Case(
         lambda q: q.enqueue("expires"),
         "only if no work was undone or replaced by 'refund'",
-        [f"-{REQUEUE} --from-step approval", "rerun Q/job"],
+        [TRACEBACK, f"-{REQUEUE}", f"-{REQUEUE} --from-step approval", "rerun Q/job"],
         ends={"*": "DeadLettered"},
         effects="charge refund charge refund",
     ),
@@ -406,14 +414,14 @@ CASES = {
     "pinned-signal": Case(
         lambda q: q.enqueue("pinned", {"is_final": False}),
         "DeadLettered",
-        ["cancel Q/job"],
+        [TRACEBACK, f"-{REQUEUE}", "cancel Q/job"],
         ends={"job": "Cancelled"},
         effects="charge uncharge",
     ),
     "final-signal": Case(
         lambda q: q.enqueue("pinned", {"is_final": True}),
         "DeadLettered",
-        ["rerun Q/job"],
+        [TRACEBACK, f"-{REQUEUE}", "rerun Q/job"],
         ends={"*": "DeadLettered"},
         effects="charge charge",
     ),
@@ -476,12 +484,22 @@ CASES = {
     "undone": Case(
         undone_by_an_exception,
         "may have undone",
-        [TRACEBACK, "rerun Q/job"],
+        [TRACEBACK, f"-{REQUEUE}", "rerun Q/job"],
         ends={"*": "Succeeded"},
         effects="charge refund charge ship",
         has_worker=False,
     ),
-    "converted": Case(converted, "cannot raise again", [f"{REQUEUE} --retry-failed"], has_worker=False),
+    "unguarded": Case(
+        unguarded,
+        "To go forward",
+        [TRACEBACK, REQUEUE, "-cancel Q/job"],
+        fix=lambda q: q.deploy("DEPLOYED", "EDITION_2", "GUARDED"),
+        effects="charge pay",
+        has_worker=False,
+    ),
+    "converted": Case(
+        converted, "cannot raise again", [f"-{REQUEUE}", f"{REQUEUE} --retry-failed"], has_worker=False
+    ),
 }
 
 # For each job: its type, payload and state. For each of its buttons: a part of the question, the state of the

@@ -52,8 +52,7 @@ async def test_an_order_that_was_refunded_within_an_if_does_not_ship(shop):
     shop.deploy(release("OK"), version=2)
     cause = (await shop.requeue()).terminal_cause
     assert "begins 'ship' without having met the step 'refund'" in cause
-    assert "pending undos, cancel it first, and wait until it is Cancelled" in cause.partition("rerun")[0]
-    assert cause.endswith("A rerun repeats every step under a new job id.")
+    assert cause.endswith("If that step has undone work, only a rerun can start over.")
     assert shop.effects == ["charge", "refund"]
 
 

@@ -11,7 +11,6 @@ from tidelog.explain.why.waits import repairs_of, waiting_again, wrong_signal
 from tidelog.util.formatting import at, optional, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.causes import (
-    DROP_FAILURES,
     CancelCause,
     CancelKind,
     is_call_failure,
@@ -122,12 +121,13 @@ def _advice(diagnostics: JobDiagnostics, job: JobRecord) -> str:
 
 
 def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs) -> str:
+    """The requeue comes first whenever the engine accepts it, since every other repair may repeat work."""
     calls = diagnostics.calls
     repair = suggest("requeue", calls.topmost or job.job_id)
     above = f" Its callers up to {calls.topmost} have failed because of it." if calls.topmost else ""
     advice, requeue = "", repairs.requeue()
-    if special := _beyond_a_requeue(diagnostics, job, repairs, repair, above):
-        advice = special
+    if repairs.cleaned_up_after:
+        advice = f"{traceback_hint(diagnostics, job)}{above} {requeue.obstacle}"
     elif calls.children and is_call_failure(job.terminal_cause):
         lost = {each.name for each in diagnostics.operations if each.state is OperationState.LOST}
         failed = [each for each in calls.children if each.name not in lost] or calls.children
@@ -141,7 +141,10 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
     elif above:
         advice = f"{traceback_hint(diagnostics, job)}{above} To run them and this call again: {repair}."
     elif job.state is JobState.DEAD_LETTERED:
-        aim = "go forward" if repairs.undos.pending else "run it again"
+        aim = "go forward after a fix" if repairs.undos.pending else "run it again"
+        aim = (
+            "go on with a handler that catches the timeout" if is_signal_timeout(job.terminal_cause) else aim
+        )
         alone = " Its caller may have gone on, done the work in another way, or undone it." * bool(job.caller)
         advice = f"{traceback_hint(diagnostics, job)}{alone} {requeue.advice(aim, repair)}"
     elif job.state is JobState.QUARANTINED:
@@ -152,6 +155,8 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
     elif job.is_revivable:
         others = "parents" if job.batch is None else "failed members"
         advice = f" To run it after all, requeue its {others} and then run {suggest('revive', job.job_id)}."
+    if job.state in REQUEUEABLE_STATES:
+        advice += _beyond_a_requeue(diagnostics, job, repairs, above and f" Then run {repair}.")
     if job.state is JobState.DEAD_LETTERED and is_unfinished_at_deadline(job.terminal_cause):
         advice += " To cancel such jobs at their deadline instead, enqueue them with cancel_at_deadline=True."
     if job.workflow_id is not None and (job.state in REQUEUEABLE_STATES or job.is_revivable):
@@ -159,26 +164,26 @@ def _going_forward(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs
     return advice
 
 
-def _beyond_a_requeue(
-    diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs, repair: str, above: str
-) -> str:
-    """Advice for a job whose records would stop it again after a plain requeue. Otherwise it is empty."""
-    operations, topmost = diagnostics.operations, diagnostics.calls.topmost
-    then = above and f"{above} Then run {repair}."
-    anew = _starting_over(repairs.rerun(), job, topmost, then)
+def _beyond_a_requeue(diagnostics: JobDiagnostics, job: JobRecord, repairs: Repairs, then: str) -> str:
+    """Further repairs for a job whose records may stop it again. `then` repairs its failed callers."""
+    operations = diagnostics.operations
+    anew = _starting_over(repairs.rerun(), job, diagnostics.calls.topmost, then)
     timeouts = [each for each in operations if each.result and each.state is OperationState.TIMED_OUT]
     if timeouts and is_signal_timeout(job.terminal_cause):
         last = max(timeouts, key=lambda each: each.ended or 0)
         return waiting_again(repairs, job, last, "To wait for the signal again:", then + anew)
     if job.state is JobState.QUARANTINED and (signal := wrong_signal(diagnostics, job.terminal_cause)):
-        again = waiting_again(repairs, job, signal, "To send another signal, first run", then)
-        return f"{again} If the signal was right, deploy a handler that accepts it, and run {repair}."
+        return waiting_again(repairs, job, signal, "To send another signal, first run", then)
+    if repairs.cleaned_up_after:
+        aim = "run the failed step again"
+    elif job.state is JobState.QUARANTINED and any(
+        s.is_lenient_failure for o in operations for s in o.records
+    ):
+        aim = "go on with a handler that now takes a StrictContext"
+    else:
+        return anew
     retry = suggest("requeue", job.job_id, retry_failed=True)
-    go_on = f" {repairs.requeue(retry_failed=True).advice('run the failed step again', retry)}{then}"
-    if job.state is JobState.QUARANTINED and (job.terminal_cause or "").endswith(DROP_FAILURES):
-        return go_on
-    first = f" {repairs.requeue().obstacle}{go_on}" if repairs.cleaned_up_after else ""
-    return anew and f"{traceback_hint(diagnostics, job)}{first}{anew}"
+    return f" {repairs.requeue(retry_failed=True).advice(aim, retry)}{then}{anew}"
 
 
 def _starting_over(rerun: JobRepair, job: JobRecord, topmost: str | None, then: str) -> str:

@@ -17,7 +17,7 @@ from tidelog.handler.durable.strict.cursors import Cursors
 from tidelog.handler.durable.strict.notes import Notes
 from tidelog.handler.durable.strict.room import Room
 from tidelog.handler.durable.strict.undo_guard import UndoGuard
-from tidelog.handler.durable.strict.versions import AFTER_UNDO, REMEDY, Past
+from tidelog.handler.durable.strict.versions import REMEDY, Past
 from tidelog.handler.durable.strict.waves import Waves
 from tidelog.handler.durable.waits import Snooze, Waiting
 from tidelog.handler.failure import verdict_on
@@ -132,7 +132,8 @@ class StrictAttempt:
                 Doubt.UNMET_AT_NEW_WORK,
                 f"the handler begins {name!r} without having met the step {unmet[0]!r}. If you have added, "
                 "renamed or reordered steps, keep the old path for older jobs with `ctx.first_version`",
-                f"Otherwise look at {unmet[0]!r}. {AFTER_UNDO}",
+                f"Then deploy and requeue. If the job is no longer meant to reach {unmet[0]!r}, add that to "
+                "`removed_steps` instead. If that step has undone work, only a rerun can start over.",
             )
 
     def check_complete(self, caught_up_to: int) -> None:

@@ -6,7 +6,6 @@ import re
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
-from tidelog_events.causes import DROP_FAILURES, START_OVER
 from tidelog_events.steps import (
     CALL_ENDS,
     CLEAN_UP_MARKS,
@@ -15,7 +14,6 @@ from tidelog_events.steps import (
     StepKind,
     StepMark,
     StepValue,
-    is_failure_record,
 )
 
 REMEDY: Final = (
@@ -26,9 +24,7 @@ REMEDY: Final = (
 )
 AFTER_UNDO: Final = (
     "If that step has undone nothing, add it to the `removed_steps` of the job type, even if the handler "
-    "still has it. Then deploy and requeue. If it has undone work, the job cannot go on. If the job has "
-    f"pending undos, cancel it first, and wait until it is Cancelled. {START_OVER} "
-    "A rerun repeats every step under a new job id."
+    "still has it. Then deploy and requeue. If it has undone work, only a rerun can start over."
 )
 
 
@@ -45,11 +41,10 @@ def version_conflict(
         if (step.handler_version or 0) > (version or 0):
             done = "has recorded a wait" if step.kind in WAIT_ENDS else "has recorded steps"
             return f"a strict handler of version {step.handler_version} {done}, and this one {own}. {remedy}"
-        is_lenient = not step.handler_version and step.kind is not StepKind.SLEEP
-        if version is not None and is_lenient and is_failure_record(step.name, step.kind):
+        if version is not None and step.is_lenient_failure:
             return (
                 "a handler with a JobContext has recorded a failure, which a strict handler cannot raise "
-                f"again. {DROP_FAILURES}"
+                "again. `requeue --retry-failed` drops it"
             )
     if (newest := max(open_waits, default=0)) > (version or 0):
         return f"a strict handler of version {newest} has begun a wait, and this one {own}. {remedy}"
