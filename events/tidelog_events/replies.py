@@ -235,9 +235,13 @@ class HeartbeatReply(Reply):
 
 
 class ReportReply(Reply):
-    """One result for each outcome, in the order of the command."""
+    """One result for each outcome, in the order of the command.
+
+    `messages` says for the first jobs with `WaitRefused` which bound their waits would exceed.
+    """
 
     results: tuple[RowResult, ...]
+    messages: dict[JobId, str] | UnsetType = UNSET
 
 
 class CancelRequestedPush(Message):

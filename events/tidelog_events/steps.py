@@ -10,7 +10,13 @@ from typing import Annotated, Any, Final, Protocol, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
-from tidelog_events.bounds import MAX_CURSOR_BYTES, MAX_STEP_BYTES, MAX_STEP_NAME_CHARS, MAX_STEPS
+from tidelog_events.bounds import (
+    MAX_ALL_STEPS_BYTES,
+    MAX_CURSOR_BYTES,
+    MAX_STEP_BYTES,
+    MAX_STEP_NAME_CHARS,
+    MAX_STEPS,
+)
 from tidelog_events.calls import Child
 from tidelog_events.fields import (
     JSON,
@@ -40,6 +46,32 @@ CursorField: TypeAlias = Annotated[
 
 MAX_WAIT_NAMES_BYTES: Final = 32 * 1024
 """The total size of the names in `WaitSpec.others`. Both the job's entry and its event contain them."""
+
+_FEWER_RECORDS: Final = (
+    "Call jobs that each do a part of the work, use a batch for many calls, record one undo for many items, "
+    "or put a loop into one step that uses `ctx.save_cursor`"
+)
+SMALLER_RECORDS: Final = (
+    "Set TIDELOG_LARGE_VALUES, which keeps large values out of the records, or record fewer values. "
+    + _FEWER_RECORDS
+)
+
+
+def too_many_records(recorded: int) -> str:
+    """Why a job with so many steps has no place for another one, and the remedy."""
+    rest = "" if recorded >= MAX_STEPS else ". Its unfinished work and its undos need the rest"
+    return (
+        f"a job has room for the records of {MAX_STEPS} steps, and this one has {recorded}{rest}. A call "
+        f"takes two records, and an undo four. {_FEWER_RECORDS}"
+    )
+
+
+def too_many_bytes(size: int) -> str:
+    """Why the steps of a job cannot grow to this size, and the remedy."""
+    return (
+        f"the records of the job would have {size} bytes, with the room for its calls and undos; at most "
+        f"{MAX_ALL_STEPS_BYTES} are allowed. {SMALLER_RECORDS}"
+    )
 
 
 class StepKind(StrEnum):

@@ -472,7 +472,10 @@ async def test_the_number_of_calls_has_a_bound() -> None:
     def calls(ctx: JobContext):
         return asyncio.gather(*(ctx.call(str(n), shop.child.job(n)) for n in range(501)))
 
-    assert "The call '500' is refused: the job has 1000 steps" in await refusal(shop, calls)
+    assert (
+        "'500' is refused: a job has room for the records of 1000 steps, and this one has 500."
+        in await refusal(shop, calls)
+    )
     assert len(shop.ran) == 500
 
 

@@ -83,7 +83,7 @@ async def test_no_step_starts_without_a_place_for_its_value(shop):
         await ctx.gather(*(ctx.step(f"mail-{n}", shop.do, "mail", 1) for n in range(1_005)), limit=300)
 
     job = await shop.run(handler, patience=60)
-    assert "the job has 1000 steps already" in job.terminal_cause
+    assert "room for the records of 1000 steps" in job.terminal_cause
     assert len(shop.effects) == len(await shop.h.steps(JOB)) > 0
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, assert_never
+from typing import Any, Final, assert_never
 
 from msgspec import UNSET
 
@@ -42,14 +42,18 @@ from tidelog_events.transitions import (
 )
 from tidelog_events.undos import Undos
 
+_MAX_MESSAGES: Final = 100
+"""A report may have any number of rows, but its reply must fit into a record."""
+
 
 def report(decision: Decision, command: Report) -> None:
     """Apply the outcomes in order, each with its cascade. A rejected one does not affect the others."""
-    results = tuple(_apply(decision, command, row) for row in command.outcomes)
-    decision.reply(command, Result.OK, ReportReply, results=results)
+    messages: dict[JobId, str] = {}
+    results = tuple(_apply(decision, command, row, messages) for row in command.outcomes)
+    decision.reply(command, Result.OK, ReportReply, results=results, messages=messages or UNSET)
 
 
-def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
+def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[JobId, str]) -> RowResult:
     job = leased_job(decision, command.worker_id, row)
     if job is None:
         return RowResult.STALE_LEASE
@@ -59,11 +63,17 @@ def _apply(decision: Decision, command: Report, row: Outcome) -> RowResult:
             row, must_stop = _while_undoing(row, undos), False
         elif undos.pending and type(row) is not Success and (must_stop or type(row) is CancelledOutcome):
             return _turn_to_undos(decision, command, job, row)
-    return _end_attempt(decision, command, job, row, must_stop=must_stop)
+    return _end_attempt(decision, command, job, row, messages, must_stop=must_stop)
 
 
 def _end_attempt(
-    decision: Decision, command: Report, job: Job, row: Outcome, *, must_stop: bool
+    decision: Decision,
+    command: Report,
+    job: Job,
+    row: Outcome,
+    messages: dict[JobId, str],
+    *,
+    must_stop: bool,
 ) -> RowResult:
     follow_ups: tuple[JobId, ...] = ()
     wait = next_calls = None
@@ -78,9 +88,12 @@ def _end_attempt(
     elif isinstance(row, ReturnedOutcome):
         if row.wait is not None and not must_stop:
             next_calls = next_calls_of(command, row, job)
-            wait = begin_wait(decision, command, job, row, row.wait, next_calls)
-            if wait is None:
+            begun = begin_wait(decision, command, job, row, row.wait, next_calls)
+            if isinstance(begun, str):
+                if len(messages) < _MAX_MESSAGES:
+                    messages[job.job_id] = begun
                 return RowResult.WAIT_REFUSED
+            wait = begun
         if row.pause_queue and row.next_due is not None:
             pause_for_worker(decision, job.queue, row.next_due, command.worker_id)
     if isinstance(row, UnfinishedOutcome) and row.cursor is not UNSET:

@@ -156,8 +156,8 @@ def begin_wait(
     row: ReturnedOutcome,
     wait: WaitSpec,
     next_calls: Iterable[str],
-) -> JobWait | None:
-    """The wait of a job that is about to be returned. None if its steps do not fit.
+) -> JobWait | str:
+    """The wait of a job that is about to be returned, or why it does not fit.
 
     A single sleep is recorded now, since only its end makes the job due. A sleep beside other waits is
     recorded when it ends, so that the order of the steps tells which wait came first.
@@ -166,7 +166,7 @@ def begin_wait(
     if wait.name is None:
         return JobWait(kind=wait.kind, name=None, until=until)
     if sum(len(encode(each.name)) for each in wait.others or ()) > MAX_WAIT_NAMES_BYTES:
-        return None
+        return f"the names of its waits and calls have over {MAX_WAIT_NAMES_BYTES} bytes. Use shorter names"
     journal = job.journal or Journal()
     ends = journal.timeouts | journal.sleeps | dict.fromkeys(journal.steps, decision.now)
     asked = NamedWait(kind=wait.kind, name=wait.name, until=until), *(wait.others or ())
@@ -179,8 +179,8 @@ def begin_wait(
         (replace(each, until=ends.get(each.name, each.until)) for each in asked), key=attrgetter("until")
     )
     if new := [each for each in waits if each.name not in journal.steps and each.kind is not WaitKind.CALL]:
-        if journal.exceeded_bound({each.name: each.ending()[1] for each in new}) is not None:
-            return None
+        if bound := journal.exceeded_bound({each.name: each.ending()[1] for each in new}):
+            return bound
         if not others and first.kind is WaitKind.SLEEP:
             fields = step_fields(decision, job, first.name, *first.ending(), report.actor)
             fields["handler_version"] = fields["handler_version"] or row.handler_version or UNSET

@@ -37,6 +37,8 @@ from tidelog_events.steps import (
     WaitKind,
     is_failure_record,
     last_try,
+    too_many_bytes,
+    too_many_records,
 )
 from tidelog_events.transitions import (
     CursorSaved,
@@ -248,11 +250,11 @@ class Journal(Message, omit_defaults=True):
         undos = Undos((*values, *self.undos.pending)) if StepMark.ON_CANCEL in marks else self.undos
         kept, size = undos.room(values)
         if len(self.steps) + len(places) + len(self.calls) - len(ended) + kept > MAX_STEPS:
-            return f"the job has {MAX_STEPS} steps already, which is the limit"
+            return too_many_records(len(self.steps))
         size += self.size + sum(starmap(_size_of, places.items())) + self.reserved
         size += _size_of_child(child) * len(values) - sum(map(self._room_of, ended))
         if size > MAX_ALL_STEPS_BYTES:
-            return f"the steps of the job would have {size} bytes; at most {MAX_ALL_STEPS_BYTES} are allowed"
+            return too_many_bytes(size)
         return None
 
     def has_room(self, *, steps: int, size: int) -> bool:

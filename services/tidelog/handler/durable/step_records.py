@@ -25,14 +25,13 @@ from tidelog_events.errors import TidelogError
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.jsontext import NULL, JsonBytes
 from tidelog_events.replies import Grant, Result, StepReply
-from tidelog_events.steps import StepKind, StepMark, StepValue
+from tidelog_events.steps import SMALLER_RECORDS, StepKind, StepMark, StepValue, too_many_records
 from tidelog_events.undos import Undos
 
-FEWER_STEPS: Final = "Store large values elsewhere, and use `ctx.save_cursor` in loops instead of many steps."
-_FEWER_CALLS: Final = (
-    "Each call takes two steps. Call jobs that each make a part of the calls, or use a batch."
+_FULL_OF_TRIES: Final = (
+    "the job's records have no room for another try. Requeue the undo's own job, and this one after that has "
+    "succeeded"
 )
-_REQUEUE_UNDO: Final = "Requeue the undo's own job, and this one after that has succeeded."
 
 
 class StepRecords:
@@ -64,7 +63,7 @@ class StepRecords:
     def check_room(self, name: str, reserved: int = 0) -> None:
         """Refuse a new step before its function costs anything. `reserved` further places are taken."""
         if len(self.steps) + reserved >= MAX_STEPS:
-            self._refuse_size(name, f"the job has {MAX_STEPS} steps already, which is the limit")
+            self._refuse_size(name, too_many_records(len(self.steps)))
 
     def type_of(self, name: str, read: Callable[[Any], ValueType], source: object) -> ValueType:
         """The type that `read` finds for a function or a hint."""
@@ -129,9 +128,9 @@ class StepRecords:
         if reply.result in (Result.PAYLOAD_TOO_LARGE, Result.CALL_REFUSED):
             if not sent.known.child:
                 self._refuse_size(sent.known.name, reply.message)
-            remedy = _REQUEUE_UNDO if Undos.of(self.steps.values()).cancellation else _FEWER_CALLS
-            remedy = f" {remedy}" * (reply.result is Result.PAYLOAD_TOO_LARGE)
-            self._owner.refuse(f"The call {sent.known.origin[0]!r} is refused: {reply.message}.{remedy}")
+            is_undo = reply.result is Result.PAYLOAD_TOO_LARGE and Undos.of(self.steps.values()).cancellation
+            reason = _FULL_OF_TRIES if is_undo else reply.message
+            self._owner.refuse(f"The call {sent.known.origin[0]!r} is refused: {reason}.")
         async with self._adding:
             await self._add_stored(reply.missed if reply.step is None else (*reply.missed, reply.step))
             self._add(sent.known)
@@ -224,10 +223,12 @@ class StepRecords:
 
     def _check_size(self, name: str, text: JsonBytes) -> None:
         if len(text) > (bound := self.codec.capacity(self.codec.bound(MAX_STEP_BYTES))):
-            self._refuse_size(name, f"it has {len(text)} bytes of JSON; at most {bound} are allowed")
+            self._refuse_size(
+                name, f"it has {len(text)} bytes of JSON; at most {bound} are allowed. {SMALLER_RECORDS}"
+            )
 
     def _refuse_unfit(self, name: str, error: UnfitValue) -> NoReturn:
         self._owner.refuse(f"The value of {name!r} cannot be stored: it {error}.")
 
     def _refuse_size(self, name: str, reason: str | None) -> NoReturn:
-        self._owner.refuse(f"The step {name!r} cannot be stored: {reason}. {FEWER_STEPS}")
+        self._owner.refuse(f"The step {name!r} cannot be stored: {reason}.")

@@ -12,7 +12,6 @@ from typing import assert_never
 from tidelog.handler.context import ReadProgress
 from tidelog.handler.durable.cursor import ReadCursor
 from tidelog.handler.durable.step_port import ReadNotes
-from tidelog.handler.durable.step_records import FEWER_STEPS
 from tidelog.handler.failure import FailureText
 from tidelog.retry import BY_POLICY, NextDue
 from tidelog.roles.worker import outcomes
@@ -32,11 +31,9 @@ from tidelog.roles.worker.outcomes import job_fields, log_failure, log_lost_leas
 from tidelog.roles.worker.reports import ReportedRow, Reports
 from tidelog.roles.worker.settings import WorkerSettings
 from tidelog.util.formatting import first_few
-from tidelog_events.bounds import MAX_ALL_STEPS_BYTES, MAX_STEPS
 from tidelog_events.commands import Failure, Outcome, Success
 from tidelog_events.identity import CommandId, JobId, Sequence, partition_of
 from tidelog_events.replies import Grant, HeartbeatReply, RowResult
-from tidelog_events.steps import MAX_WAIT_NAMES_BYTES
 
 CANCEL_SECONDS = 5.0
 """How long a handler may take to stop after its timeout, before the attempt fails without it."""
@@ -280,14 +277,9 @@ class Attempts:
                     due=None,
                 )
             case RowResult.WAIT_REFUSED:
-                self._report_failure(
-                    lease,
-                    f"WaitRefused: a sleep or a signal needs a step, and the job has reached the limit of "
-                    f"{MAX_STEPS} steps or {MAX_ALL_STEPS_BYTES} bytes, or its waits and calls "
-                    f"have over {MAX_WAIT_NAMES_BYTES} bytes of names. {FEWER_STEPS} To wait in a loop, "
-                    "raise `Snooze`.",
-                    due=None,
-                )
+                reason = row.message or "its records or the names of its waits would exceed a bound"
+                error = f"WaitRefused: the job cannot wait: {reason}. To wait in a loop, raise `Snooze`."
+                self._report_failure(lease, error, due=None)
             case _:
                 assert_never(row.result)
 

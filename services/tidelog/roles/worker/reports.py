@@ -51,6 +51,7 @@ class ReportedRow:
     outcome: Outcome
     result: RowResult
     was_repeated: bool
+    message: str | None = None
 
 
 class Reports:
@@ -128,7 +129,9 @@ class Reports:
             return []
         del self._sent[sent.outgoing.command_id]
         return [
-            ReportedRow(row.outcome, result, sent.sent_count > 1)
+            ReportedRow(
+                row.outcome, result, sent.sent_count > 1, (reply.messages or {}).get(row.outcome.job_id)
+            )
             for row, result in zip(sent.rows, reply.results, strict=True)
         ]
 
