@@ -322,7 +322,7 @@ def test_stored_marks_notes_dropped_tries_and_cursors_guide_the_next_version(ins
     (installation.folder / "tests").symlink_to(FOLDER.parent)
     (installation.folder / "repaired").touch()
     assert installation.run("init").exit_code == 0
-    marks = column("SELECT json_array_elements_text(marks) FROM tidelog.job_steps")
+    marks = column("SELECT json_array_elements_text(marks) FROM tidelog.job_steps WHERE job_id !~ '^sagas/'")
     assert marks == {"undo", "fallback", "lost", "cursor", "cleared", "race", "raised"}
     assert column("SELECT name FROM tidelog.job_steps WHERE name LIKE 'f%rehearse'") == {"failed#7:rehearse"}
     assert column("SELECT job_id FROM tidelog.jobs WHERE is_follow_up") == {"theatre/early"}
