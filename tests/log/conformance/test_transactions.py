@@ -135,7 +135,7 @@ async def test_a_cancelled_transaction_is_written_completely_or_not_at_all(
         sent += [f"confirmed {turns}", f"cancelled after {turns} turns of the event loop"]
         # This one connects, so that the next one is cancelled while it writes.
         await writer.append(batch(topics, sent[-2]), timeout=SECONDS)
-        appending = asyncio.create_task(writer.append(batch(topics, sent[-1]), timeout=SECONDS))
+        appending = asyncio.Task(writer.append(batch(topics, sent[-1]), timeout=SECONDS))  # never eager
         for _ in range(turns):
             await asyncio.sleep(0)
         appending.cancel()
