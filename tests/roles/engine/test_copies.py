@@ -19,6 +19,7 @@ from tests.roles.engine.house import FAST, REPLY_PARTITIONS, House, eventually, 
 from tidelog.admin.doctor.engines import judge_standbys
 from tidelog.log.port import LogError, LogUnavailable, NewRecord, TopicPartition
 from tidelog.log.scan import scan
+from tidelog.log.standbys import share_out
 from tidelog.metrics.definitions import WITHOUT_STANDBY
 from tidelog.roles.engine import disk
 from tidelog.roles.engine.metrics import EngineMetrics
@@ -347,6 +348,26 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
             free = 2**40
             await until_doctor_says()
             assert stores(house, tmp_path / "b") == {0}
+
+
+async def test_a_copy_from_before_a_restart_gives_way_too(house, tmp_path, monkeypatch):
+    async with engine_on(house, tmp_path / "a"):
+        await end_jobs(house, "early")
+        await copy_into(house, tmp_path / "b")
+        monkeypatch.setattr(disk, "room", lambda _: disk.Room(100, 2**40))
+        async with engine_on(house, tmp_path / "b") as standby:
+            await eventually(lambda: not standby.is_warming and not stores(house, tmp_path / "b"))
+
+
+async def test_an_engine_that_gets_nothing_at_first_keeps_its_old_stores(house, tmp_path, monkeypatch):
+    """A broker that has just started reports no topics, so the group has no partitions to assign."""
+    async with engine_on(house, tmp_path):
+        await end_jobs(house, "early")
+    monkeypatch.setattr("tidelog.roles.engine.copies._UNUSED_SECONDS", 0.0)
+    monkeypatch.setattr("tests.log.memory.store.share_out", lambda _, members, __: share_out([], members, {}))
+    async with engine_on(house, tmp_path) as engine:
+        await eventually(lambda: engine.is_ready)
+    assert stores(house, tmp_path) == {0}
 
 
 async def test_small_copies_are_kept_on_a_disk_with_little_room(wide_house, tmp_path, monkeypatch):

@@ -106,7 +106,7 @@ class CopyKeeper:
     def lacks_copies(self) -> bool:
         """Whether a copy that the engine should have is not ready yet. One that has given way is left out."""
         wanted = (self._duties.incoming | self._duties.standby) - self._ready()
-        return any(not self._held[one].has_given_way for one in wanted)
+        return any(one in wanted and not held.has_given_way for one, held in enumerate(self._held))
 
     def follow(self, duties: Duties, owned: Collection[int], serving: Collection[int]) -> None:
         """Start and stop copies. `owned` are the partitions whose stores a takeover or a term may use."""
@@ -156,8 +156,8 @@ class CopyKeeper:
 
     async def _tidy(self) -> None:
         """Delete the stores that are not needed, and measure the others."""
-        if self._folder is not None:
-            needed = {*self._owned, *self._duties.incoming, *self._duties.standby}
+        needed = {*self._owned, *self._duties.incoming, *self._duties.standby}
+        if self._folder is not None and needed:  # while a broker starts, a group may assign nothing at all
             # RocksDB does not delete an open store. But any store of these partitions may be opened next.
             is_open = {*self._serving, *self._open_copies()}
             seconds = _UNUSED_SECONDS if self._free_bytes() >= _RESERVE_BYTES else 0
@@ -186,6 +186,8 @@ class CopyKeeper:
             while True:
                 began, seconds = time.monotonic(), self._interval
                 try:
+                    if not held.has_given_way:
+                        await held.replica.open()  # so that a store from an earlier use gives way too
                     # Twice the size of a deleted copy, or it would be read and deleted again and again.
                     await self._check_room(partition, 2 * lost_bytes)
                     await self._update(partition, held)
@@ -209,10 +211,9 @@ class CopyKeeper:
 
     async def _update(self, partition: int, held: _Held) -> None:
         replica = held.replica
-        is_checked = replica.store is not None and held.complete_at > -inf
         store = await replica.open()
         end = await checkpoint_at_end(self._log, replica.reader.state)
-        if is_checked and store.checkpoint is not None and store.checkpoint.offset == end.offset:
+        if held.complete_at > -inf and store.checkpoint is not None and store.checkpoint.offset == end.offset:
             await in_thread(store.write, {}, end)  # an idle partition needs no reader
         else:
             origin = await current_origin(self._log, self._topics, len(self._held))
