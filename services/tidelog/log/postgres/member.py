@@ -38,6 +38,7 @@ _HEARTBEAT: Final = "SELECT * FROM tidelog_log.renew_member($1, $2, $3)"
 _LIVING: Final = "SELECT * FROM tidelog_log.living_members($1)"
 _HEARTBEAT_WITH_COPIES: Final = "SELECT * FROM tidelog_log.renew_copies($1, $2, $3, $4)"
 _LIVING_WITH_COPIES: Final = "SELECT * FROM tidelog_log.living_copies($1)"
+_KNOWS_COPIES: Final = "SELECT to_regproc('tidelog_log.renew_copies') IS NOT NULL"
 _COMMITTED: Final = "SELECT next_offset FROM tidelog_log.committed_offsets($1) WHERE partition = $2"
 _COMMIT: Final = "SELECT tidelog_log.commit_offsets($1, $2, $3, $4, $5)"
 
@@ -85,7 +86,8 @@ class PostgresMember(SignalledMember):
         self._is_closed = False
         self._has_declined = False
         self._copies = copies
-        self._living = _LIVING if copies is None else _LIVING_WITH_COPIES
+        self._announces = False
+        """Whether it has copies, and `tidelog init` has given the schema a place for them."""
 
     @classmethod
     async def join(cls, session: Session, group: str, topic: Topic, copies: Copies | None) -> PostgresMember:
@@ -158,6 +160,8 @@ class PostgresMember(SignalledMember):
 
     async def _beat(self) -> None:
         """Send a heartbeat. If the assignment does not fit the living members, change it."""
+        if self._copies is not None and not self._announces:
+            ((self._announces,),) = await self._session.fetch(_KNOWS_COPIES)
         may_wait = self._has_declined or (self._copies is not None and self._copies.is_warming)
         rows = await self._session.fetch(self._living, self._group_id) if may_wait else []
         group = _Group(self._partitions, rows)
@@ -167,14 +171,18 @@ class PostgresMember(SignalledMember):
         if self._must_leave(group.shares) or group.needs_change:
             group = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
         self._assigned = frozenset(group.shares.get(self.id, ()))
-        has_duties = group.has_duties and self._copies is not None
+        has_duties = group.has_duties and self._announces
         self._next_duties = group.duties.get(self.id, Duties()) if has_duties else None
         self._refresh()
         self._signal.set()
 
+    @property
+    def _living(self) -> str:
+        return _LIVING_WITH_COPIES if self._announces else _LIVING
+
     async def _renew(self) -> list[Record]:
         arguments = self._group_id, self.id, MEMBER_SECONDS
-        if self._copies is None:
+        if not self._announces:
             return await self._session.fetch(_HEARTBEAT, *arguments)
         announced = msgspec.json.encode(self._copies, order="deterministic").decode()
         return await self._session.fetch(_HEARTBEAT_WITH_COPIES, *arguments, announced)
