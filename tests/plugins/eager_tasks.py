@@ -16,15 +16,9 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(EagerLoops())
 
 
-def _new_task(coroutine, *, eager_start=False, **options):
-    """An engine has a loop of its own, which no application configures. Only tests share it."""
-    is_engine = getattr(coroutine, "__qualname__", "").startswith("Engine.")
-    return asyncio.Task(coroutine, eager_start=eager_start and not is_engine, **options)
-
-
 def _new_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
-    loop.set_task_factory(asyncio.create_eager_task_factory(_new_task))  # anyio recognizes this factory
+    loop.set_task_factory(asyncio.eager_task_factory)
     return loop
 
 

@@ -71,7 +71,7 @@ class EngineSettings:
 class _Served:
     """A partition that this engine serves, or takes over, in a task."""
 
-    task: asyncio.Task[None]
+    task: asyncio.Task[None] = field(init=False)
     processor: Processor | None = None
     replica: Replica | None = None
     stopping: bool = False
@@ -248,8 +248,8 @@ class Engine:
 
     def _follow_assignment(self, assignment: frozenset[int]) -> None:
         for partition in sorted(assignment - self._served.keys()):
-            task = asyncio.create_task(self._own(Partition(partition)))
-            self._served[partition] = _Served(task)
+            served = self._served[partition] = _Served()
+            served.task = asyncio.create_task(self._own(Partition(partition), served))
         for partition, served in list(self._served.items()):
             if partition not in assignment and not served.stopping:
                 served.stop()
@@ -299,9 +299,8 @@ class Engine:
                     "Serving no partition: this engine is a standby, or the consumer group is still forming."
                 )
 
-    async def _own(self, partition: Partition) -> None:
+    async def _own(self, partition: Partition, served: _Served) -> None:
         """Serve a partition with the engine's copy of it."""
-        served = self._served[partition]
         async with self._keeper.lend(partition) as served.replica:
             await self._keep_serving(partition, served)
 
