@@ -17,7 +17,7 @@ from tests.roles.engine.faults import fail_writes
 from tests.roles.engine.house import FAST, REPLY_PARTITIONS, House, eventually, on_every_log
 
 from tidelog.admin.doctor.engines import judge_standbys
-from tidelog.log.port import LogError, LogUnavailable, NewRecord, TopicPartition
+from tidelog.log.port import Copies, LogError, LogUnavailable, NewRecord, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.log.standbys import share_out
 from tidelog.metrics.definitions import WITHOUT_STANDBY
@@ -77,6 +77,13 @@ async def copy_into(house, folder):
         await replica.update(await checkpoint_at_end(house.log, replica.reader.state), None)
     finally:
         await replica.close()
+
+
+async def make_older(house, folder, seconds):
+    store = Store.open(folder / f"{house.topics.prefix}-0")
+    store.checkpoint.saved_at -= seconds
+    store.write({}, store.checkpoint)
+    await store.close()
 
 
 def stores(house, folder):
@@ -209,10 +216,7 @@ async def test_on_kafka_a_store_is_used_for_as_long_as_the_topic_keeps_tombstone
     async with house.running():
         await end_jobs(house, "early")
     await copy_into(house, tmp_path)
-    store = Store.open(tmp_path / f"{house.topics.prefix}-0")
-    store.checkpoint.saved_at -= hours * HOUR
-    store.write({}, store.checkpoint)
-    await store.close()
+    await make_older(house, tmp_path, hours * HOUR)
     if is_denied:
         monkeypatch.setattr(house.log, "describe_topics", deny)
     await (await house.take_over(tmp_path)).close()
@@ -326,6 +330,7 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
     monkeypatch.setattr(disk, "room", lambda folder: disk.Room(free if folder.name == "b" else 2**40, 2**40))
     monkeypatch.setattr("tidelog.roles.engine.copies._LARGE_BYTES", 1)
     monkeypatch.setattr("tidelog.roles.engine.copies._TIDY_SECONDS", 0.0)
+    monkeypatch.setattr("tidelog.roles.engine.copies._SPARED_SECONDS", 0.0)
 
     async def until_doctor_says(*messages):
         async with asyncio.timeout(SECONDS):
@@ -351,12 +356,80 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
 
 
 async def test_a_copy_from_before_a_restart_gives_way_too(house, tmp_path, monkeypatch):
+    monkeypatch.setattr("tidelog.roles.engine.copies._SPARED_SECONDS", 0.0)
     async with engine_on(house, tmp_path / "a"):
         await end_jobs(house, "early")
         await copy_into(house, tmp_path / "b")
         monkeypatch.setattr(disk, "room", lambda _: disk.Room(100, 2**40))
         async with engine_on(house, tmp_path / "b") as standby:
             await eventually(lambda: not standby.is_warming and not stores(house, tmp_path / "b"))
+
+
+async def test_after_a_crash_an_engine_keeps_its_only_store_on_a_short_disk(
+    house, tmp_path, monkeypatch, begins
+):
+    async with engine_on(house, tmp_path):
+        await end_jobs(house, "early")
+    monkeypatch.setattr(disk, "room", lambda _: disk.Room(100, 2**40))
+    dead = await house.log.join(house.topics.engine_group, house.topics.commands, Copies(frozenset({0})))
+    async with engine_on(house, tmp_path) as engine:
+        await eventually(lambda: not engine.is_warming)
+        await dead.close()
+        assert await result_of(house, "early") == "Cancelled"
+    assert begins.count(None) == 1
+
+
+async def test_an_owner_whose_store_is_far_behind_leaves_its_partition_to_a_ready_engine(
+    house, tmp_path, monkeypatch
+):
+    async with engine_on(house, tmp_path / "behind"):
+        await end_jobs(house, "early")
+    await make_older(house, tmp_path / "behind", 600)
+    async with engine_on(house, tmp_path / "recent"):
+        await end_jobs(house, *range(4))
+    reading = asyncio.Event()
+
+    async def first_read_is_slow(*arguments, begin):
+        is_first = not reading.is_set()
+        async with aclosing(scan(*arguments, begin=begin)) as parts:
+            async for part in parts:
+                yield part
+                if is_first and any(record.key == b"q/1" for record in part[0]):
+                    reading.set()
+                    await asyncio.Event().wait()
+
+    monkeypatch.setattr("tidelog.inspection.state_reader.scan", first_read_is_slow)
+    async with engine_on(house, tmp_path / "behind"):
+        await eventually(reading.is_set)
+        async with engine_on(house, tmp_path / "recent"):
+            assert await result_of(house, 3) == "Cancelled"
+
+
+async def test_a_copy_that_takes_longer_than_the_tombstones_last_is_reported(
+    house, tmp_path, monkeypatch, caplog
+):
+    async def long_ago(log, source):
+        end = await checkpoint_at_end(log, source)
+        end.saved_at -= 0.6 * HOUR
+        return end
+
+    monkeypatch.setattr("tidelog.roles.engine.copies.checkpoint_at_end", long_ago)
+    monkeypatch.setattr("tidelog.roles.engine.replica._check_not_suspended", lambda _: 0)
+    async with engine_on(house, tmp_path / "a"):
+        await end_jobs(house, "early")
+        async with engine_on(house, tmp_path / "b"):
+            await eventually(lambda: "36 minutes behind when the read ended" in caplog.text)
+
+
+async def test_a_copy_outlasts_the_takeovers_of_an_owner_that_keeps_failing(house, tmp_path, begins):
+    async with house.running():
+        await end_jobs(house, "early")
+    await copy_into(house, tmp_path)
+    for _ in range(6):
+        async with house.running():
+            pass
+    await copy_into(house, tmp_path)
+    assert begins[-1] is not None
 
 
 async def test_an_engine_that_gets_nothing_at_first_keeps_its_old_stores(house, tmp_path, monkeypatch):

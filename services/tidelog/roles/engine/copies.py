@@ -23,21 +23,22 @@ from tidelog.inspection.origin import current_origin
 from tidelog.log.port import Copies, Duties, Log
 from tidelog.log.topics import Topics
 from tidelog.roles.engine import disk
-from tidelog.roles.engine.replica import Replica, in_thread
+from tidelog.roles.engine.replica import RECENT_SECONDS, Replica, in_thread
 from tidelog.roles.engine.store import StoreFailed, checkpoint_at_end, delete_unused
 from tidelog.util.clock import Backoff, Reminder
 from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.engine")
 
-_READY_SECONDS: Final = 45.0
-"""A copy is ready while it is at most this far behind."""
 _LARGE_BYTES: Final = 32 * 1024 * 1024
 """A store of this size has at least 100,000 jobs, which take seconds to read."""
 _RESERVE_BYTES: Final = 1024**3
 """Copies leave this much free for compactions and growth, or the size of all stores if that is less."""
 _UNUSED_SECONDS: Final = 1_800.0
 """A store that the engine does not need is kept this long, because a rollout may bring its partition back."""
+_SPARED_SECONDS: Final = 60.0
+"""A complete copy gives way only when the engine has had partitions of its own for this long. Just after a
+crash, the copy may be the only store of a partition that the group still counts to the dead process."""
 _TIDY_SECONDS: Final = 60.0
 _LONGEST_PAUSE_SECONDS: Final = 3_600.0
 _IDLE_SHARE: Final = 0.5
@@ -89,12 +90,13 @@ class CopyKeeper:
         self._owed = 0.0
         self._tidying: asyncio.Task[None] | None = None
         self._tidy_at = -inf
+        self._spared_until = time.monotonic() + _SPARED_SECONDS
         self._reminder = Reminder()
 
     def describe(self, assignment: frozenset[int], *, is_warming: bool) -> Copies:
         """What the consumer group has to know.
 
-        The engine counts as ready for an assigned partition unless it reads that partition from the start.
+        The engine counts as ready for an assigned partition unless its store is cold.
         With a time limit instead, a partition whose backlog takes long to restore would move back and forth.
         """
         ready = {one for one in assignment if not self._is_cold(one)} | self._ready()
@@ -111,6 +113,8 @@ class CopyKeeper:
     def follow(self, duties: Duties, owned: Collection[int], serving: Collection[int]) -> None:
         """Start and stop copies. `owned` are the partitions whose stores a takeover or a term may use."""
         self._duties, self._owned, self._serving = duties, owned, serving
+        if not owned:
+            self._spared_until = time.monotonic() + _SPARED_SECONDS
         for partition, held in enumerate(self._held):
             if partition in serving:
                 held.complete_at = time.monotonic()
@@ -174,7 +178,7 @@ class CopyKeeper:
         return partition < len(self._held) and self._held[partition].replica.is_cold
 
     def _ready(self) -> set[int]:
-        since = time.monotonic() - _READY_SECONDS
+        since = time.monotonic() - RECENT_SECONDS
         return {
             one for one, held in enumerate(self._held) if held.complete_at > since and not self._is_cold(one)
         }
@@ -188,8 +192,8 @@ class CopyKeeper:
                 try:
                     if not held.has_given_way:
                         await held.replica.open()  # so that a store from an earlier use gives way too
-                    # Twice the size of a deleted copy, or it would be read and deleted again and again.
-                    await self._check_room(partition, 2 * lost_bytes)
+                    # More than the size of a deleted copy, or it would be read and deleted again and again.
+                    await self._check_room(partition, 1.2 * lost_bytes)
                     await self._update(partition, held)
                     held.complete_at, held.has_given_way, lost_bytes = began, False, 0
                     failures.reset()
@@ -218,6 +222,7 @@ class CopyKeeper:
         else:
             origin = await current_origin(self._log, self._topics, len(self._held))
             await replica.update(end, origin, partial(self._turn, partition))
+            await replica.check_age(end)  # or the next update would begin again, without a word or a pause
 
     @asynccontextmanager
     async def _turn(self, partition: int) -> AsyncIterator[None]:
@@ -232,9 +237,11 @@ class CopyKeeper:
             yield
             self._owed += _IDLE_SHARE * (time.monotonic() - began)
 
-    async def _check_room(self, partition: int, more: int = 0) -> None:
+    async def _check_room(self, partition: int, more: float = 0) -> None:
         """Raise `StoreFailed` unless the disk has room. Unused stores give way first, incoming last."""
-        if self._free_bytes() >= _RESERVE_BYTES + more:
+        held = self._held[partition]
+        is_spared = time.monotonic() < self._spared_until and not (held.replica.is_cold or held.has_given_way)
+        if is_spared or self._free_bytes() >= _RESERVE_BYTES + more:
             return
         await self._tidy()
         reserve = min(_RESERVE_BYTES, self._sizes.total()) // (2 if partition in self._duties.incoming else 1)

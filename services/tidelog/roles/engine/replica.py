@@ -23,11 +23,13 @@ from tidelog.log.tail import newest_records
 from tidelog.log.topics import Topics, is_another
 from tidelog.roles.engine.store import Store, StoreCheckpoint, StoreFailed
 
-_SEARCH_SECONDS: Final = 25.0
+RECENT_SECONDS: Final = 45.0
+"""A store that is at most this far behind is ready for a takeover."""
+_POSITION_SECONDS: Final = 25.0
 """Longer than `TRANSACTION_SECONDS`, after which the log aborts the transaction of a crashed owner."""
 _SCANNED_BYTES: Final = 4 * 1024 * 1024
 """Entries are written to the store in parts of about this size."""
-_TOMBSTONE_SECONDS: Final = 3_600.0
+_ASSUMED_SECONDS: Final = 3_600.0
 """How long Postgres keeps tombstones. It is also assumed of a topic whose setting cannot be read."""
 _READ_SECONDS: Final = 1_800.0
 """This much of the tombstones' time, but at most half, is left for reading them."""
@@ -43,7 +45,7 @@ class Replica:
 
     Attributes:
         store: the store, from `open` until `close` or `hand_over`.
-        is_cold: whether the store was found empty or unusable, and has not been filled since.
+        is_cold: whether it has begun to read all entries, or many old ones, and has not finished.
     """
 
     def __init__(self, log: Log, topics: Topics, partition: int, folder: Path | None) -> None:
@@ -85,7 +87,7 @@ class Replica:
         """
         store, source = await self.open(), self.reader.state
         newest = await newest_records(
-            self._log, [source], timeout=_SEARCH_SECONDS, key=POSITION_KEY.encode(), before=end.offset
+            self._log, [source], timeout=_POSITION_SECONDS, key=POSITION_KEY.encode(), before=end.offset
         )
         position = newest[source].value if newest else None
         checkpoint = store.checkpoint
@@ -107,13 +109,25 @@ class Replica:
                         size += len(key) + len(value or b"")
                 if size >= _SCANNED_BYTES:
                     # The store stays as old as its oldest entry, whose tombstone may be still ahead.
+                    self.is_cold |= _age(checkpoint or end) > RECENT_SECONDS
                     async with turn():
                         await in_thread(store.write, newest_values, replace(checkpoint or end, offset=offset))
                     newest_values, size = {}, 0
         async with turn():
             _check_not_suspended(read_at)
+            if checkpoint is not None:
+                await self.check_age(checkpoint, spare=0)
             await in_thread(store.write, newest_values, end)
         self.is_cold = False
+
+    async def check_age(self, checkpoint: StoreCheckpoint, spare: float = _READ_SECONDS) -> None:
+        """Raise `StoreFailed` unless the log keeps the tombstones since a checkpoint for `spare` seconds."""
+        if not await self._has_tombstones(age := _age(checkpoint), spare):
+            raise StoreFailed(
+                f"The store was {age / 60:.0f} minutes behind when the read ended, which is too long for the"
+                f" tombstones of {self.reader.state.topic}. Give the engine more CPU time, or on Kafka"
+                " raise the topic's delete.retention.ms."
+            )
 
     async def _is_usable(
         self,
@@ -135,9 +149,9 @@ class Replica:
         known = origin_in(saved)
         if known is not None and origin is not None and is_another(known.state, origin.state):
             return False
-        return await self._has_tombstones(abs(end.saved_at - checkpoint.saved_at))
+        return await self._has_tombstones(_age(checkpoint), _READ_SECONDS)
 
-    async def _has_tombstones(self, age: float) -> bool:
+    async def _has_tombstones(self, age: float, spare: float) -> bool:
         """Whether the log has the tombstones of so many seconds. Without them, purged jobs would reappear."""
         if age < _YOUNG_SECONDS:
             return True
@@ -148,8 +162,8 @@ class Replica:
         except LogError as error:
             if not error.is_denied:
                 raise
-        kept = _TOMBSTONE_SECONDS if kept is None else kept
-        return age < kept - min(_READ_SECONDS, kept / 2)
+        kept = _ASSUMED_SECONDS if kept is None else kept
+        return age < kept - min(spare, kept / 2)
 
 
 async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -162,6 +176,10 @@ async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs)
             with suppress(asyncio.CancelledError, Exception):
                 await asyncio.shield(task)
         raise
+
+
+def _age(checkpoint: StoreCheckpoint) -> float:
+    return abs(time.time() - checkpoint.saved_at)
 
 
 def _check_not_suspended(read_at: float) -> float:

@@ -80,8 +80,9 @@ _REPLACED_EVENTS = (
     " and `tidelog observers seek NAME beginning` for each observer."
 )
 
-_KNOWN_TERMS = 4
-"""How many earlier owners a position names. A store that an even earlier owner saved is not used."""
+_KNOWN_TERMS = 6
+"""How many earlier terms a position names. A store from an even earlier term is not used. A standby's copy
+must outlast the failed terms after which an owner declines its partition."""
 _SEARCH_SECONDS = 10.0
 
 _LIBC = ctypes.CDLL(None)
