@@ -75,6 +75,18 @@ async def test_a_slow_service_ends_no_worker_and_queued_calls_run_once_in_a_new_
     assert caplog.text.count("have filled asyncio's pool: q/a (fetch)") == 3
 
 
+async def test_the_pool_of_the_application_is_used_again_after_a_slow_service(pool):
+    local, loop = threading.local(), asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(SIZE, initializer=setattr, initargs=(local, "session", 1)))
+    await pool.fill()
+    assert not await pool.call(hasattr, local, "session")
+    assert await asyncio.to_thread(int) == 0  # a call outside a handler, as for a host name
+    pool.answers.release(SIZE)
+    async with asyncio.timeout(10):
+        while not await pool.call(hasattr, local, "session"):
+            pass
+
+
 async def test_the_threads_that_outlast_their_pool_hang(pool, monkeypatch):
     monkeypatch.setattr(pool_watch, "_HANGING_SECONDS", 0.05)
     for hanging in (0, SIZE):

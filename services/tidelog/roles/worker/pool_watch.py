@@ -1,4 +1,4 @@
-"""Replaces asyncio's pool when it is full of threads that their handlers have given up.
+"""Replaces asyncio's pool while it is full of threads that their handlers have given up.
 
 A timeout cancels the `await` of `asyncio.to_thread`, but not its thread. Once such threads fill the pool,
 every job that needs it times out too, even if it only resolves a host name.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
@@ -39,48 +39,70 @@ class _PoolCall:
         return bool(self.job._stop_reason) or self.awaited.done()  # noqa: SLF001
 
 
-async def watch_pool(report_hanging: Callable[[list[str]], None]) -> None:
-    """Watch this event loop's default executor until cancelled.
+class _Pools:
+    """Runs the calls for a loop's default executor, and can move those of handlers until they begin.
 
-    The application may have set its own executor, of any size. So a call of our own tests whether it is full.
-    A full one is replaced, and `report_hanging` gets the jobs whose threads hang in earlier pools.
+    Attributes:
+        running: the calls of handlers that have a thread, in any pool.
+        spare: the pool that stands in for the default executor, if that is full.
     """
-    loop: Any = asyncio.get_running_loop()
-    run_in_executor, queued, running = loop.run_in_executor, dict[_PoolCall, bool](), set[_PoolCall]()
 
-    def run(call: _PoolCall) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop, self._submit = loop, loop.run_in_executor
+        self._queued: dict[_PoolCall, bool] = {}
+        self.running: set[_PoolCall] = set()
+        self.spare: Executor | None = None
+
+    def run_in_executor(self, executor: Executor | None, func: Callable[..., object], *args: object) -> Any:
+        if executor is not None or (job := running_job.get(None)) is None:
+            return self._submit(self.spare if executor is None else executor, func, *args)
+        call = _PoolCall(job, partial(func, *args))
+        call.awaited, self._queued[call] = asyncio.wrap_future(call.result, loop=self._loop), True
+        self._submit(self.spare, self._run, call)
+        return call.awaited
+
+    def move_to(self, spare: Executor | None) -> None:
+        self.spare = spare
+        for call in self._queued.copy():
+            self._submit(spare, self._run, call)
+
+    def _run(self, call: _PoolCall) -> None:
         # A call that was moved is in the queues of two pools.
-        if queued.pop(call, False) and call.result.set_running_or_notify_cancel():
-            running.add(call)
+        if self._queued.pop(call, False) and call.result.set_running_or_notify_cancel():
+            self.running.add(call)
             try:
                 call.result.set_result(call.function())
             except BaseException as error:  # noqa: BLE001  the handler gets it
                 call.result.set_exception(error)
             finally:
-                running.remove(call)
+                self.running.remove(call)
 
-    def tracking(executor: object, func: Callable[..., object], *args: object) -> Any:
-        if executor is not None or (job := running_job.get(None)) is None:
-            return run_in_executor(executor, func, *args)
-        call = _PoolCall(job, partial(func, *args))
-        call.awaited, queued[call] = asyncio.wrap_future(call.result, loop=loop), True
-        run_in_executor(None, run, call)
-        return call.awaited
 
-    loop.run_in_executor = tracking
+async def watch_pool(report_hanging: Callable[[list[str]], None]) -> None:
+    """Watch this event loop's default executor until cancelled.
+
+    The application may have set its own executor, of any size. So a call of our own tests whether it is full.
+    Calls then go to a spare pool, but only until that test call has run, since a spare lacks the size and the
+    initializer of the application's pool. `report_hanging` gets the jobs whose threads hang in earlier pools.
+    """
+    loop: Any = asyncio.get_running_loop()
+    run_in_executor, pools, has_recovered = loop.run_in_executor, _Pools(loop), threading.Event()
+    loop.run_in_executor = pools.run_in_executor
     try:
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
-            calls = running.copy()
+            if pools.spare and has_recovered.is_set():
+                pools.move_to(None)
+            calls = pools.running.copy()
             if not (calls and all(each.is_given_up for each in calls)):
                 continue
             has_run = threading.Event()
-            await asyncio.wait([run_in_executor(None, has_run.set)], timeout=_FULL_SECONDS)
-            if has_run.is_set() or calls != running:
+            await asyncio.wait([run_in_executor(pools.spare, has_run.set)], timeout=_FULL_SECONDS)
+            if has_run.is_set() or calls != pools.running:
                 continue
-            _replace_pool(loop)
-            for call in queued.copy():
-                run_in_executor(None, run, call)
+            if pools.spare is None:
+                has_recovered = has_run
+            pools.move_to(_new_pool())
             for call in calls:
                 call.hangs_from = min(call.hangs_from, loop.time() + _HANGING_SECONDS)
             logger.critical(
@@ -92,13 +114,13 @@ async def watch_pool(report_hanging: Callable[[list[str]], None]) -> None:
                 report_hanging(_names(hanging))
     finally:
         loop.run_in_executor = run_in_executor
-        if running:  # the lifespan and the connections may need a thread to close
-            _replace_pool(loop)
+        if pools.running:  # the lifespan and the connections may need a thread to close
+            loop.set_default_executor(_new_pool())
 
 
 def _names(calls: set[_PoolCall]) -> list[str]:
     return sorted(f"{each.job.job_id} ({each.job.wire_name})" for each in calls)
 
 
-def _replace_pool(loop: asyncio.AbstractEventLoop) -> None:
-    loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="asyncio"))
+def _new_pool() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(thread_name_prefix="asyncio")
