@@ -149,8 +149,9 @@ async def test_a_healthy_engine_takes_over_from_one_whose_times_kafka_refuses(ho
         await house.append(NewRecord(house.topics.commands, 0, b"q", b"{}", written_at=1))
 
 
-async def test_a_restart_after_a_pause_does_not_switch_to_a_server_that_was_behind(house, host, server):
-    server.advance(-HOUR)
+@pytest.mark.parametrize("lag", [HOUR, 2 * HOUR])
+async def test_a_restart_after_a_pause_does_not_switch_to_a_server_that_was_behind(house, host, server, lag):
+    server.advance(-lag)
     for hours in (0, 8):
         host.advance(hours * HOUR)
         server.advance(hours * HOUR)

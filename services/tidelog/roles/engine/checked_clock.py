@@ -16,6 +16,7 @@ from math import inf
 
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import Log, NewRecord, Record, TopicPartition
+from tidelog.log.tail import newest_records
 from tidelog.util.clock import MAX_CLOCK_DIFFERENCE, Clock
 from tidelog.util.formatting import ahead_or_behind, span
 from tidelog_events.instants import SECOND, Instant
@@ -23,6 +24,9 @@ from tidelog_events.jsontext import NotJson, loads
 
 logger = logging.getLogger("tidelog.engine")
 
+_LEAD_HEADER = "ahead-of-server"
+"""By how much the partition is ahead of a server that it does not follow. The next owner keeps that."""
+_SEARCH_SECONDS = 10.0
 _MAX_WORKERS = 10
 _MAX_NAME = 200
 _MIN_JUMP = SECOND
@@ -81,7 +85,10 @@ class CheckedClock:
         had_agreed, self._has_server_time = self._disagreement is None, earliest is not None
         self._host_offset, self._check_at = host - monotonic, inf
         if earliest is not None:
-            self._compare(host, monotonic, earliest, earliest + monotonic - asked_at)
+            latest = earliest + monotonic - asked_at
+            if not self._highest and host >= latest + _MAX_TAKEOVER_ERROR and (lead := await self._lead()):
+                self._now = max(self._now, Instant(earliest + lead))
+            self._compare(host, monotonic, earliest, latest)
         self._advance(host, monotonic)
         if had_agreed and (clocks := self._disagreement) is not None:
             follows_host = self._server_offset is None
@@ -97,6 +104,11 @@ class CheckedClock:
                 "early" if follows_host == (clocks.own > clocks.other) else "late",
             )
         return had_agreed != (self._disagreement is None)
+
+    async def _lead(self) -> int:
+        """The last owner's lead. The time of its last decision may be too old to tell the clocks apart."""
+        found = await newest_records(self._log, [self._state], timeout=_SEARCH_SECONDS)
+        return int(dict(found[self._state].headers).get(_LEAD_HEADER) or 0) if found else 0
 
     def _compare(self, host: Instant, monotonic: int, earliest: int, latest: int) -> None:
         """The server's clock is now between `earliest` and `latest`, since its answer took time."""
@@ -127,8 +139,9 @@ class CheckedClock:
         """
         self()
         headers = position.headers
-        if self._disagreement is not None:
-            headers += (self._disagreement.header(),)
+        if (clocks := self._disagreement) is not None:
+            lead = clocks.own - clocks.other if self._server_offset is None else 0
+            headers += (clocks.header(), (_LEAD_HEADER, b"%d" % lead))
         if self._workers:
             recent = [one for one in self._workers.items() if one[1].other > self._now - WORKER_NAMED_FOR]
             self._workers = dict(recent[-_MAX_WORKERS:])
