@@ -87,6 +87,16 @@ async def test_the_pool_of_the_application_is_used_again_after_a_slow_service(po
             pass
 
 
+async def test_a_pool_whose_threads_mostly_hang_is_not_used_again(pool):
+    await pool.fill()
+    await pool.call(int)
+    pool.answers.release()
+    for _ in range(10):
+        await asyncio.sleep(0.01)  # a check of the pool
+        both = threading.Barrier(2, timeout=5)
+        assert sorted(await asyncio.gather(pool.call(both.wait), pool.call(both.wait))) == [0, 1]
+
+
 async def test_the_threads_that_outlast_their_pool_hang(pool, monkeypatch):
     monkeypatch.setattr(pool_watch, "_HANGING_SECONDS", 0.05)
     for hanging in (0, SIZE):

@@ -82,16 +82,17 @@ async def watch_pool(report_hanging: Callable[[list[str]], None]) -> None:
     """Watch this event loop's default executor until cancelled.
 
     The application may have set its own executor, of any size. So a call of our own tests whether it is full.
-    Calls then go to a spare pool, but only until that test call has run, since a spare lacks the size and the
-    initializer of the application's pool. `report_hanging` gets the jobs whose threads hang in earlier pools.
+    Calls then go to a spare pool, but only until half of those threads have ended, since a spare lacks the
+    size and the initializer of the application's pool. `report_hanging` gets the jobs whose threads hang in
+    earlier pools.
     """
     loop: Any = asyncio.get_running_loop()
-    run_in_executor, pools, has_recovered = loop.run_in_executor, _Pools(loop), threading.Event()
+    run_in_executor, pools, in_own_pool = loop.run_in_executor, _Pools(loop), set[_PoolCall]()
     loop.run_in_executor = pools.run_in_executor
     try:
         while True:
             await asyncio.sleep(_CHECK_SECONDS)
-            if pools.spare and has_recovered.is_set():
+            if pools.spare and 2 * len(in_own_pool & pools.running.copy()) <= len(in_own_pool):
                 pools.move_to(None)
             calls = pools.running.copy()
             if not (calls and all(each.is_given_up for each in calls)):
@@ -101,7 +102,7 @@ async def watch_pool(report_hanging: Callable[[list[str]], None]) -> None:
             if has_run.is_set() or calls != pools.running:
                 continue
             if pools.spare is None:
-                has_recovered = has_run
+                in_own_pool = {each for each in calls if each.hangs_from == inf} or calls
             pools.move_to(_new_pool())
             for call in calls:
                 call.hangs_from = min(call.hangs_from, loop.time() + _HANGING_SECONDS)
