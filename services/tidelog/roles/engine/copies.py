@@ -188,7 +188,7 @@ class CopyKeeper:
         failures, lost_bytes = Backoff(self._interval, _LONGEST_PAUSE_SECONDS), 0
         try:
             while True:
-                began, seconds = time.monotonic(), self._interval
+                next_at = (began := time.monotonic()) + self._interval
                 try:
                     if not held.has_given_way:
                         await held.replica.open()  # so that a store from an earlier use gives way too
@@ -199,7 +199,7 @@ class CopyKeeper:
                     failures.reset()
                 except StoreFailed as error:
                     if held.replica.store is not None:
-                        lost_bytes, seconds = self._sizes[partition], failures.take()
+                        lost_bytes, next_at = self._sizes[partition], time.monotonic() + failures.take()
                     held.complete_at, held.has_given_way = -inf, True
                     await held.replica.close(delete=True)
                     self._log_failure(partition, error)
@@ -208,7 +208,7 @@ class CopyKeeper:
                 except Exception:  # a bug in a copy must not stop the engine
                     logger.exception("The copy of partition %d failed. Trying again.", partition)
                 self._on_change()
-                await asyncio.sleep(began + seconds - time.monotonic())
+                await asyncio.sleep(next_at - time.monotonic())
         finally:
             if partition not in self._owned:
                 await held.replica.close()

@@ -25,6 +25,8 @@ from tidelog.roles.engine.store import Store, StoreCheckpoint, StoreFailed
 
 RECENT_SECONDS: Final = 45.0
 """A store that is at most this far behind is ready for a takeover."""
+_COLD_SECONDS: Final = 4 * RECENT_SECONDS
+"""Much longer, or a store that was just ready could turn cold in its takeover, and lose the partition."""
 _POSITION_SECONDS: Final = 25.0
 """Longer than `TRANSACTION_SECONDS`, after which the log aborts the transaction of a crashed owner."""
 _SCANNED_BYTES: Final = 4 * 1024 * 1024
@@ -109,7 +111,7 @@ class Replica:
                         size += len(key) + len(value or b"")
                 if size >= _SCANNED_BYTES:
                     # The store stays as old as its oldest entry, whose tombstone may be still ahead.
-                    self.is_cold |= _age(checkpoint or end) > RECENT_SECONDS
+                    self.is_cold |= _age(checkpoint or end) > _COLD_SECONDS
                     async with turn():
                         await in_thread(store.write, newest_values, replace(checkpoint or end, offset=offset))
                     newest_values, size = {}, 0
