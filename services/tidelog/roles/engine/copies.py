@@ -43,6 +43,8 @@ _TIDY_SECONDS: Final = 60.0
 _LONGEST_PAUSE_SECONDS: Final = 3_600.0
 _IDLE_SHARE: Final = 0.5
 """After a part that took a second to write, copies wait until the event loop has been idle for this long."""
+_TAKEOVER_SECONDS: Final = 1.0
+"""Copies wait this long for a takeover. Its many requests would each wait for the interpreter lock."""
 _LOOK_SECONDS: Final = 0.02
 
 
@@ -138,6 +140,7 @@ class CopyKeeper:
             yield None  # it was added to the topics, which the takeover reports
             return
         held = self._held[partition]
+        self._owed = max(self._owed, _TAKEOVER_SECONDS)
         try:
             if held.task is not None:
                 await asyncio.wait([held.task])
