@@ -28,6 +28,7 @@ from tidelog import Client
 from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, PurgedJobs
 from tidelog.log.address import open_log
 from tidelog.log.port import Log, NewRecord
+from tidelog.log.postgres.log import PostgresLog
 from tidelog.log.topics import Topics
 from tidelog.util.clock import wall_clock
 from tidelog_events.identity import Sequence, partition_of
@@ -148,6 +149,8 @@ async def _measure(address: str, jobs: int, rate: int, rounds: int) -> dict[str,
         if jobs:
             await _write_remembered_keys(log, topics, jobs)
             await write_ended_jobs(log, topics, QUEUE, jobs)
+            if isinstance(log, PostgresLog):
+                await log.clean()  # or an engine would compact a day's entries during the measurement
         client = await stack.enter_async_context(Client.open(log, topics))
         engines = _Engines(address, log, topics, folder, stack)
         began = time.monotonic()
