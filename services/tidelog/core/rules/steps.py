@@ -166,7 +166,7 @@ def begin_wait(
     if wait.name is None:
         return JobWait(kind=wait.kind, name=None, until=until)
     if sum(len(encode(each.name)) for each in wait.others or ()) > MAX_WAIT_NAMES_BYTES:
-        return f"the names of its waits and calls have over {MAX_WAIT_NAMES_BYTES} bytes. Use shorter names"
+        return f"its waits and calls have over {MAX_WAIT_NAMES_BYTES} bytes of names. Use shorter names"
     journal = job.journal or Journal()
     ends = journal.timeouts | journal.sleeps | dict.fromkeys(journal.steps, decision.now)
     asked = NamedWait(kind=wait.kind, name=wait.name, until=until), *(wait.others or ())
