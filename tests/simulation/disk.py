@@ -15,7 +15,7 @@ from zlib import crc32
 
 from tests.simulation.conditions import Fault
 
-from tidelog.roles.engine.disk import Room
+from tidelog.roles.engine.disk import DiskSpace
 
 
 @dataclass(slots=True)
@@ -74,7 +74,7 @@ class Disks:
 
         def room(_folder):
             is_full = self.conditions.seconds_left(Fault.DISK_FULL, self.scheduler.process.host.name)
-            return Room(0 if is_full else 2**40, 2**40)
+            return DiskSpace(0 if is_full else 2**40, 2**40)
 
         return {"store_sizes": store_sizes, "room": room, "stores_in": lambda *_: []}
 

@@ -327,7 +327,9 @@ async def test_a_copy_gives_way_on_a_short_disk_and_the_operator_is_told(
     house, tmp_path, monkeypatch, caplog
 ):
     free = 2**40
-    monkeypatch.setattr(disk, "room", lambda folder: disk.Room(free if folder.name == "b" else 2**40, 2**40))
+    monkeypatch.setattr(
+        disk, "room", lambda folder: disk.DiskSpace(free if folder.name == "b" else 2**40, 2**40)
+    )
     monkeypatch.setattr("tidelog.roles.engine.copies._LARGE_BYTES", 1)
     monkeypatch.setattr("tidelog.roles.engine.copies._TIDY_SECONDS", 0.0)
     monkeypatch.setattr("tidelog.roles.engine.copies._SPARED_SECONDS", 0.0)
@@ -360,7 +362,7 @@ async def test_a_copy_from_before_a_restart_gives_way_too(house, tmp_path, monke
     async with engine_on(house, tmp_path / "a"):
         await end_jobs(house, "early")
         await copy_into(house, tmp_path / "b")
-        monkeypatch.setattr(disk, "room", lambda _: disk.Room(100, 2**40))
+        monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100, 2**40))
         async with engine_on(house, tmp_path / "b") as standby:
             await eventually(lambda: not standby.is_warming and not stores(house, tmp_path / "b"))
 
@@ -370,7 +372,7 @@ async def test_after_a_crash_an_engine_keeps_its_only_store_on_a_short_disk(
 ):
     async with engine_on(house, tmp_path):
         await end_jobs(house, "early")
-    monkeypatch.setattr(disk, "room", lambda _: disk.Room(100, 2**40))
+    monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100, 2**40))
     dead = await house.log.join(house.topics.engine_group, house.topics.commands, Copies(frozenset({0})))
     async with engine_on(house, tmp_path) as engine:
         await eventually(lambda: not engine.is_warming)
@@ -444,7 +446,7 @@ async def test_an_engine_that_gets_nothing_at_first_keeps_its_old_stores(house, 
 
 
 async def test_small_copies_are_kept_on_a_disk_with_little_room(wide_house, tmp_path, monkeypatch):
-    monkeypatch.setattr(disk, "room", lambda _: disk.Room(100 * 2**20, 2**40))
+    monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100 * 2**20, 2**40))
     async with engine_on(wide_house, tmp_path / "a") as a, engine_on(wide_house, tmp_path / "b") as b:
         await eventually(lambda: len(a.serving) == len(b.serving) == 2 and not b.is_warming)
         assert len(stores(wide_house, tmp_path / "b")) == 4

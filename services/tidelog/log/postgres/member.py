@@ -54,7 +54,7 @@ def copies_in(row: Record) -> Copies | None:
     return None if text is None else msgspec.json.decode(text, type=Copies)
 
 
-class _Group:
+class _Roster:
     """The living members as their rows show them, and the assignment that they should have."""
 
     def __init__(self, partitions: int, rows: Iterable[Record]) -> None:
@@ -164,10 +164,10 @@ class PostgresMember(SignalledMember):
             ((self._announces,),) = await self._session.fetch(_KNOWS_COPIES)
         may_wait = self._has_declined or (self._copies is not None and self._copies.is_warming)
         rows = await self._session.fetch(self._living, self._group_id) if may_wait else []
-        group = _Group(self._partitions, rows)
+        group = _Roster(self._partitions, rows)
         # A warming member stays out of a group without duties, which would give it partitions at once.
         if not rows or self.id in group.shares or (group.has_duties and not self._has_declined):
-            group = _Group(self._partitions, await self._renew())
+            group = _Roster(self._partitions, await self._renew())
         if self._must_leave(group.shares) or group.needs_change:
             group = await self._session.run(self._assign, timeout=STATEMENT_SECONDS)
         self._assigned = frozenset(group.shares.get(self.id, ()))
@@ -187,7 +187,7 @@ class PostgresMember(SignalledMember):
         announced = msgspec.json.encode(self._copies, order="deterministic").decode()
         return await self._session.fetch(_HEARTBEAT_WITH_COPIES, *arguments, announced)
 
-    async def _assign(self, connection: Connection) -> _Group:
+    async def _assign(self, connection: Connection) -> _Roster:
         """Assign the partitions to the living members, without this one if it has to leave."""
         async with transaction(connection):
             await connection.execute(
@@ -201,7 +201,7 @@ class PostgresMember(SignalledMember):
                     self.id,
                 )
                 rows = [row for row in rows if row["member"] != self.id]
-            group = _Group(self._partitions, rows)
+            group = _Roster(self._partitions, rows)
             if group.needs_change:
                 group.rebalance()
                 await connection.executemany(

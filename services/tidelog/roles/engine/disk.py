@@ -19,7 +19,7 @@ class StoreFolder(NamedTuple):
     written_at: float
 
 
-class Room(NamedTuple):
+class DiskSpace(NamedTuple):
     """The free and the total bytes of a disk."""
 
     free: int
@@ -43,13 +43,13 @@ def store_sizes(folder: Path, prefix: str) -> Counter[int]:
     return sizes
 
 
-def room(folder: Path) -> Room:
+def room(folder: Path) -> DiskSpace:
     """The room on a folder's disk. There is none if the folder is missing."""
     try:
         usage = shutil.disk_usage(folder)
     except OSError:
-        return Room(0, 0)
-    return Room(usage.free, usage.total)
+        return DiskSpace(0, 0)
+    return DiskSpace(usage.free, usage.total)
 
 
 def _measure(path: Path) -> tuple[int, float]:
