@@ -149,7 +149,7 @@ class Connection(MemoryLog):
         await self.request(lambda: None)
         return self._register(_Reader(self, offsets, isolation))
 
-    async def join(self, group, topic, copies=None):
+    async def join_with_copies(self, group, topic, copies):
         await self.partitions(topic)
         return self._register(Member(self, group, topic, copies))
 

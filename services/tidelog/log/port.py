@@ -505,9 +505,9 @@ class Member(ABC):
                 A log may drop notes, so nothing may depend on them.
         """
 
-    @abstractmethod
-    def announce(self, copies: Copies) -> None:
+    def announce(self, copies: Copies) -> None:  # noqa: ARG002
         """Replace the `Copies` with which this member has joined."""
+        return
 
     def decline(self, partitions: frozenset[int]) -> None:  # noqa: ARG002
         """Ask the group to give these partitions to other members. Each call replaces the one before.
@@ -684,8 +684,12 @@ class Log(ABC):
         """Open a reader that starts at these offsets. Raises `UnknownTopic`."""
 
     @abstractmethod
-    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
+    async def join(self, group: str, topic: str) -> Member:
         """Join a consumer group. Returns before partitions are assigned. Raises `UnknownTopic`."""
+
+    async def join_with_copies(self, group: str, topic: str, copies: Copies) -> Member:  # noqa: ARG002
+        """As `join`, for a member that keeps copies. In a log that ignores them, it gets no duties."""
+        return await self.join(group, topic)
 
     @abstractmethod
     async def close(self) -> None:

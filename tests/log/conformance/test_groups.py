@@ -112,9 +112,9 @@ async def test_a_partition_moves_to_a_member_with_copies_only_when_that_is_ready
     cluster: Cluster, log: Log
 ) -> None:
     topic, both = await cluster.new_topic(2), frozenset({0, 1})
-    first = await log.join(topic, topic, Copies(ready=both))
+    first = await log.join_with_copies(topic, topic, Copies(ready=both))
     await until(lambda: first.assignment == both, first)
-    second = await (await cluster.connect()).join(topic, topic, Copies(is_warming=True))
+    second = await (await cluster.connect()).join_with_copies(topic, topic, Copies(is_warming=True))
     await until(lambda: second.has_joined, first, second)
     assert (second.assignment, second.duties.incoming | second.duties.standby) == (set(), both)
     second.announce(copies := Copies(ready=frozenset({1})))
@@ -129,7 +129,7 @@ async def test_beside_a_member_without_copies_a_member_gets_partitions_when_it_h
     topic = await cluster.new_topic(2)
     plain = await log.join(topic, topic)
     await until(lambda: len(plain.assignment) == 2, plain)
-    warming = await (await cluster.connect()).join(topic, topic, Copies(is_warming=True))
+    warming = await (await cluster.connect()).join_with_copies(topic, topic, Copies(is_warming=True))
     await until(lambda: warming.has_joined, plain, warming)
     assert (warming.assignment, warming.duties) == (set(), None)
     warming.announce(Copies())

@@ -209,7 +209,10 @@ class MemoryLog(_Connected, Log):
     ) -> Reader:
         return self._register(MemoryReader(self._open_store(), offsets, isolation))
 
-    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
+    async def join(self, group: str, topic: str) -> Member:
+        return await self.join_with_copies(group, topic, None)
+
+    async def join_with_copies(self, group: str, topic: str, copies: Copies | None) -> Member:
         return self._register(_MemoryMember(self._open_store(), group, topic, copies))
 
     async def close(self) -> None:

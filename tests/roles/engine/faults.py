@@ -174,8 +174,11 @@ class FaultyLog(Log):
     ) -> Reader:
         return await self._log.reader(offsets, isolation)
 
-    async def join(self, group: str, topic: str, copies=None) -> Member:
-        return await self._log.join(group, topic, copies)
+    async def join(self, group: str, topic: str) -> Member:
+        return await self._log.join(group, topic)
+
+    async def join_with_copies(self, group, topic, copies):
+        return await self._log.join_with_copies(group, topic, copies)
 
     async def close(self) -> None:
         await self._log.close()

@@ -373,7 +373,9 @@ async def test_after_a_crash_an_engine_keeps_its_only_store_on_a_short_disk(
     async with engine_on(house, tmp_path):
         await end_jobs(house, "early")
     monkeypatch.setattr(disk, "room", lambda _: disk.DiskSpace(100, 2**40))
-    dead = await house.log.join(house.topics.engine_group, house.topics.commands, Copies(frozenset({0})))
+    dead = await house.log.join_with_copies(
+        house.topics.engine_group, house.topics.commands, Copies(frozenset({0}))
+    )
     async with engine_on(house, tmp_path) as engine:
         await eventually(lambda: not engine.is_warming)
         await dead.close()

@@ -165,7 +165,10 @@ class KafkaLog(Log, EpochLog):
             await KafkaReader.open(self._connection, self._offsets, offsets, isolation)
         )
 
-    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
+    async def join(self, group: str, topic: str) -> Member:
+        return await self.join_with_copies(group, topic, None)
+
+    async def join_with_copies(self, group: str, topic: str, copies: Copies | None) -> Member:
         self._check_open()
         await self._admin.partitions(topic)
         return await self._register(await KafkaMember.join(self._connection, group, topic, copies))

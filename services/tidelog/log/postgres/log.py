@@ -276,7 +276,10 @@ class PostgresLog(Log):
         ids = {tp: await self._topics.partition_id(tp) for tp in offsets}
         return self._adopted(PostgresReader(self._session, offsets, ids))
 
-    async def join(self, group: str, topic: str, copies: Copies | None = None) -> Member:
+    async def join(self, group: str, topic: str) -> Member:
+        return await self.join_with_copies(group, topic, None)
+
+    async def join_with_copies(self, group: str, topic: str, copies: Copies | None) -> Member:
         member = await PostgresMember.join(self._session, group, await self._topics.find(topic), copies)
         if self._cleaning is None:  # the roles clean, not every client
             self._cleaning = asyncio.create_task(

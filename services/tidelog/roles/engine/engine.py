@@ -193,12 +193,7 @@ class Engine:
         keeper = self._keeper = CopyKeeper(
             self.log, self.topics, self._partitions, self.store, self.settings.copy_interval, self._wake.set
         )
-        self.keeps_copies &= self.store is not None
-        copies = None
-        if self.keeps_copies:
-            await keeper.measure()
-            copies = keeper.describe(frozenset(), is_warming=True)
-        member = self._member = await self.log.join(self.topics.engine_group, self.topics.commands, copies)
+        member = self._member = await self._join()
         try:
             member.report_offsets(lambda: self.next_offsets)
             while not stop.is_set():
@@ -215,6 +210,14 @@ class Engine:
                 await member.close()
             finally:
                 await keeper.close()
+
+    async def _join(self) -> Member:
+        group = self.topics.engine_group, self.topics.commands
+        self.keeps_copies &= self.store is not None
+        if not self.keeps_copies:
+            return await self.log.join(*group)
+        await self._keeper.measure()
+        return await self.log.join_with_copies(*group, self._keeper.describe(frozenset(), is_warming=True))
 
     async def _check_topics(self) -> None:
         counts = {name: await self.log.partitions(name) for name in self.topics.partitioned}
