@@ -78,7 +78,9 @@ class KafkaMember(SignalledMember):
         self.closed = False
 
     @classmethod
-    async def join(cls, connection: Connection, group: str, topic: str, copies: Copies | None) -> KafkaMember:
+    async def join(
+        cls, connection: Connection, group: str, topic: str, copies: Copies | None = None
+    ) -> KafkaMember:
         """Connect. Raises `LogUnavailable`."""
         with connection.explain_errors(f"joining the group {group!r}"):
             member = cls(connection, group, topic, copies)
