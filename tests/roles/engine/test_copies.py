@@ -36,6 +36,11 @@ def _small_parts(monkeypatch):
 
 
 @pytest.fixture
+def _impatient(monkeypatch):
+    monkeypatch.setattr("tidelog.roles.engine.copies._PATIENCE_SECONDS", 0.0)
+
+
+@pytest.fixture
 def may_copy(monkeypatch):
     """While this event is clear, copies make no progress."""
     event, update = asyncio.Event(), Replica.update
@@ -287,6 +292,7 @@ async def test_a_copy_that_has_read_what_the_log_has_lost_since_is_not_continued
         await replica.cluster.close()
 
 
+@pytest.mark.usefixtures("_impatient")
 async def test_an_owner_whose_store_is_lost_leaves_its_partition_to_the_standby(house, tmp_path, monkeypatch):
     async with engine_on(house, tmp_path / "a") as owner:
         await end_jobs(house, "early")
@@ -304,6 +310,29 @@ async def test_an_owner_whose_store_is_lost_leaves_its_partition_to_the_standby(
             await (await house.log.writer(house.topics.transactional_id(0))).close()
             assert await result_of(house, "early") == "Cancelled"
             assert (owner.serving, standby.serving) == (set(), {0})
+
+
+async def test_an_owner_that_has_just_begun_to_read_keeps_its_partition(house, tmp_path, monkeypatch):
+    async with house.running():
+        await end_jobs(house, "early")
+    reading, may_read = asyncio.Event(), asyncio.Event()
+
+    async def first_read_waits(*arguments, begin):
+        if not reading.is_set():
+            reading.set()
+            await may_read.wait()
+        async for part in scan(*arguments, begin=begin):
+            yield part
+
+    monkeypatch.setattr("tidelog.inspection.state_reader.scan", first_read_waits)
+    monkeypatch.setattr("tidelog.roles.engine.copies._PATIENCE_SECONDS", HOUR)
+    async with engine_on(house, tmp_path / "a") as owner:
+        await eventually(reading.is_set)
+        async with engine_on(house, tmp_path / "b") as standby:
+            await eventually(lambda: not standby.is_warming)
+            may_read.set()
+            await eventually(lambda: owner.serving | standby.serving == {0})
+            assert (owner.serving, standby.counters.takeovers) == ({0}, 0)
 
 
 async def test_a_damaged_copy_is_read_again(house, tmp_path, monkeypatch, begins, caplog):
@@ -383,6 +412,7 @@ async def test_after_a_crash_an_engine_keeps_its_only_store_on_a_short_disk(
     assert begins.count(None) == 1
 
 
+@pytest.mark.usefixtures("_impatient")
 async def test_an_owner_whose_store_is_far_behind_leaves_its_partition_to_a_ready_engine(
     house, tmp_path, monkeypatch
 ):

@@ -30,6 +30,8 @@ from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.engine")
 
+_PATIENCE_SECONDS: Final = 15.0
+"""An owner keeps its partition while its store is cold for less. Giving way would cost two more moves."""
 _LARGE_BYTES: Final = 32 * 1024 * 1024
 """A store of this size has at least 100,000 jobs, which take seconds to read."""
 _RESERVE_BYTES: Final = 1024**3
@@ -55,12 +57,14 @@ class _Held:
     Attributes:
         task: keeps the copy recent.
         complete_at: the monotonic time up to which the store is known to have all entries.
+        warm_at: the last monotonic time at which the store was not cold.
         has_given_way: whether the copy was deleted, because the disk is short or has failed.
     """
 
     replica: Replica
     task: asyncio.Task[None] | None = None
     complete_at: float = -inf
+    warm_at: float = -inf
     has_given_way: bool = False
 
 
@@ -98,10 +102,12 @@ class CopyKeeper:
     def describe(self, assignment: frozenset[int], *, is_warming: bool) -> Copies:
         """What the consumer group has to know.
 
-        The engine counts as ready for an assigned partition unless its store is cold.
+        The engine counts as ready for an assigned partition unless its store stays cold.
         With a time limit instead, a partition whose backlog takes long to restore would move back and forth.
         """
-        ready = {one for one in assignment if not self._is_cold(one)} | self._ready()
+        since = time.monotonic() - _PATIENCE_SECONDS
+        cold = {one for one, held in enumerate(self._held) if held.replica.is_cold and held.warm_at <= since}
+        ready = (assignment - cold) | self._ready()
         large = {one for one in assignment if self._sizes[one] >= _LARGE_BYTES}
         stored = (self._sizes.keys() | self._open_copies()) - ready
         return Copies(frozenset(ready), frozenset(stored), frozenset(large), is_warming)
@@ -118,6 +124,8 @@ class CopyKeeper:
         if not owned:
             self._spared_until = time.monotonic() + _SPARED_SECONDS
         for partition, held in enumerate(self._held):
+            if not held.replica.is_cold:
+                held.warm_at = time.monotonic()
             if partition in serving:
                 held.complete_at = time.monotonic()
             if held.task is not None and held.task.done():
@@ -177,13 +185,12 @@ class CopyKeeper:
     def _open_copies(self) -> set[int]:
         return {one for one, held in enumerate(self._held) if held.replica.store is not None}
 
-    def _is_cold(self, partition: int) -> bool:
-        return partition < len(self._held) and self._held[partition].replica.is_cold
-
     def _ready(self) -> set[int]:
         since = time.monotonic() - RECENT_SECONDS
         return {
-            one for one, held in enumerate(self._held) if held.complete_at > since and not self._is_cold(one)
+            one
+            for one, held in enumerate(self._held)
+            if held.complete_at > since and not held.replica.is_cold
         }
 
     async def _keep(self, partition: int, held: _Held) -> None:
