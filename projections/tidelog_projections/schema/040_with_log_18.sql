@@ -1,0 +1,1 @@
+-- No table changes. This version rises with that of the log, for the reasons in 038_with_log_17.sql.
