@@ -16,6 +16,8 @@ _LENGTH_AT, _MAGIC_AT, _CRC_AT, ATTRIBUTES_AT, RECORDS_AT = 8, 16, 17, 21, 61
 _FORMAT: Final = 2
 _GZIP: Final = 1
 _CODEC_BITS: Final = 0b111
+_MENDED_BYTES: Final = 4 * 1024 * 1024
+"""Mending decompresses. So a partition's batches beyond this size are dropped, and fetched again."""
 _DECOMPRESS: Final = (bytes, codec.gzip_decode, codec.snappy_decode, codec.lz4_decode, codec.zstd_decode)
 
 
@@ -40,11 +42,13 @@ def _seal_batch(batch: bytearray) -> None:
 
 
 def _batches(data: bytes) -> Iterator[bytes | bytearray]:
-    at = 0
+    at = size = 0
     while at + RECORDS_AT <= len(data):
         batch = data[at : at + _LENGTH_AT + 4 + unpack_from(">I", data, at + _LENGTH_AT)[0]]
         is_whole = unpack_from(">I", data, at + _CRC_AT)[0] == calc_crc32c(batch[ATTRIBUTES_AT:])
-        yield _mended(batch) if is_whole and data[at + _MAGIC_AT] == _FORMAT else batch
+        yield (mended := _mended(batch) if is_whole and data[at + _MAGIC_AT] == _FORMAT else batch)
+        if (size := size + len(mended)) >= _MENDED_BYTES:
+            return
         at += len(batch)
     yield data[at:]
 

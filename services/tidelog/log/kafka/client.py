@@ -38,7 +38,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
 from aiokafka.conn import AIOKafkaConnection, CloseReason, OAuthAuthenticator
-from aiokafka.consumer.fetcher import PartitionRecords
+from aiokafka.consumer.fetcher import FetchResult, PartitionRecords
 from aiokafka.errors import (
     ConcurrentTransactions,
     IncompatibleBrokerVersion,
@@ -54,6 +54,7 @@ from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.transaction import AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest
+from aiokafka.structs import ConsumerRecord
 from aiokafka.structs import TopicPartition as KafkaPartition
 
 from tidelog.log.kafka.batch_format import gzip_batch, mend_header_names
@@ -572,6 +573,39 @@ def fetch_after_metadata(consumer: AIOKafkaConsumer) -> None:
 
     fetcher._in_flight = InFlight(fetcher._in_flight)  # noqa: SLF001
     broker_client(consumer).cluster.add_listener(wake)
+
+
+def take_fetched(
+    consumer: AIOKafkaConsumer, partition: KafkaPartition, max_records: int, max_bytes: int
+) -> tuple[list[ConsumerRecord], int]:
+    """Decode fetched records until one of the limits is reached. Returns them with their size.
+
+    aiokafka's `getmany` has no limit in bytes, and gzip can make a fetch a thousand times smaller.
+
+    Raises:
+        KafkaError: the fetch has failed. The consumer repeats it.
+    """
+    fetcher = consumer._fetcher  # noqa: SLF001 - there is no public name for it
+    fetched = fetcher._records  # noqa: SLF001
+    if partition not in fetched:
+        return [], 0
+    result, records, size = fetched[partition], [], 0
+    has_failed = not isinstance(result, FetchResult)
+    if not has_failed and result.check_assignment(partition):
+        for count, record in enumerate(result._partition_records, 1):  # noqa: SLF001
+            records.append(record)
+            size += record.serialized_key_size + record.serialized_value_size
+            for name, value in record.headers:
+                size += len(name) + len(value or b"")
+            if count == max_records or size >= max_bytes:
+                result._update_position()  # noqa: SLF001
+                return records, size
+        result._update_position()  # noqa: SLF001
+    del fetched[partition]
+    fetcher._notify(fetcher._wait_consume_future)  # noqa: SLF001 - starts the next fetch
+    if has_failed:
+        result.check_raise()
+    return records, size
 
 
 async def cancel_tasks(client: Client) -> None:

@@ -14,7 +14,7 @@ from aiokafka.errors import ConsumerStoppedError, KafkaError, KafkaTimeoutError,
 from aiokafka.structs import ConsumerRecord
 
 from tidelog.log.adapter import not_opened_for, out_of_range
-from tidelog.log.kafka.client import broker_client, fetch_after_metadata
+from tidelog.log.kafka.client import broker_client, fetch_after_metadata, take_fetched
 from tidelog.log.kafka.connection import Connection, stop
 from tidelog.log.kafka.leaders import fetch_from_leaders
 from tidelog.log.port import (
@@ -35,6 +35,8 @@ up earlier would abort its transaction, whose marker would then wait 30 s for th
 _FETCH_BYTES = 4 * 1024 * 1024
 """The most that one fetch returns for a partition."""
 _FETCH_ALL_BYTES = 16 * 1024 * 1024
+_READ_BYTES = 8 * 1024 * 1024
+"""A read takes no more records once it has reached this size, after decompression."""
 _FETCH_WAIT_MS = 500
 """The wait of a fetch that leaves out partitions, and so delays them. `BrokerClient` extends other waits."""
 _WAKE_MS = 5_000
@@ -197,7 +199,7 @@ class KafkaReader(Reader):
             raise OffsetOutOfRange(f"{lost.topic}[{lost.partition}] has lost its end.")
         before = dict(self._positions)
         try:
-            found = await self._take(max_records)
+            found = self._take(max_records, [])
             if not found and timeout > 0:
                 found = await self._wait(max_records, timeout)
             await self._update_positions()
@@ -254,27 +256,26 @@ class KafkaReader(Reader):
             self.closed = True
             await stop(self._client)
 
-    async def _take(self, max_records: int) -> list[ConsumerRecord]:
-        """Return records that were fetched already, without waiting.
+    def _take(self, max_records: int, found: list[ConsumerRecord]) -> list[ConsumerRecord]:
+        """Add records that were fetched already to `found`, and return that list.
 
         Takes the partitions in turn. aiokafka returns all it has of one partition before it continues with
         another.
         """
-        found: list[ConsumerRecord] = []
+        room = _READ_BYTES
         for tp in self._active():
-            partition = self._partitions[tp]
-            wanted = max_records - len(found)
+            if room <= 0 or (wanted := max_records - len(found)) == 0:
+                break
             try:
-                fetched = await self._client.getmany(partition, timeout_ms=0, max_records=wanted)
+                records, size = take_fetched(self._client, self._partitions[tp], wanted, room)
             except KafkaError:
                 if found:  # return these first: the next call gets the same error
                     break
                 raise
-            if fetched:
+            if records:
                 self._partitions[tp] = self._partitions.pop(tp)
-                found += fetched[partition]
-            if len(found) == max_records:
-                break
+                found += records
+                room -= size
         return found
 
     async def _wait(self, max_records: int, timeout: float) -> list[ConsumerRecord]:
@@ -294,12 +295,10 @@ class KafkaReader(Reader):
             remaining = max(0.0, deadline - time.monotonic())
             seconds = remaining if self._is_at_end() else min(remaining, _POSITION_SECONDS)
             fetched = await self._client.getmany(
-                *(self._partitions[tp] for tp in active),
-                timeout_ms=math.ceil(seconds * 1_000),
-                max_records=max_records,
+                *(self._partitions[tp] for tp in active), timeout_ms=math.ceil(seconds * 1_000), max_records=1
             )
-            if fetched:
-                return [record for records in fetched.values() for record in records]
+            for first in fetched.values():
+                return self._take(max_records, first)
             await self._update_positions()
             if seconds == remaining or self._positions != before:
                 return []
