@@ -17,7 +17,7 @@ from tidelog.core.decide import decide, fire_timers
 from tidelog.core.decision import Decision
 from tidelog.core.messages import target_of
 from tidelog.core.state.entities import Job
-from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.partition import NO_LIMIT, PartitionState
 from tidelog.core.state.turns import Turns
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, parse_command
@@ -59,7 +59,7 @@ def first_difference(restored: PartitionState, living: PartitionState) -> str | 
 
 
 def _outputs(state: PartitionState, now: Instant) -> Iterator[object]:
-    state.has_backlog, state.now = False, now
+    state.has_backlog, state.now, state.decision_bytes = False, now, NO_LIMIT
     for decision in _decisions(state):
         yield from decision.outputs
         # Only the messages to one partition have an order.

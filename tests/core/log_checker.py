@@ -145,6 +145,7 @@ class LogChecker:
             a dependent in another partition, or a pending enqueue. The test adds them.
         schedules: None if schedules are not checked.
         has_late_timers: whether commands may come between timers that are due, because so many are.
+        cuts_cascades: whether dependents may be resolved in a later decision than the end of their parent.
         paused: when the pause of each paused queue ends by itself.
         key_buckets: by queue and key. That of None is the bucket of each key that has not started a job.
         served: for each queue with fair turns, the last lease of each key that it remembers.
@@ -157,6 +158,7 @@ class LogChecker:
     maybe_needed: set[JobId] = field(default_factory=set)
     schedules: ScheduleChecker | None = field(default_factory=ScheduleChecker)
     has_late_timers: bool = False
+    cuts_cascades: bool = False
     jobs: dict[JobId, LoggedJob] = field(default_factory=dict)
     paused: dict[QueueName, Instant | None] = field(default_factory=dict)
     limits: dict[QueueName, int | None] = field(default_factory=dict)
@@ -514,7 +516,7 @@ class LogChecker:
                 parents = [job_id for job_id, _ in job.parents if job_id not in job.resolved]
                 remote = [job_id for job_id in job.remote_parents if job_id not in job.resolved]
                 assert 0 <= record.parents_remaining - len(parents) <= len(remote)
-                for job_id in parents:
+                for job_id in () if self.cuts_cascades else parents:
                     assert not self.jobs[job_id].record.state.is_terminal, "a job waits for an ended parent"
             if record.batch is not None and record.state is JobState.AWAITING_PARENT:
                 assert sum(each.is_counted for each in job.members) == len(job.ended)

@@ -124,7 +124,7 @@ def test_a_batch_finds_a_member_that_has_ended_again_during_a_save(partition: _P
     partition.begin_commit()
     partition.save()  # without the transaction in flight
     jobs = partition.state.jobs
-    assert [member.state for member in jobs.members(jobs[JobId("q/batch")])] == [JobState.CANCELLED]
+    assert [member.state for member in jobs.members(jobs.whole(JobId("q/batch")))] == [JobState.CANCELLED]
     partition.commit()
     assert list(jobs) == ["q/batch"]
 
@@ -135,6 +135,18 @@ def test_a_failed_job_that_stops_its_order_key_is_counted_once_and_kept(partitio
     assert partition.state.failed[QueueName("q"), JobState.DEAD_LETTERED] == 1
     partition.advance_to(1_000)
     assert list(partition.state.jobs) == ["q/a"]
+
+
+def test_a_cold_job_that_is_skipped_is_purged_although_a_later_one_was_purged_before_its_save(
+    partition: _Partition,
+) -> None:
+    partition.play(enqueue("q/a", order_key="k"), claim("q", "w"), report("w", dead("q/a")))
+    partition.now = Instant(SECOND)
+    partition.play(enqueue("q/b"), claim("q", "w"), report("w", dead("q/b")))
+    decide(partition.state, parse_command({"type": "skip", "job_id": "q/a"}), partition.now, (0,))
+    partition.advance_to(15)
+    partition.advance_to(16)
+    assert partition.state.jobs.load(JobId("q/a")) is None
 
 
 def test_a_batch_is_not_revived_in_the_transaction_that_purges_its_member(partition: _Partition) -> None:

@@ -147,6 +147,8 @@ class TwinMachine(RuleBasedStateMachine):
         self.archived.begin_commit(self.now)
         if not self.position % 3:
             self.archived.save()
+        elif self.position % 3 == 1:
+            self.archived.commit()  # every waiting job becomes cold
         return decision
 
 

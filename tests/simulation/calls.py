@@ -149,7 +149,8 @@ class CallMessages:
             return caller.name not in job.steps.open_calls
 
         partition = self._partition_of(caller.job_id)
-        offset = 0 if partition == end.partition else self._links_end(partition)
+        is_at_once = partition == end.partition and not self._folds[partition].checker.cuts_cascades
+        offset = 0 if is_at_once else self._links_end(partition)
         problem = f"{caller.job_id} has not recorded that its child {end.job_id} is {end.state}"
         self._debts.append(_Debt(problem, partition, offset, is_paid))
 

@@ -22,6 +22,7 @@ _POSSIBLE = {
     "steps": list(StepKind),
     "strict handlers": FEATURES,
     "sagas": list(SAGA_FEATURES),
+    "size": ["cold job", "cut cascade", "takeover during a cascade"],
     "faults": list(Fault),
 }
 

@@ -135,6 +135,9 @@ class _Database:
     def iter(self, options):
         return _Cursor(self, self._rows(), options.upper_bound)
 
+    def live_files(self):
+        return []
+
     def put(self, key, value):
         self.write({key: value})
 

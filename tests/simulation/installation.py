@@ -20,7 +20,7 @@ from tests.simulation.ledger import Invariant, Ledger
 from tests.simulation.load import Actor
 from tests.simulation.machine import EPOCH
 from tests.simulation.network import Connection, Network
-from tests.simulation.plan import YEAR
+from tests.simulation.plan import YEAR, Setup
 from tests.simulation.scheduler import Fuse, Host, Process, Scheduler
 
 from tidelog.client.client import Client
@@ -82,18 +82,21 @@ class Installation:
         # A slow answer of the server can hide a small error. With a large one, the engine goes by the answer.
         believed = plan.engine_clock_errors - {YEAR}
         skew = from_seconds(max(believed) - min(believed))
+        cuts_decisions = setup.decision_bytes < Setup().decision_bytes
         self.ledger = Ledger(
             TOPICS,
             setup.partitions,
             self.retention,
             skew,
             lag=from_seconds(_SLOWEST_ANSWER_SECONDS if YEAR in plan.engine_clock_errors else 0),
-            has_late_timers=setup.max_timers < ProcessorSettings().max_timers,
+            has_late_timers=setup.max_timers < Setup().max_timers or cuts_decisions,
             links_end=lambda number: store.bounds(
                 TopicPartition(TOPICS.links, number), Isolation.UNCOMMITTED
             )[1],
             true_time=lambda: EPOCH + scheduler.now,
         )
+        for fold in self.ledger.folds:
+            fold.checker.cuts_cascades = cuts_decisions
         self.hosts = {name: Host(name) for name in setup.hosts}
         self.processes, self.engines, self._stops = {}, {}, {}
         self.busy = set()
@@ -178,6 +181,8 @@ class Installation:
                 max_timers=setup.max_timers,
                 max_bytes=setup.max_bytes,
                 idle_seconds=_IDLE_SECONDS,
+                decision_bytes=setup.decision_bytes,
+                dirty_bytes=setup.dirty_bytes,
             ),
         )
         await engine.run(stop)

@@ -166,7 +166,7 @@ class Ledger:
         self.calls = CallMessages(self.folds, links_end)
         self.replays = Replays(partial(self.report, Invariant.REPLAY))
         self.occurred["strict handlers"] = self.replays.occurred
-        self.occurred["sagas"] = set()
+        self.occurred["sagas"], self.occurred["size"] = set(), set()
         self.waits = Waits(true_time, skew, partial(self.report, Invariant.WAITS))
         self._is_audited = False
         self._records_after = {}

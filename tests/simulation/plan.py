@@ -49,6 +49,9 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
         observer_cycle: the observer gives up on one of so many events.
         linger: a strict job with so many records lingers, for as long as one with 100 does in production.
             It also drops its earlier tries.
+        decision_bytes: a job counts as about 1,000 bytes, so a small value cuts cascades, reports and claims.
+        dirty_bytes: with a small value, waiting jobs are written and become cold at once. It also limits the
+            records that an observer has in memory.
     """
 
     partitions: int = 1
@@ -75,6 +78,8 @@ class Setup(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     observer_cycle: int = 16
     linger: int = 100
     prefetch: int = 0
+    decision_bytes: int = 32 * 1024 * 1024
+    dirty_bytes: int = 128 * 1024 * 1024
 
     @property
     def hosts(self):
@@ -163,6 +168,8 @@ def plan_of(seed, size=1):
         for number in range(rng.choice([0, 0, 1, 2]) * size):
             steps += _strict_job(rng, rng.choice(times), (actions + 3) * size + 2 + number, {"saga": 1})
     setup.copy_interval = rng.choice([0.0, 1.0, 1.0, 3.0, 15.0])
+    setup.decision_bytes = rng.choice([1_000, 3_000, *[setup.decision_bytes] * 2])
+    setup.dirty_bytes = rng.choice([0, 10_000, *[setup.dirty_bytes] * 2])
     return Plan(seed, setup, sorted(steps, key=lambda step: (step.at, isinstance(step, Action))))
 
 

@@ -27,6 +27,7 @@ from tests.simulation.sabotages import SABOTAGES
 from tests.simulation.states import Projection, differences_from_log, differences_in_future, restored_from_log
 from tests.torture import audit
 
+from tidelog.core.state.cold import ColdJob
 from tidelog.observer.dead_letters import request_redrive
 from tidelog.roles.engine import processor
 from tidelog.roles.engine.replica import Replica
@@ -108,6 +109,8 @@ class _Run(logging.Handler):
             "tidelog.core.state.checkpoint:_INTERVAL": checkpoint,
             "tidelog.core.state.checkpoint:_MAX_INTERVAL": 2 * checkpoint,
             "tidelog.roles.engine.store:_SLICE": setup.store_slice,
+            "tidelog.roles.engine.store:_SAVE_BYTES": setup.dirty_bytes // 8 + 1,
+            "tidelog.roles.observer.known_jobs:_MEMORY_BYTES": setup.dirty_bytes // 4,
             "tidelog.roles.engine.replica:_SCANNED_BYTES": setup.max_bytes,
             "tidelog.client.sending.exchange:_CHUNK_RECORDS": setup.chunk,
             "tidelog.handler.durable.strict.waves:_MAX_RECORDS": min(setup.chunk, 100),  # it must fit a chunk
@@ -274,6 +277,7 @@ class _Run(logging.Handler):
             previous, self._owners[state.partition] = self._owners.get(state.partition), state
             self._note(f"has taken over partition {state.partition} at {term.positions}")
             self._ledger.note_backlog(state.partition)
+            self._ledger.occurred["size"].update(["takeover during a cascade"] if state.cascades else [])
             self._check_state(state)
             # The last owner may have decided more than it has committed.
             if previous is not None and _progress_of(previous) == _progress_of(state):
@@ -287,6 +291,11 @@ class _Run(logging.Handler):
         """
         state, fold = self._owners[partition], self._ledger.folds[partition]
         types = {event.TYPE for event in events}
+        if state.cascades:
+            types.add("cut cascade")
+            self._ledger.occurred["size"].add("cut cascade")
+        if any(type(job) is ColdJob for job in state.jobs.values()):
+            self._ledger.occurred["size"].add("cold job")
         if (
             self._rng.random() < (0.01 if types <= self._checked_after else 0.25)
             and state.sequence == fold.checker.sequence

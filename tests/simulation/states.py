@@ -11,6 +11,7 @@ from tests.core.stored import delayed_events
 from tests.simulation.machine import replaced
 
 from tidelog.core.changelog import POSITION_KEY, decode_job, is_job_key, restore
+from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import PURGED_JOBS, Job, id_digest
 from tidelog.core.state.journal import Journal
 from tidelog_events.record import RECORD_FIELDS
@@ -24,7 +25,7 @@ def _find(state, job_id):
     """A job in memory or in the store, or when it was purged. Unlike `load`, this changes nothing."""
     jobs = state.jobs
     if job_id in jobs or job_id in jobs.changed:
-        return jobs.get(job_id)
+        return jobs.peek(jobs[job_id]) if job_id in jobs else None
     return jobs.purged.purged_at.get(id_digest(job_id)) or jobs.archive.find(job_id)
 
 
@@ -116,12 +117,11 @@ def _copy(state, fold):
         return state  # it is from `restored_from_log`
     with replaced(state.jobs, archive=None):
         copy = copy_of(state)
-    for job_id, job in fold.checker.jobs.items():
-        if job.record.state.is_terminal:
-            if job_id not in copy.jobs:
-                copy.jobs[job_id] = decode_job(fold.entries[job_id])
-            if (until := copy.retained.retained_until(copy.jobs[job_id])) is not None:
-                copy.retained.add_timer(copy.jobs[job_id], until)
+    for job_id in fold.checker.jobs:
+        if isinstance(copy.jobs.get(job_id), ColdJob | None):
+            copy.jobs[job_id] = decode_job(fold.entries[job_id])
+        if (until := copy.retained.retained_until(copy.jobs[job_id])) is not None:
+            copy.retained.add_timer(copy.jobs[job_id], until)
     return copy
 
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
+from sys import intern
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -16,14 +18,15 @@ import msgspec
 from tidelog.core.evolve import index_job, index_live_job, index_timeouts
 from tidelog.core.messages import LinkParent, StartChild
 from tidelog.core.state.archive import Archive
+from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import REMOTE_DEPENDENTS, Job, PendingEnqueue, RemoteDependent, Table
 from tidelog.core.state.partition import PartitionState
 from tidelog.core.state.retention import Retention
 from tidelog_events.cron import BUNDLED, ZoneDatabase
 from tidelog_events.errors import TidelogError
-from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, Sequence, partition_of, queue_of
+from tidelog_events.identity import NO_SEQUENCE, JobId, Partition, QueueName, Sequence, partition_of, queue_of
 from tidelog_events.instants import Instant
-from tidelog_events.states import JobState
+from tidelog_events.states import LEASED, JobState
 from tidelog_events.transitions import JobEvent
 from tidelog_events.wire import Message, MessageT, Unreadable, decode, encode
 
@@ -163,6 +166,7 @@ def take_changes(state: PartitionState) -> list[Change]:
     for table in state.tables:
         for key in table.changed:
             entity = table.get(key)
+            assert type(entity) is not ColdJob  # noqa: S101  its entry would lose the payload
             changes.append(Change(f"{table.prefix}{key}", None if entity is None else encode(entity)))
         table.changed.clear()
     return changes
@@ -381,7 +385,7 @@ def restore(
     """Rebuild the state of a partition from the newest entry of each key, and the `events` that they lack.
 
     If the next ticks were computed with another release of `zones`, `fire_timers` computes them again.
-    Entries of jobs that are in the archive may be missing.
+    An archive must have all these entries of jobs, and the entries of its ended jobs may be missing here.
 
     Raises:
         UnreadableState: an entry is corrupt, or has a version that this release does not support.
@@ -398,11 +402,21 @@ def restore(
             continue
         without_prefix: Table[Any, Any] = state.jobs if is_job_key(key) else state.settings
         table = by_prefix.get(key[0], without_prefix)
-        entity = _decode(table.cls, key, value)
+        is_archived = table is state.jobs and archive is not None
+        entity = _decode_cold(key, value) if is_archived else _decode(table.cls, key, value)
         table[table.key(entity)] = entity
-    state.dirty.recover(events)
+    state.dirty.recover(list(events))
     _rebuild_indexes(state)
+    _find_cascades(state)
+    state.jobs.loaded_bytes = 0
     return Restored(state, positions)
+
+
+def _decode_cold(key: str, raw: bytes) -> Job | ColdJob:
+    """Decode only the indexed fields of a job, unless it is leased."""
+    job = _decode(ColdJob, key, raw)
+    job.queue = QueueName(intern(job.queue))
+    return _decode(Job, key, raw) if job.state is LEASED else job
 
 
 def _restore_position(state: PartitionState, raw: bytes) -> InputPositions:
@@ -431,12 +445,12 @@ def _rebuild_indexes(state: PartitionState) -> None:
     jobs = sorted(state.jobs.values(), key=lambda job: job.enqueue_sequence)
     state.order_lines.restore(jobs)
     for job in jobs:
-        index_job(state, state.queue(job.queue), job)
         if not job.state.is_terminal:
-            index_live_job(state, job)
+            index_live_job(state, job)  # first, because it loads the ended parents
             index_timeouts(state, job)
         elif state.jobs.archive is not None:
             state.jobs.evictable.add(job.job_id)
+        index_job(state, state.queue(job.queue), job)
         if job.schedule_id is not None:
             state.schedule_index.job_changed(job.schedule_id, was_ended=True, is_ended=job.state.is_terminal)
     for settings in state.settings.values():
@@ -446,7 +460,7 @@ def _rebuild_indexes(state: PartitionState) -> None:
         state.schedule_index.set_timer(schedule.schedule_id, schedule.next_due)
     for pending in sorted(state.pending.values(), key=lambda pending: pending.number):
         for job_id in pending.kept_jobs:
-            state.jobs.load(job_id)  # reads it into memory
+            state.jobs.load_cold(job_id)  # puts it into the table
             state.retained.add_reference(job_id)
         for parent_id, parent in pending.parents.items():
             if parent is None and parent_id in state.pending:
@@ -462,3 +476,12 @@ def _rebuild_indexes(state: PartitionState) -> None:
             state.deferred[key] = dependent
         else:
             state.remote_by_parent.setdefault(dependent.link.parent_id, {})[key] = dependent
+
+
+def _find_cascades(state: PartitionState) -> None:
+    """Find the jobs that have ended, although dependents still wait for them."""
+    remote = (each.link.parent_id for each in state.remote_dependents.values() if each.is_waiting)
+    parents = map(state.jobs.load_cold, chain(state.waiting_by_parent, remote))
+    ended = {parent.job_id: parent for parent in parents if parent is not None and parent.state.is_terminal}
+    for job_id in sorted(ended, key=lambda job_id: state.jobs.peek(ended[job_id]).version):
+        state.cascades[job_id] = []

@@ -27,6 +27,7 @@ from tidelog.core.rules import batches, calls, control, queue_control, schedules
 from tidelog.core.rules.claim import claim, end_waits, serve_parked, wake_due_queues
 from tidelog.core.rules.deadlines import drop_overdue_jobs
 from tidelog.core.rules.dependencies import (
+    continue_cascades,
     dependent_ended,
     dependent_requeued,
     link_parent,
@@ -38,7 +39,7 @@ from tidelog.core.rules.lease import expire_leases, heartbeat
 from tidelog.core.rules.outcome import report
 from tidelog.core.rules.schedules import tick_schedules
 from tidelog.core.rules.signals import expire_signals
-from tidelog.core.state.partition import PartitionState
+from tidelog.core.state.partition import NO_LIMIT, PartitionState
 from tidelog_events.commands import Claim, Command, Enqueue, Heartbeat, Report
 from tidelog_events.identity import partition_of
 from tidelog_events.instants import Instant
@@ -59,7 +60,7 @@ RULES: Final[Rules] = {
     **watches.RULES,
 }
 
-_NO_LIMIT = 1 << 62
+_LARGE_JOB_BYTES: Final = 64 * 1024
 
 
 def decide(state: PartitionState, command: Command | Invalid, now: Instant, position: Position) -> Decision:
@@ -73,6 +74,15 @@ def decide(state: PartitionState, command: Command | Invalid, now: Instant, posi
     """
     decision = _begin(state, now)
     _apply_rule(decision, command, position)
+    return _finish(decision)
+
+
+def decide_rest(last: Decision) -> Decision:
+    """Continue a command whose last decision has a `rest`. Nothing may be decided in between."""
+    decision = Decision(last.state, last.now)
+    decision.cause, decision.position = last.cause, last.position
+    if last.rest is not None:
+        last.rest(decision)
     return _finish(decision)
 
 
@@ -128,22 +138,35 @@ def commands_decided(state: PartitionState, now: Instant, decided: int) -> Decis
     return _finish(decision)
 
 
-def fire_timers(state: PartitionState, now: Instant, limit: int = _NO_LIMIT) -> Decision:
-    """Fire the timers that are due, at most `limit` of each kind. Waits of parked claims are not included."""
+def fire_timers(state: PartitionState, now: Instant, limit: int = NO_LIMIT) -> Decision:
+    """Fire the timers that are due: of each kind at most `limit`, and one part of a decision.
+
+    Cascades that were cut continue first. Waits of parked claims are not included.
+    """
     decision = _begin(state, now)
+    continue_cascades(decision)
     expire_leases(decision, limit)
     if not state.has_backlog:
         expire_signals(decision, limit)
     drop_overdue_jobs(decision, limit)
     if state.schedules:
         tick_schedules(decision, limit)
-    for job in state.retained.take_due(state.now, limit):
-        decision.purge(job)
+    _purge_due_jobs(decision, limit)
     expire_pending_enqueues(decision)
     queue_control.end_pauses(decision, limit)
     state.key_buckets.forget_full(state.now, limit)
     wake_due_queues(decision)
     return _finish(decision)
+
+
+def _purge_due_jobs(decision: Decision, limit: int) -> None:
+    """Purge a few jobs at a time, because their sizes are known only when they are in memory."""
+    few = max(decision.part_bytes // _LARGE_JOB_BYTES, 1)
+    for done in decision.one_part(range(0, limit, few)):
+        if not (due := decision.state.retained.take_due(decision.now, min(few, limit - done))):
+            return
+        for job in due:
+            decision.purge(decision.take(job.job_id))
 
 
 def end_parked_waits(state: PartitionState, now: Instant) -> Decision:
@@ -178,7 +201,9 @@ def _finish(decision: Decision) -> Decision:
     while decision.next_commands:
         commands, decision.next_commands = decision.next_commands, []
         for command in commands:
-            if isinstance(command, CallMessage):
+            if type(command) is ChildEnded and decision.is_full:
+                decision.messages.append(command)  # it comes back through the log
+            elif isinstance(command, CallMessage):
                 _apply_message(decision, command, None)
             else:
                 _apply_rule(decision, command, ())

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from collections.abc import Sequence as Rows
-from typing import Any, TypeAlias, TypedDict
+from typing import Any, TypeAlias, TypedDict, TypeVar
 
 import msgspec
 
@@ -60,6 +60,10 @@ _FRAME_BYTES = 2_048
 _MAX_CAUSE_BYTES = 1_024
 _MAX_WARNINGS = 100
 """How many warnings a partition gives between two takeovers."""
+_PARTS = 16
+"""Work that need not be atomic is done in parts, of which this many make a full decision."""
+
+T = TypeVar("T")
 
 
 class OutgoingReply(msgspec.Struct, frozen=True, gc=False):
@@ -140,6 +144,8 @@ class Decision:
             calls within the partition.
         woken: queues whose parked claims are served at the end of the decision.
         warnings: lines for the log of the process.
+        size: the bytes of the jobs that it has changed. Only rules that change many jobs count them.
+        rest: decides the rest of its command, if that was too large. It must be called next.
     """
 
     __slots__ = (
@@ -149,6 +155,8 @@ class Decision:
         "now",
         "outputs",
         "position",
+        "rest",
+        "size",
         "state",
         "warnings",
         "woken",
@@ -164,6 +172,32 @@ class Decision:
         self.messages: list[PartitionMessage] = []
         self.next_commands: list[HeldCommand | CallMessage] = []
         self.warnings: tuple[str, ...] = ()
+        self.size = 0
+        self.rest: Callable[[Decision], None] | None = None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it must not grow further, so that its transaction can commit."""
+        return self.size >= self.state.decision_bytes
+
+    @property
+    def part_bytes(self) -> int:
+        """The size of one part of work that need not be atomic. Other commands come between the parts."""
+        return self.state.decision_bytes // _PARTS
+
+    def one_part(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield items until the work on them has the size of a part. Yields at least one."""
+        until = self.size + self.part_bytes
+        for item in items:
+            yield item
+            if self.size >= until:
+                return
+
+    def take(self, job_id: JobId) -> Job:
+        """The whole job, which is about to change. It counts towards the size of the decision."""
+        job = self.state.jobs.whole(job_id)
+        self.size += job.size
+        return job
 
     def emit(self, event: Transition) -> None:
         """Add an event, and apply it to the state at once."""
@@ -171,6 +205,7 @@ class Decision:
         self.outputs.append(event)
         if isinstance(event, JobTransition):
             job = self.state.jobs[event.job_id]
+            assert type(job) is Job  # noqa: S101  `evolve` has changed it
             if job.pending_number is not None:
                 self._notify_remote_parents(job, job.pending_number, event)
             if (job.caller is not None or job.journal is not None) and event.state.is_terminal:

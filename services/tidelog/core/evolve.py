@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from tidelog.core.state.checkpoint import outlasts_checkpoint
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job
 from tidelog.core.state.gates import GATES, PARENTS, SIGNAL
 from tidelog.core.state.limits import TokenBucket
@@ -90,7 +91,7 @@ def evolve(state: PartitionState, event: Transition) -> None:
         _set_schedule(state, event)
 
 
-def index_job(state: PartitionState, queue: Queue, job: Job, before: JobState | None = None) -> None:
+def index_job(state: PartitionState, queue: Queue, job: AnyJob, before: JobState | None = None) -> None:
     """Add a job to the indexes that its state needs. `before` is its state before a transition."""
     turns = queue.turns
     if turns is not None:
@@ -103,9 +104,11 @@ def index_job(state: PartitionState, queue: Queue, job: Job, before: JobState | 
         else:
             queue.add_ready(job)
     elif job.state is LEASED:
+        assert type(job) is Job  # noqa: S101  a leased job is never cold
         queue.add_lease(job)
         state.lease_timers.set(job.timer_key, job.lease_expiry)
     elif job.state.is_terminal:
+        job = job if type(job) is Job else state.jobs.peek(job)
         due = state.retained.retained_until(job)
         if due is not None:
             state.retained.add_timer(job, due)
@@ -118,7 +121,7 @@ def index_job(state: PartitionState, queue: Queue, job: Job, before: JobState | 
         queue.unblock_next(job.concurrency_key)
 
 
-def index_live_job(state: PartitionState, job: Job) -> None:
+def index_live_job(state: PartitionState, job: AnyJob) -> None:
     """Keep the parents and the unique key of a job that has not ended."""
     if job.parents:
         for parent in state.jobs.local_parents(job):
@@ -127,7 +130,7 @@ def index_live_job(state: PartitionState, job: Job) -> None:
         state.queue(job.queue).add_holder(job.unique_key, job.job_id)
 
 
-def index_timeouts(state: PartitionState, job: Job) -> None:
+def index_timeouts(state: PartitionState, job: AnyJob) -> None:
     """Set the timer for the signals that a job's handler has waited for.
 
     It is the timer of the signal gate, which a job has passed before its handler runs.
@@ -153,7 +156,7 @@ def _create_job(state: PartitionState, event: Enqueued) -> None:
     if not job.state.is_terminal:
         index_live_job(state, job)
     if event.member_of is not None:
-        batch = state.jobs[event.member_of]
+        batch = state.jobs.whole(event.member_of)
         batch.joined += 1
         state.jobs.changed[batch.job_id] = None
         job.member_of = batch.job_id  # a batch may have a million members: they share one string
@@ -187,6 +190,7 @@ def _update_journal(state: PartitionState, job: Job, event: JobEvent) -> None:
 
 def _change_job(state: PartitionState, event: JobEvent) -> None:
     job = state.jobs[event.job_id]
+    assert type(job) is Job  # noqa: S101  the fields of an event come from the whole job
     before, owner, version = job.state, job.lease_owner, job.version
     position = job.order_position
     job.apply(event)
@@ -227,6 +231,7 @@ def _change_job(state: PartitionState, event: JobEvent) -> None:
 def _restart(state: PartitionState, job: Job, event: Requeued | Revived) -> None:
     """Make an ended job live again."""
     job.purge_requested = job.is_abandoned = False
+    state.cascades.pop(job.job_id, None)  # the remaining dependents wait for its next end
     # A job that was created as Cancelled may still have a signal deadline.
     job.signal_deadline = None
     if isinstance(event, Revived):
@@ -253,7 +258,9 @@ def _apply_fact(state: PartitionState, job: Job, event: JobEvent) -> None:
         if event.undo:
             state.deadline_timers.set(job.timer_key, None)
     elif isinstance(event, JobSkipped):
-        state.retained.purge_if_due(job, event.at)
+        # The archive has no timer for a job that stops its key, and it may have been cold.
+        if (due := state.retained.retained_until(job)) is not None:
+            state.retained.add_timer(job, max(due, event.at))
     elif isinstance(event, PurgeRequested):
         job.purge_requested = True
         state.retained.add_timer(job, event.at)
@@ -302,7 +309,9 @@ def _unindex_job(
 
 
 def _purge(state: PartitionState, job_id: JobId) -> None:
-    job = state.jobs.pop(job_id)
+    job = state.jobs.whole(job_id)
+    del state.jobs[job_id]
+    state.cascades.pop(job_id, None)  # its remaining dependents have ended in other ways
     state.jobs.changed[job_id] = None
     if job.state in REQUEUEABLE_STATES:
         state.failed[job.queue, job.state] -= 1

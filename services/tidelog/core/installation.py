@@ -62,12 +62,12 @@ class Installation:
 
     def jobs(self) -> dict[JobId, Job]:
         """All jobs that are not purged, sorted by id."""
-        jobs = {job_id: job for state in self._partitions for job_id, job in state.jobs.items()}
+        jobs = {job_id: state.jobs.whole(job_id) for state in self._partitions for job_id in state.jobs}
         return {job_id: jobs[job_id] for job_id in sorted(jobs)}
 
     def job(self, job_id: JobId) -> Job | None:
         """A job; None if there is none, or it was purged."""
-        return self._state_of(queue_of(job_id)).jobs.get(job_id)
+        return self._state_of(queue_of(job_id)).jobs.load(job_id)
 
     def next_due(self, queue: QueueName) -> Instant | None:
         """When a claim can next get a job from the queue; None if another command must come first."""

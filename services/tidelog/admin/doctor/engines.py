@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from tidelog.admin.doctor.capacity import find_shortages
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.core.changelog import POSITION_KEY, restore
 from tidelog.core.state.retention import Retention
@@ -65,13 +66,17 @@ def group_roles(context: CheckContext) -> tuple[GroupRole, GroupRole]:
 
 
 async def check_owners(context: CheckContext) -> list[Finding]:
-    """Whether each partition has an engine and a projector, and a standby if it needs one."""
+    """Whether each partition has an engine and a projector, a standby if it needs one, and room to grow."""
     groups = {group.name: group for group in await context.log.groups(f"{context.topics.prefix}-")}
     findings = [
         judge_owners(role, await context.log.partitions(role.topic), groups.get(role.group))
         for role in group_roles(context)
     ]
-    return findings + judge_standbys(groups.get(context.topics.engine_group))
+    return (
+        findings
+        + judge_standbys(groups.get(context.topics.engine_group))
+        + await find_shortages(context, OWNERS)
+    )
 
 
 def judge_standbys(group: GroupDescription | None) -> list[Finding]:

@@ -166,7 +166,7 @@ class _Day:
 
     def _work(self, grant: Grant) -> None:
         """Plan how the worker ends an attempt, and its next claim."""
-        job = self.state.jobs[grant.job_id]
+        job = self.state.jobs.whole(grant.job_id)
         if job.lease_owner is None:
             raise ValueError(f"{job.job_id} has no worker")
         now = (self.state.now - self._start) / SECOND

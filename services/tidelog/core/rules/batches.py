@@ -77,10 +77,10 @@ def counts_after_revival(state: PartitionState, batch: Job) -> BatchCounts | Non
     missing = recovered = 0
     for job in state.jobs.members(batch):
         if job.state is JobState.SUCCEEDED:
-            recovered += job.last_end >= batch.revived_at
+            recovered += state.jobs.peek(job).last_end >= batch.revived_at
             continue
         missing += 1
-        if job.state is JobState.CANCELLED and not job.is_revivable:
+        if job.state is JobState.CANCELLED and not state.jobs.peek(job).is_revivable:
             return None
     if missing + recovered < batch.batch.failed + batch.batch.cancelled:
         return None

@@ -10,6 +10,7 @@ from msgspec import UNSET
 from tidelog.core.decision import Decision
 from tidelog.core.rules.deadlines import is_too_late
 from tidelog.core.rules.lease import renew
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job
 from tidelog.core.state.queue import ParkedClaim, Queue
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
@@ -68,7 +69,7 @@ def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Gr
     granted = queue.granted.get((command.worker_id, command.command_id))
     if granted is None:
         return []
-    jobs = sorted((decision.state.jobs[job_id] for job_id in granted), key=lambda job: job.lease or 0)
+    jobs = sorted(map(decision.state.jobs.whole, granted), key=lambda job: job.lease or 0)
     expiry = later(decision.now, command.lease_seconds)
     grants: list[Grant] = []
     for job in jobs[: command.max_jobs + command.prefetch or None]:
@@ -81,13 +82,17 @@ def _granted_before(decision: Decision, queue: Queue, command: Claim) -> list[Gr
 
 
 def serve_parked(decision: Decision) -> None:
-    """Serve the parked claims of the woken queues, in the order of parking across these queues."""
+    """Serve the parked claims of the woken queues, in the order of parking across these queues.
+
+    After one part, the timer of each queue serves its other claims.
+    """
     state = decision.state
     waiting = [(_first(queue).number, queue) for queue in decision.woken.values() if queue.parked]
     heapify(waiting)
+    until = min(decision.size + decision.part_bytes, state.decision_bytes)
     while waiting:
         queue = waiting[0][1]
-        if not queue.has_due_work(decision.now):
+        if decision.size > until or not queue.has_due_work(decision.now):
             state.parking.set_queue_timer(queue, decision.now)
             heappop(waiting)
             continue
@@ -131,11 +136,12 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
             prefetch = 0
         if not prefetch and number >= command.max_jobs:
             break
-        job = queue.take_due(decision.now)
-        if job is not None and job.deadline is not None:
-            job = _first_in_time(decision, queue, job)
-        if job is None:
+        due = queue.take_due(decision.now)
+        if due is not None and due.deadline is not None:
+            due = _first_in_time(decision, queue, due)
+        if due is None:
             break
+        job = decision.take(due.job_id)
         fields = decision.transition_fields(job)
         # A parked claim is served in the decision of another command, which is not the cause of the lease.
         fields["cause_command_id"] = command.command_id
@@ -154,6 +160,8 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
         grants.append(_grant_of(job))
         if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
             break
+        if decision.size >= decision.state.decision_bytes:
+            break
     return grants
 
 
@@ -169,7 +177,7 @@ def _may_wait(job: Job | None, command: Claim) -> bool:
     return retry.max_attempts > 1 and retry.max_expiries != 0
 
 
-def _first_in_time(decision: Decision, queue: Queue, job: Job) -> Job | None:
+def _first_in_time(decision: Decision, queue: Queue, job: AnyJob) -> AnyJob | None:
     """This job, or the next one in claim order whose deadline has not passed. Timers cancel the others."""
     for _ in range(_MAX_OVERDUE):
         if not is_too_late(job, decision.now):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from tidelog.core.decision import Decision
 from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job
 from tidelog_events.causes import DEADLINE_PASSED, UNFINISHED_AT_DEADLINE
 from tidelog_events.instants import Instant
@@ -15,7 +16,7 @@ from tidelog_events.states import WAITING_STATES
 from tidelog_events.transitions import JobSkipped
 
 
-def is_too_late(job: Job, start: Instant) -> bool:
+def is_too_late(job: AnyJob, start: Instant) -> bool:
     """Whether the deadline of a job forbids an attempt at `start`."""
     return job.deadline is not None and job.deadline <= start
 
@@ -41,8 +42,7 @@ def skip_late_job(decision: Decision, job: Job) -> None:
 
 def drop_overdue_jobs(decision: Decision, limit: int) -> None:
     """End the jobs whose deadline has passed, each with its cascade."""
-    for _, job_id in decision.state.deadline_timers.take_due(decision.now, limit):
-        job = decision.state.jobs[job_id]
-        if job.state in WAITING_STATES:  # the cascade of an earlier one may have cancelled it
-            drop_if_overdue(decision, job)
-            resolve_dependents(decision, job)
+    for _, job_id in decision.one_part(decision.state.deadline_timers.each_due(decision.now, limit)):
+        job = decision.take(job_id)
+        drop_if_overdue(decision, job)
+        resolve_dependents(decision, job)

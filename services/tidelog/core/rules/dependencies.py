@@ -3,6 +3,9 @@
 Dependents in the same partition are resolved in the decision that ends the parent. For those in other
 partitions, the two partitions exchange messages (docs/architecture.md#4-parents-in-other-partitions).
 
+A cascade that fills its decision is cut, and timers continue it. Nothing is stored for that: the remaining
+dependents still wait for a parent that has ended, which is how a takeover finds them.
+
 A job with an order key is AwaitingParent unless it is the first in its line. It has no other gate, so it is
 released as soon as it becomes the first.
 """
@@ -25,6 +28,7 @@ from tidelog.core.messages import (
     ParentEnded,
     ParentLinked,
 )
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job, PendingEnqueue, RemoteDependent
 from tidelog.core.state.gates import MEMBERS, PARENTS, fails, failure_cause, opens, waits
 from tidelog.core.state.partition import PartitionState
@@ -39,6 +43,8 @@ from tidelog_events.wire import derive
 _PENDING_TIMEOUT: Final = Micros(30 * SECOND)
 """How long dependents wait for a pending enqueue. Without a limit, two enqueues that name each other as
 parents would wait forever."""
+_MESSAGE_BYTES: Final = 1_024
+"""About what a dependent in another partition takes in a transaction: its entry, and a message."""
 _COUNTS: Final = {
     JobState.SUCCEEDED: "succeeded",
     JobState.CANCELLED: "cancelled",
@@ -62,22 +68,73 @@ def resolve_dependents(decision: Decision, ended: Job) -> None:
     is_parent = ended.job_id in state.waiting_by_parent or ended.job_id in state.remote_by_parent
     if not is_parent and ended.member_of is None:
         return
-    parents = deque([ended])
-    while parents:
-        parent = parents.popleft()
-        if parent.member_of is not None:
-            batch = _count_member(decision, parent)
-            if batch is not None and batch.state.is_terminal:
-                parents.append(batch)
-        _notify_remote_dependents(decision, parent)
-        children = state.waiting_by_parent.pop(parent.job_id, None)
-        if children is None:
-            continue
-        # A revived job is at the end of `children`, wherever it was before.
-        for child in sorted(map(state.jobs.__getitem__, children), key=attrgetter("enqueue_sequence")):
-            _resolve(decision, child, parent.job_id, parent.state)
-            if child.state.is_terminal:
-                parents.append(child)
+    cascade = _Cascade(decision, state.decision_bytes)
+    cascade.add(ended)
+    cascade.run()
+
+
+def continue_cascades(decision: Decision) -> None:
+    """Resolve one part of the dependents that earlier decisions had no room for."""
+    state, until = decision.state, decision.size + decision.part_bytes + 1
+    while state.cascades and decision.size < until:
+        parent_id, left = next(iter(state.cascades.items()))
+        cascade, parent = _Cascade(decision, until), state.jobs.load_cold(parent_id)
+        if parent is None or cascade.resolve(parent, left):
+            del state.cascades[parent_id]
+        cascade.run()
+
+
+class _Cascade:
+    """Resolves dependents, breadth first, until the decision has the size `until`."""
+
+    def __init__(self, decision: Decision, until: int) -> None:
+        self._decision = decision
+        self._until = until
+        self._ended: deque[Job] = deque()
+        self._batches: set[JobId] = set()
+
+    def add(self, ended: Job) -> None:
+        """Add a job that has ended. Its batch must count it in this decision, so room is kept for that."""
+        self._ended.append(ended)
+        batch = self._decision.state.jobs.batch_of(ended)
+        if batch is not None and batch.job_id not in self._batches:
+            self._batches.add(batch.job_id)
+            self._decision.size += batch.size
+
+    def run(self) -> None:
+        """Handle the jobs that have ended. Those with dependents left over are put into `cascades`."""
+        while self._ended:
+            parent = self._ended.popleft()
+            if parent.member_of is not None:
+                batch = _count_member(self._decision, parent)
+                if batch is not None and batch.state.is_terminal:
+                    self.add(batch)
+            left: list[JobId | RemoteDependent] = []
+            if not self.resolve(parent, left):
+                self._decision.state.cascades[parent.job_id] = left
+
+    def resolve(self, parent: AnyJob, left: list[JobId | RemoteDependent]) -> bool:
+        """Resolve dependents of a job, and remove them from `left`. Returns whether that were all."""
+        decision, state = self._decision, self._decision.state
+        waiting = state.waiting_by_parent.get(parent.job_id, {})
+        if not left:
+            # A revived job is at the end of `waiting`, wherever it was before.
+            left += sorted(waiting, key=lambda job_id: state.jobs[job_id].enqueue_sequence, reverse=True)
+            remote = state.remote_by_parent.get(parent.job_id, {}).values()
+            left += reversed(in_link_order(each for each in remote if each.is_waiting))
+        while left and decision.size < self._until:
+            dependent = left.pop()
+            if isinstance(dependent, RemoteDependent):
+                _notify_remote_dependent(decision, dependent, parent.state)
+            elif dependent in waiting:  # it may have ended meanwhile
+                del waiting[dependent]
+                child = decision.take(dependent)
+                _resolve(decision, child, parent.job_id, parent.state)
+                if child.state.is_terminal:
+                    self.add(child)
+        if not waiting:
+            state.waiting_by_parent.pop(parent.job_id, None)
+        return not left
 
 
 def resolve_remote_parent(decision: Decision, child: Job, parent_id: JobId, parent_state: JobState) -> None:
@@ -151,8 +208,8 @@ def has_line(state: PartitionState, queue: QueueName, key: str) -> bool:
 def release_next(decision: Decision, job: Job) -> None:
     """After a job has ended or was skipped, release the next one of its key, unless that key is stopped."""
     first = None if job.order_key is None else decision.state.order_lines.first(job.queue, job.order_key)
-    if first is not None and (waiting := decision.state.jobs[first]).state is AWAITING_PARENT:
-        decision.release(waiting)
+    if first is not None and decision.state.jobs[first].state is AWAITING_PARENT:
+        decision.release(decision.take(first))
 
 
 def leave_line(decision: Decision, job: Job, actor: str | None) -> None:
@@ -230,14 +287,13 @@ def set_deadline(decision: Decision, pending: PendingEnqueue) -> None:
     decision.state.pending.changed[pending.job_id] = None
 
 
-def _notify_remote_dependents(decision: Decision, ended: Job) -> None:
-    for dependent in in_link_order(decision.state.remote_by_parent.get(ended.job_id, {}).values()):
-        if dependent.is_waiting:
-            dependent.is_waiting = False
-            decision.state.remote_dependents.changed[dependent.link.key] = None
-            decision.messages.append(
-                derive(ParentEnded, dependent.link, cause_command_id=decision.cause, state=ended.state)
-            )
+def _notify_remote_dependent(decision: Decision, dependent: RemoteDependent, ended_as: JobState) -> None:
+    link = dependent.link
+    if decision.state.remote_dependents.get(link.key) is dependent:  # it may have ended meanwhile
+        dependent.is_waiting = False
+        decision.state.remote_dependents.changed[link.key] = None
+        decision.messages.append(derive(ParentEnded, link, cause_command_id=decision.cause, state=ended_as))
+        decision.size += _MESSAGE_BYTES
 
 
 def dependent_ended(decision: Decision, message: DependentEnded) -> None:

@@ -182,7 +182,7 @@ def create_job(
     if state is SCHEDULED:
         decision.wake_claims(queue)
     elif cause is not None and command.member_of is not None:
-        resolve_dependents(decision, decision.state.jobs[job_id])
+        resolve_dependents(decision, decision.state.jobs.whole(job_id))
     return None
 
 
@@ -343,7 +343,7 @@ def parent_ended(decision: Decision, message: ParentEnded) -> None:
             pending.parents[message.parent_id] = ParentState(state=message.state, sequence=reported.sequence)
             state.pending.changed[pending.job_id] = None
         return
-    child = state.jobs.get(message.child_id)
+    child = state.jobs.load(message.child_id)
     if child is None or child.pending_number != message.pending_number:
         return  # a late message about an earlier job with this id
     if message.parent_id in child.open_parents:
@@ -400,7 +400,7 @@ def _complete(decision: Decision, pending: PendingEnqueue) -> None:
     parents = _current_parents(decision, pending)
     needs_parents = False
     if isinstance(command, Revive):
-        needs_parents = _revive(decision, command, state.jobs[pending.job_id], parents)
+        needs_parents = _revive(decision, command, state.jobs.whole(pending.job_id), parents)
     elif UNKNOWN_PARENT in parents.values():
         _reject_unknown_parent(decision, command, parents)
     else:

@@ -53,7 +53,7 @@ def start_follow_ups(
             if refusal is None and command.batch:
                 batches.append(job_id)
     for job_id in batches:
-        close(decision, state.jobs[job_id], actor=report.actor, worker_id=report.worker_id)
+        close(decision, state.jobs.whole(job_id), actor=report.actor, worker_id=report.worker_id)
     for job_id in batches_elsewhere:
         decision.messages.append(
             FollowUpsSent(

@@ -83,8 +83,8 @@ def heartbeat(decision: Decision, command: Heartbeat) -> None:
 
 def expire_leases(decision: Decision, limit: int) -> None:
     """Expire overdue leases. Their jobs are retried after a delay, or dead-lettered if no attempt is left."""
-    for _, job_id in decision.state.lease_timers.take_due(decision.now, limit):
-        job = decision.state.jobs[job_id]
+    for _, job_id in decision.one_part(decision.state.lease_timers.each_due(decision.now, limit)):
+        job = decision.take(job_id)
         if job.lease_owner is None:
             raise ValueError(f"the lease of {job.job_id} has expired, but has no owner")
         expired, limit_of_expiries = 0, job.retry.max_expiries

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final, assert_never
 
 from msgspec import UNSET
@@ -48,15 +49,30 @@ _MAX_MESSAGES: Final = 100
 
 def report(decision: Decision, command: Report) -> None:
     """Apply the outcomes in order, each with its cascade. A rejected one does not affect the others."""
-    messages: dict[JobId, str] = {}
-    results = tuple(_apply(decision, command, row, messages) for row in command.outcomes)
-    decision.reply(command, Result.OK, ReportReply, results=results, messages=messages or UNSET)
+    _apply_rows(command, [], {}, decision)
+
+
+def _apply_rows(
+    command: Report, results: list[RowResult], texts: dict[JobId, str], decision: Decision
+) -> None:
+    """Apply one part of the rows that have no result yet. The reply comes after the last row.
+
+    After a takeover between two parts, the report is decided again, and its first rows count as repeats.
+    """
+    part_bytes = decision.part_bytes
+    for row in command.outcomes[len(results) :]:
+        if decision.size > part_bytes:
+            decision.rest = partial(_apply_rows, command, results, texts)
+            return
+        results.append(_apply(decision, command, row, texts))
+    decision.reply(command, Result.OK, ReportReply, results=tuple(results), messages=texts or UNSET)
 
 
 def _apply(decision: Decision, command: Report, row: Outcome, messages: dict[JobId, str]) -> RowResult:
     job = leased_job(decision, command.worker_id, row)
     if job is None:
         return RowResult.STALE_LEASE
+    decision.size += job.size
     must_stop = job.cancel_requested
     if job.journal is not None:
         if (undos := job.undos).cancellation is not None:

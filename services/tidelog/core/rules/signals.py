@@ -28,25 +28,26 @@ def send_signal(decision: Decision, command: SendSignal) -> None:
     state = decision.state
     waiting = state.queue(command.queue).signals.get(command.key, {})
     jobs = sorted((state.jobs[job_id] for job_id in waiting), key=attrgetter("enqueue_sequence"))
-    for job in jobs[:_MAX_REACHED]:
+    count = 0
+    while count < min(len(jobs), _MAX_REACHED) and not decision.is_full:
+        job = decision.take(jobs[count].job_id)
+        count += 1
+        decision.size += 2 * size
         fields = decision.fact_fields(job, command.actor)
         decision.emit(Signalled(**fields, key=command.key, payload=command.payload))
         if not waits(job, besides=SIGNAL):
             decision.release(job)
-    more = True if len(jobs) > _MAX_REACHED else None
-    decision.reply(command, Result.OK, SignalReply, count=min(len(jobs), _MAX_REACHED), more=more)
+    decision.reply(command, Result.OK, SignalReply, count=count, more=len(jobs) > count or None)
 
 
 def expire_signals(decision: Decision, limit: int) -> None:
     """Dead-letter the jobs whose signal did not come in time. If a handler waits, record the timeout."""
-    for _, job_id in decision.state.signal_timers.take_due(decision.now, limit):
-        job = decision.state.jobs.get(job_id)
-        if job is not None:
-            time_out_signals(decision, job)
-        if job is None or job.signal is None or not SIGNAL.is_closed(job):
-            continue  # the cascade of an earlier one has cancelled it
-        decision.dead_letter(job, f"Signal '{job.signal.key}' did not come in time.")
-        resolve_dependents(decision, job)
+    for _, job_id in decision.one_part(decision.state.signal_timers.each_due(decision.now, limit)):
+        job = decision.take(job_id)
+        time_out_signals(decision, job)
+        if job.signal is not None and SIGNAL.is_closed(job):
+            decision.dead_letter(job, f"Signal '{job.signal.key}' did not come in time.")
+            resolve_dependents(decision, job)
 
 
 RULES: Final[Rules] = {SendSignal: send_signal}

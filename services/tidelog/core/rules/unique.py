@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from tidelog.core.decision import Decision
 from tidelog.core.rules.dependencies import resolve_dependents
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job
 from tidelog_events.causes import CancelCause, CancelKind
 from tidelog_events.identity import JobId
 from tidelog_events.states import WAITING_STATES, JobState
 
 
-def replace_waiting(decision: Decision, holders: list[Job], new: JobId, *, half_done_too: bool) -> None:
+def replace_waiting(decision: Decision, holders: list[AnyJob], new: JobId, *, half_done_too: bool) -> None:
     """Cancel the waiting jobs that hold the unique key of a new job, each with its cascade.
 
     Jobs that run continue.
     """
-    for job in holders:
+    for holder in holders:
+        job = decision.take(holder.job_id)
         if job.state in WAITING_STATES:  # a cascade may have cancelled it
             _replace(decision, job, new, half_done_too=half_done_too)
             resolve_dependents(decision, job)
@@ -30,7 +32,7 @@ def yield_to_newer(decision: Decision, job: Job) -> None:
         return
     newest = next(reversed(decision.state.queue(job.queue).unique[job.unique_key]))
     if newest != job.job_id:
-        _replace(decision, job, newest, half_done_too=decision.state.jobs[newest].replaces_half_done)
+        _replace(decision, job, newest, half_done_too=decision.state.jobs.whole(newest).replaces_half_done)
 
 
 def _replace(decision: Decision, job: Job, new: JobId, *, half_done_too: bool) -> None:

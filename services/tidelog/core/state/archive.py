@@ -1,21 +1,24 @@
 """The jobs of a partition, wherever they are: in memory, in the archive, or purged (docs/adr/0012).
 
-A job that has not ended is always in memory, and so are its parents and the jobs that stop an order key. An
-engine evicts the other jobs once its `Archive` has their newest entry, and loads them again on demand. No
-decision depends on where a job is.
+A job that has not ended is always in the table, and so are its parents and the jobs that stop an order key.
+Once the `Archive` has the newest entry of such a job, only a `ColdJob` stays, unless the job is leased. Other
+jobs leave the table altogether. Both kinds are loaded again on demand. No decision depends on where a job is.
+
+Jobs are evicted only between decisions, so a whole job stays the same object throughout a decision.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter
 from typing import Final, Protocol
 
+from tidelog.core.state.cold import AnyJob, ColdJob, cooled
 from tidelog.core.state.entities import DIGEST_BYTES, PURGED_JOBS, Job, PurgedJobs, Table, id_digest
 from tidelog_events.identity import JobId, QueueName, Sequence
 from tidelog_events.instants import Instant
-from tidelog_events.states import JobState
+from tidelog_events.states import LEASED, JobState
 
 _MAX_PURGED: Final = 4_096
 """The most ids in one entry of the changelog."""
@@ -24,7 +27,13 @@ _MAX_RELEASED: Final = 10
 
 
 class Archive(Protocol):
-    """Keeps ended jobs, and the ids of purged ones, on disk."""
+    """Keeps jobs, and the ids of purged ones, on disk."""
+
+    def read(self, job: ColdJob) -> Job:
+        """The job with all its fields."""
+
+    def waiting_bytes(self) -> int:
+        """About how much of the disk the jobs take that have not ended."""
 
     def find(self, job_id: JobId) -> Job | Instant | None:
         """The ended job with this id, or the time of its purge if the id is still remembered."""
@@ -98,33 +107,54 @@ class PurgedIds(Table[str, PurgedJobs]):
         self.purged_at = {digest: purged.at for purged in self.values() for digest in purged.split()}
 
 
-class JobTable(Table[JobId, Job]):
-    """The jobs in memory. Use `load` to find one that may have ended.
+class JobTable(Table[JobId, AnyJob]):
+    """The jobs in memory. Use `whole` to get one for an event, and `load` to find one that may have ended.
 
     Attributes:
         archive: holds the evicted jobs; None if all stay in memory.
-        evictable: eviction candidates: ended jobs that were loaded, or are no longer needed as parents.
+        evictable: eviction candidates: jobs that were loaded, or are no longer needed as parents.
+        loaded_bytes: the size of the jobs that were loaded since the engine last reset this count.
         purged: the ids of purged jobs.
     """
 
-    __slots__ = ("archive", "evictable", "purged")
+    __slots__ = ("archive", "evictable", "loaded_bytes", "purged")
 
     def __init__(self, archive: Archive | None) -> None:
         super().__init__(Job, "", attrgetter("job_id"))
         self.archive = archive
         self.evictable: set[JobId] = set()
+        self.loaded_bytes = 0
         self.purged = PurgedIds()
 
     def load(self, job_id: JobId) -> Job | None:
         """A job that has not been purged. If it is in the archive, it is read into memory."""
         job = self.get(job_id)
-        if job is None and self.archive is not None and job_id not in self.changed:
+        if job is not None:
+            return job if type(job) is Job else self.whole(job_id)
+        if self.archive is not None and job_id not in self.changed:
             found = self.archive.find(job_id)
             if isinstance(found, Job):
-                self[job_id] = job = found
-                self.evictable.add(job_id)
-            elif found is not None:
+                return self._keep(found)
+            if found is not None:
                 self.purged.purged_at[id_digest(job_id)] = found
+        return None
+
+    def whole(self, job_id: JobId) -> Job:
+        """A job that is in the table. If it is cold, it is read into memory."""
+        job = self[job_id]
+        return job if type(job) is Job else self._keep(self.peek(job))
+
+    def peek(self, job: AnyJob) -> Job:
+        """A job with all its fields, only to look at. A cold job stays cold."""
+        if isinstance(job, Job):
+            return job
+        assert self.archive is not None  # noqa: S101  no job is cold without one
+        return self.archive.read(job)
+
+    def _keep(self, job: Job) -> Job:
+        self[job.job_id] = job
+        self.evictable.add(job.job_id)
+        self.loaded_bytes += job.size
         return job
 
     def find(self, job_id: JobId, enqueue_sequence: Sequence) -> Job | None:
@@ -132,19 +162,23 @@ class JobTable(Table[JobId, Job]):
         job = self.load(job_id)
         return job if job is not None and job.enqueue_sequence == enqueue_sequence else None
 
-    def local_parents(self, job: Job) -> list[Job]:
-        """The parents in this partition that have not been purged."""
-        if not job.parents:
-            return []
-        parents = (self.find(parent_id, sequence) for parent_id, sequence in job.parents.items())
-        return [parent for parent in parents if parent is not None]
+    def load_cold(self, job_id: JobId) -> AnyJob | None:
+        """As `load`, but a job that is not whole in memory already comes as a cold one."""
+        if job_id not in self and (job := self.load(job_id)) is not None:
+            self[job_id] = cooled(job)
+        return self.get(job_id)
 
-    def batch_of(self, member: Job) -> Job | None:
+    def local_parents(self, job: AnyJob) -> list[AnyJob]:
+        """The parents in this partition that have not been purged."""
+        parents = ((self.load_cold(one), sequence) for one, sequence in (job.parents or {}).items())
+        return [one for one, sequence in parents if one is not None and one.enqueue_sequence == sequence]
+
+    def batch_of(self, member: AnyJob) -> Job | None:
         """The batch of a member. None if it was purged, even if its id was reused."""
         batch = None if member.member_of is None else self.load(member.member_of)
         return batch if batch is not None and batch.enqueue_sequence < member.enqueue_sequence else None
 
-    def members(self, batch: Job) -> Iterator[Job]:
+    def members(self, batch: Job) -> Iterator[AnyJob]:
         """The members of a batch that have not been purged, except for archived ones that succeeded at once.
 
         A batch may have a million such members. This visits every job in memory.
@@ -158,25 +192,26 @@ class JobTable(Table[JobId, Job]):
                 if is_current and batch.enqueue_sequence < job.enqueue_sequence:
                     yield job
 
-    def evict(self, saved: Iterable[JobId], is_needed: Callable[[Job], bool]) -> None:
-        """Remove ended jobs and the ids of purged ones from memory, if the archive has them.
+    def evict(
+        self, saved: Iterable[JobId], is_needed: Callable[[AnyJob], bool], dirty: Container[JobId]
+    ) -> None:
+        """Remove jobs and the ids of purged ones from memory, if the archive has them.
 
         Args:
             saved: the jobs that the archive got since the last call.
-            is_needed: whether a job must stay for other jobs.
+            is_needed: whether an ended job must stay in the table for other jobs.
+            dirty: the jobs whose entries lack events.
         """
         archive = self.archive
         if archive is None:
             return
         for job_id in (*saved, *self.evictable):
             job = self.get(job_id)
-            if (
-                job is not None
-                and job.state.is_terminal
-                and not is_needed(job)
-                and job_id not in self.changed
-                and archive.is_saved(job_id)
-            ):
+            if job is None or job_id in self.changed or not archive.is_saved(job_id):
+                continue
+            if job.state.is_terminal and not is_needed(job):
                 del self[job_id]
+            elif type(job) is Job and job.state is not LEASED and job_id not in dirty:
+                self[job_id] = cooled(job)
         self.evictable.clear()
         self.purged.evict(archive)

@@ -3,7 +3,7 @@
 Most jobs end within seconds. So an enqueue, a lease or a renewal is *deferred*: it does not write the job's
 entry, but makes the job *dirty*. Steps and cursors are deferred too, since a job may have many, and so is the
 release of the next job of an order key. Every other event writes the entry in its own transaction. Dirty jobs
-are checkpointed about once a minute.
+are checkpointed about once a minute, or earlier if they take too much memory.
 
 The guarantee: the entries, plus the events from `DirtyJobs.first_event` on, give every job exactly. Each
 transaction stores that sequence. It assumes that a deferred event carries all that it changes in the entry.
@@ -11,11 +11,12 @@ transaction stores that sequence. It assumes that a deferred event carries all t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from tidelog.core.state.entities import Job, Table
+from tidelog.core.state.archive import JobTable
+from tidelog.core.state.entities import Job
 from tidelog.core.state.queue import Queue
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.instants import SECOND, Instant
@@ -65,11 +66,15 @@ class DirtyJobs:
 
     They form two generations. When the older one is written, which may take many transactions, the newer one
     takes its place. So `first_event` advances even if some job is always dirty.
+
+    Attributes:
+        traffic: the bytes that the engine has read and written for the partition. The engine counts them.
+        is_pressed: whether the engine wants the dirty jobs written now, because they take too much memory.
     """
 
-    __slots__ = ("_due", "_due_began", "_first_due", "_first_new", "_jobs", "_new", "_new_began")
-
-    def __init__(self, jobs: Table[JobId, Job]) -> None:
+    def __init__(self, jobs: JobTable) -> None:
+        self.traffic = self._new_traffic = self._due_traffic = 0
+        self.is_pressed = False
         self._jobs = jobs
         self._new: dict[JobId, None] = {}
         self._due: dict[JobId, None] = {}
@@ -83,15 +88,25 @@ class DirtyJobs:
             return self._first_due
         return self._first_new if self._new else None
 
+    @property
+    def size(self) -> int:
+        """The traffic since `first_event`. It bounds both the dirty jobs and what a takeover must replay."""
+        if self._due:
+            return self.traffic - self._due_traffic
+        return self.traffic - self._new_traffic if self._new else 0
+
+    def __contains__(self, job_id: object) -> bool:
+        return job_id in self._new or job_id in self._due
+
     def is_urgent(self, now: Instant, sequence: Sequence) -> bool:
-        """Whether a takeover would have to replay too many events, or events that are too old.
+        """Whether a takeover would have to replay too much, or events that are too old.
 
         `sequence` is the sequence of the next event.
         """
         if self.first_event is None:
             return False
         began = self._due_began if self._due else self._new_began
-        return sequence - self.first_event >= _MAX_EVENTS or now >= began + _MAX_INTERVAL
+        return self.is_pressed or sequence - self.first_event >= _MAX_EVENTS or now >= began + _MAX_INTERVAL
 
     def track(self, job: Job, event: JobEvent) -> None:
         """Write the job's entry in the next transaction, or make the job dirty if that is enough.
@@ -104,10 +119,11 @@ class DirtyJobs:
         elif event.job_id not in self._jobs.changed:
             self._add(event)
 
-    def recover(self, events: Iterable[JobEvent]) -> None:
+    def recover(self, events: list[JobEvent]) -> None:
         """Apply what `collect_deferred` has found to restored jobs, which are then dirty again."""
-        for event in replay(self._jobs, events, Job.enqueued):
-            job = self._jobs[event.job_id]
+        jobs = {one.job_id: self._jobs.whole(one.job_id) for one in events if one.job_id in self._jobs}
+        for event in replay(jobs, events, Job.enqueued):
+            job = self._jobs[event.job_id] = jobs[event.job_id]
             if isinstance(event, JobTransition):
                 job.ordinal = event.ordinal
             if isinstance(event, Leased):
@@ -115,6 +131,7 @@ class DirtyJobs:
             elif isinstance(event, StepRecorded | StepsDropped | CursorSaved):
                 job.update_journal(event)
             self._add(event)
+        self.traffic += sum(job.size for job in jobs.values())
 
     def checkpoint(self, now: Instant, sequence: Sequence, room: int) -> int:
         """Add due entries to the next transaction, up to about `room` bytes. Returns their size."""
@@ -134,14 +151,14 @@ class DirtyJobs:
     def _add(self, event: JobEvent) -> None:
         if event.job_id not in self._due:
             if not self._new:
-                self._first_new, self._new_began = event.sequence, event.at
+                self._first_new, self._new_began, self._new_traffic = event.sequence, event.at, self.traffic
             self._new[event.job_id] = None
 
     def _take_due(self, now: Instant, sequence: Sequence) -> JobId | None:
         """Remove a job whose entry is due. The newest goes first, because older jobs may end meanwhile."""
         if not self._due and (now >= self._new_began + _INTERVAL or self.is_urgent(now, sequence)):
             self._due, self._first_due, self._due_began = self._new, self._first_new, self._new_began
-            self._new = {}
+            self._new, self._due_traffic = {}, self._new_traffic
         return self._due.popitem()[0] if self._due else None
 
 
@@ -156,7 +173,7 @@ def collect_deferred(found: dict[JobId, list[JobEvent]], event: Transition) -> N
 
 
 def replay(
-    jobs: dict[JobId, RecordT], events: Iterable[JobEvent], create: Callable[[Enqueued], RecordT]
+    jobs: MutableMapping[JobId, RecordT], events: Iterable[JobEvent], create: Callable[[Enqueued], RecordT]
 ) -> Iterator[JobEvent]:
     """Apply deferred events to restored jobs that do not have them yet. Yields the applied events."""
     for event in sorted(events, key=attrgetter("sequence")):

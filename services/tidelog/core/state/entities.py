@@ -38,7 +38,7 @@ from tidelog_events.transitions import (
     StepRecorded,
 )
 from tidelog_events.undos import NO_UNDOS, Undos
-from tidelog_events.wire import Message
+from tidelog_events.wire import NO_TAGS, Message
 
 K = TypeVar("K", bound=str)
 V = TypeVar("V", bound=Message)
@@ -48,6 +48,11 @@ HeapEntry: TypeAlias = tuple[Instant, Sequence, JobId]
 
 HeldCommand: TypeAlias = Enqueue | GuardedCommand | CloseBatch | SignalJob
 """A command that may have to wait for a pending enqueue."""
+
+_FIELD_BYTES: Final = 1_024
+"""About what the small fields of a job take in its entry and in one event."""
+_STEP_BYTES: Final = 64
+"""About what a step takes in an entry, besides its name and value."""
 
 REMOTE_DEPENDENTS: Final = ">"
 PURGED_JOBS: Final = "#"
@@ -133,6 +138,16 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
         if job.signal is not None:
             job.start_signal_timeout(event.at)
         return job
+
+    @property
+    def size(self) -> int:
+        """About how many bytes a transaction takes for the job's entry and one of its events."""
+        size = _FIELD_BYTES + len(self.payload) + len(self.output)
+        if self.tags is not NO_TAGS:
+            size += 2 * len(repr(self.tags).encode())
+        if self.journal is not None:
+            size += self.journal.size + _STEP_BYTES * len(self.journal.steps) + len(self.journal.cursor)
+        return size if self.signal is None else size + 2 * len(self.signal.payload)
 
     @property
     def charged(self) -> int:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, Protocol, TypeAlias
 
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import PartitionState
 from tidelog_events.causes import CancelCause, CancelKind
@@ -33,7 +34,7 @@ class JobGate(Protocol):
     def is_closed(self, job: Job) -> bool:
         """Whether an existing job still waits."""
 
-    def watch(self, state: PartitionState, job: Job) -> None:
+    def watch(self, state: PartitionState, job: AnyJob) -> None:
         """Index a job that waits, to find it when the gate opens."""
 
     def unwatch(self, state: PartitionState, job: Job) -> None:
@@ -64,9 +65,9 @@ class ParentGate:
         """Whether a parent has not ended."""
         return job.parents_remaining > 0
 
-    def watch(self, state: PartitionState, job: Job) -> None:
+    def watch(self, state: PartitionState, job: AnyJob) -> None:
         """Index the job by its open parents."""
-        for parent_id in job.open_parents:
+        for parent_id in job.open_parents or ():
             if parent_id in state.jobs:
                 state.waiting_by_parent.setdefault(parent_id, {})[job.job_id] = None
 
@@ -92,11 +93,11 @@ class SignalGate:
         """Whether the job needs a signal."""
         return command.signal is not None
 
-    def is_closed(self, job: Job) -> bool:
+    def is_closed(self, job: AnyJob) -> bool:
         """Whether the signal has not come."""
         return job.signal is not None and job.signal.received_at is None
 
-    def watch(self, state: PartitionState, job: Job) -> None:
+    def watch(self, state: PartitionState, job: AnyJob) -> None:
         """Index the job by the key of its signal, and set its timer."""
         if job.signal is not None and job.signal.key is not None and self.is_closed(job):
             state.queue(job.queue).signals.setdefault(job.signal.key, {})[job.job_id] = None
@@ -131,7 +132,7 @@ class MemberGate:
         """Whether the batch is still open, or has a member that has not ended."""
         return job.batch is not None and (job.batch.open or job.batch.ended < job.joined)
 
-    def watch(self, state: PartitionState, job: Job) -> None:
+    def watch(self, state: PartitionState, job: AnyJob) -> None:
         """Nothing to index."""
 
     def unwatch(self, state: PartitionState, job: Job) -> None:

@@ -40,6 +40,7 @@ from tidelog_events.states import JobState
 
 _SWEEP_INTERVAL: Final = 300 * SECOND
 """How often idle queues are forgotten. The metrics of a queue that is only briefly empty must not vanish."""
+NO_LIMIT: Final = 1 << 62
 
 
 class PartitionState:
@@ -50,7 +51,7 @@ class PartitionState:
         partitions: how many partitions there are.
         retention: how long ended jobs are kept.
         now: the instant of the last decision; it never goes back.
-        archive: takes the ended jobs; None if all stay in memory.
+        archive: takes the jobs that are not running; None if all stay in memory.
     """
 
     def __init__(
@@ -64,6 +65,8 @@ class PartitionState:
         self.partition = partition
         self.partitions = partitions
         self.retention = retention or Retention()
+        self.decision_bytes = NO_LIMIT
+        """A decision that has grown this large leaves the rest of its work to later ones."""
 
         # The position
         self.now = now
@@ -96,6 +99,9 @@ class PartitionState:
         """The remote dependents that are not in `deferred`."""
         self.deferred: dict[DependencyKey, RemoteDependent] = {}
         """The remote dependents whose reply waits for earlier commands."""
+        self.cascades: OrderedDict[JobId, list[JobId | RemoteDependent]] = OrderedDict()
+        """The ended jobs whose dependents are not all resolved, in the order of their ends. Each has the
+        remaining dependents, the next one last, or an empty list until they are first needed."""
         self.deadlines: dict[JobId, Instant] = {}
         """The deadlines of pending enqueues, the earliest first."""
 
@@ -109,6 +115,8 @@ class PartitionState:
         """The clients that wait for the end of each job. The job that was watched last comes last."""
         self.next_calls: dict[JobId, deque[RecordStep]] = {}
         """The calls to begin for each waiting caller. After a takeover, its handler begins them instead."""
+        self.next_calls_bytes = 0
+        """At least the size of `next_calls`."""
         self.policies = KnownPolicies()
         self.warned: set[tuple[str, str]] = set()
         """The option and the wire name of each warning since the takeover."""
@@ -199,6 +207,8 @@ class PartitionState:
         return min(self._timer_instants(), default=None)
 
     def _timer_instants(self) -> Iterator[Instant]:
+        if self.cascades:
+            yield self.now
         yield from self.retained.timer_instants(self.now)
         if self.schedules:
             tick = self.schedule_index.next_timer(self.now)

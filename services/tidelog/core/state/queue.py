@@ -7,11 +7,13 @@ matches the job's state, due time or priority, and is dropped when it comes firs
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from typing import Final
 
+from tidelog.core.state.archive import JobTable
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import HeapEntry, Job, QueueSettings
 from tidelog.core.state.timers import MIN_STALE
 from tidelog.core.state.turns import DueJobs, Turns, first_due
@@ -39,7 +41,7 @@ class Queue:
     """A queue: its settings, its leases, and its work in claim order."""
 
     settings: QueueSettings
-    _jobs: Mapping[JobId, Job] = field(repr=False, compare=False)
+    _jobs: JobTable = field(repr=False, compare=False)
     leased: int = 0
     """The number of its leased jobs."""
     leased_by_key: dict[str, int] = field(default_factory=dict)
@@ -117,7 +119,7 @@ class Queue:
 
     # Unique keys
 
-    def holders(self, key: str) -> list[Job]:
+    def holders(self, key: str) -> list[AnyJob]:
         """The jobs with a unique key that have not ended, in the order of their enqueues."""
         return [self._jobs[job_id] for job_id in self.unique.get(key, ())]
 
@@ -134,7 +136,7 @@ class Queue:
 
     # Claim order
 
-    def add_ready(self, job: Job) -> None:
+    def add_ready(self, job: AnyJob) -> None:
         """Add a job that has become Scheduled."""
         if job.paused:
             return
@@ -189,7 +191,7 @@ class Queue:
         ready = self._ready.get(job.priority)
         return ready is not None and len(ready) >= count and ready[-1][0] <= job.due_time
 
-    def take_due(self, now: Instant) -> Job | None:
+    def take_due(self, now: Instant) -> AnyJob | None:
         """Remove the next job in claim order, which the caller leases. None if no job is due."""
         if self.turns is not None:
             return self.turns.take() if self._has_due_job(now) else None
@@ -199,7 +201,7 @@ class Queue:
     def peek_due(self, now: Instant) -> Job | None:
         """The job that `take_due` would remove, in a queue without turns."""
         ready = self._find_due(now)
-        return None if ready is None else self._jobs[ready[0][2]]
+        return None if ready is None else self._jobs.whole(ready[0][2])
 
     def has_due_work(self, now: Instant) -> bool:
         """Whether a claim would be granted a job now."""
@@ -347,7 +349,7 @@ class OrderLines:
         line = self._lines.get((queue, key))
         return None if line is None else next(iter(line))
 
-    def update(self, job: Job) -> None:
+    def update(self, job: AnyJob) -> None:
         """Add a job to the end of its line, or remove it, if its `order_position` has changed."""
         if job.order_key is None:
             return
@@ -362,7 +364,7 @@ class OrderLines:
             if not line:
                 del self._lines[key]
 
-    def restore(self, jobs: Iterable[Job]) -> None:
+    def restore(self, jobs: Iterable[AnyJob]) -> None:
         """Build the lines after a takeover."""
         in_line = (job for job in jobs if job.order_position is not None)
         for job in sorted(in_line, key=lambda job: job.order_position or 0):

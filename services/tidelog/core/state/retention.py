@@ -9,6 +9,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from tidelog.core.state.archive import JobTable
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import HeapEntry, Job
 from tidelog_events.identity import JobId
 from tidelog_events.instants import SECOND, Instant, Micros
@@ -87,16 +88,16 @@ class RetainedJobs:
         """Keep a job after its retention time, because another one needs it as a parent."""
         self.references[job_id] = self.references.get(job_id, 0) + 1
 
-    def remove_reference(self, job: Job, now: Instant) -> None:
+    def remove_reference(self, job: AnyJob, now: Instant) -> None:
         """Undo one `add_reference`. After the last one, the job is purged when its retention time is over."""
         references = self.references[job.job_id] - 1
         if references:
             self.references[job.job_id] = references
         else:
             del self.references[job.job_id]
-            self.purge_if_due(job, now)
+            self.purge_if_due(self._jobs.peek(job), now)
 
-    def is_needed(self, job: Job) -> bool:
+    def is_needed(self, job: AnyJob) -> bool:
         """Whether a job that has not ended names this one as a parent, or this one stops its order key."""
         return (
             job.job_id in self.references
@@ -186,8 +187,9 @@ class RetainedJobs:
                 retention = self._retention.of(state)
                 yield Instant(ended + retention + retention // _PURGE_DELAY)
 
-    def evict(self, saved: Iterable[JobId], now: Instant) -> None:
+    def evict(self, saved: Iterable[JobId], now: Instant, dirty: Container[JobId]) -> None:
         """Evict archived jobs and their timers. `saved` are the jobs archived since the last call."""
-        self._jobs.evict(saved, self.is_needed)
-        self._timers = [entry for entry in self._timers if entry[0] <= now or entry[2] in self._jobs]
+        jobs = self._jobs
+        jobs.evict(saved, self.is_needed, dirty)
+        self._timers = [entry for entry in self._timers if entry[0] <= now or type(jobs.get(entry[2])) is Job]
         heapify(self._timers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, Generic, TypeVar
 
@@ -48,3 +49,15 @@ class Timers(Generic[K]):
             del self._due[key]
             due.append(key)
         return sorted(due)
+
+    def each_due(self, now: Instant, limit: int) -> Iterator[K]:
+        """As `take_due`, but a timer is removed only when its turn comes. So the caller may stop early."""
+        due: dict[K, Instant] = {}
+        while len(due) != limit and (first := self.first()) is not None and first <= now:
+            due[heappop(self._heap)[1]] = first
+        for key, first in due.items():
+            heappush(self._heap, (first, key))
+        for key in sorted(due):
+            if self._due.get(key, now + 1) <= now:  # the cascade of an earlier one may have removed it
+                del self._due[key]
+                yield key

@@ -17,6 +17,7 @@ from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import Final, TypeAlias
 
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.entities import Job, QueueSettings, Table
 from tidelog.core.state.limits import TokenBucket
 from tidelog.core.state.timers import MIN_STALE, Timers
@@ -40,7 +41,7 @@ The queue forgets all of them when its last lane is removed.
 """
 
 
-def first_due(due: DueJobs, jobs: Mapping[JobId, Job]) -> Job | None:
+def first_due(due: DueJobs, jobs: Mapping[JobId, AnyJob]) -> AnyJob | None:
     """The first job of a heap. Drops the stale entries before it."""
     while due:
         rank, sequence, job_id = due[0]
@@ -149,7 +150,7 @@ class Turns:
         "size",
     )
 
-    def __init__(self, settings: QueueSettings, jobs: Mapping[JobId, Job], buckets: KeyBuckets) -> None:
+    def __init__(self, settings: QueueSettings, jobs: Mapping[JobId, AnyJob], buckets: KeyBuckets) -> None:
         self.size = 0
         """The number of Scheduled and Leased jobs."""
         self._settings = settings
@@ -177,7 +178,7 @@ class Turns:
         """When the first of the keys that wait for a token gets one."""
         return self._tokens.first()
 
-    def count(self, job: Job, before: JobState | None) -> None:
+    def count(self, job: AnyJob, before: JobState | None) -> None:
         """Count a job that has changed. `before` is its previous state, or None if it was not counted yet."""
         key, state = job.concurrency_key or _NO_KEY, job.state
         lane = self._lanes.get(key)
@@ -188,14 +189,14 @@ class Turns:
         if added := leased + (state is SCHEDULED) - (before is SCHEDULED):
             lane.jobs += added
             self.size += added
-        if state is LEASED and before is SCHEDULED and self._settings.fair:
+        if state is LEASED and before is SCHEDULED and self._settings.fair and isinstance(job, Job):
             lane.served = job.sequence
         if not lane.jobs:
             self._remove(key, lane)
         elif lane.due:
             (self._busy if lane.leased and self._settings.fair else self._changed)[key] = lane
 
-    def add_due(self, job: Job) -> None:
+    def add_due(self, job: AnyJob) -> None:
         """Add a job that has become due. If it is paused, its entry is stale at once."""
         key = job.concurrency_key or _NO_KEY
         lane = self._changed[key] = self._lanes[key]
@@ -229,7 +230,7 @@ class Turns:
                 return True
             heappop(heap)
 
-    def take(self) -> Job:
+    def take(self) -> AnyJob:
         """Remove the next job, which the caller leases."""
         key = heappop(self._heap)[-1]
         lane = self._lanes[key]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from tidelog.core.changelog import Change, InputPositions, position_change, take_changes
 from tidelog.core.decision import Decision, OutgoingReply
 from tidelog.core.messages import encode_message, target_of
+from tidelog.core.state.entities import Job
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.clock_headers import decided_at_header
 from tidelog.log.port import NewRecord, Record, truncate
@@ -77,7 +78,7 @@ def _type_header(cls: type[Transition]) -> Headers:
 def _event_headers(state: PartitionState, event: Transition) -> Headers:
     headers = _type_header(type(event))
     job = state.jobs.get(event.job_id) if isinstance(event, JobEvent) else None
-    if job is not None and job.trace_context and TRACEPARENT.fullmatch(job.trace_context):
+    if type(job) is Job and job.trace_context and TRACEPARENT.fullmatch(job.trace_context):
         return (*headers, ("traceparent", job.trace_context.encode()))
     return headers
 
@@ -86,8 +87,8 @@ class CommitBatch:
     """Collects the records of one transaction.
 
     Attributes:
-        size: an estimate of input plus output, in bytes. It counts the large fields of each changed job or
-            schedule, because its state entry repeats them.
+        size: an estimate of input plus output, in bytes. It counts the jobs that were read from the store,
+            and the large fields of each changed job or schedule, because its state entry repeats them.
         inputs: how many input records the transaction processes.
         parked: how many of them are claims that now wait.
         has_changes: whether state must be written even if the batch has no records. True when an input
@@ -154,6 +155,8 @@ class CommitBatch:
         """
         if self.tally is not None:
             self.tally.add(decision)
+        if (jobs := decision.state.jobs).loaded_bytes:
+            self.size, jobs.loaded_bytes = self.size + jobs.loaded_bytes, 0
         for warning in decision.warnings:
             logger.warning(warning)
         for output in decision.outputs:
@@ -200,7 +203,7 @@ class CommitBatch:
         """Count the large fields of a job or schedule whose state entry will be written again."""
         if key in self._changed:
             return
-        if key in state.jobs.changed and (job := state.jobs.get(JobId(key))) is not None:
+        if key in state.jobs.changed and type(job := state.jobs.get(JobId(key))) is Job:
             self._changed.add(key)
             self.size += len(job.payload) + len(job.output) + (0 if job.journal is None else job.journal.size)
         if key in state.schedules:

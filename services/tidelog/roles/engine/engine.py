@@ -26,6 +26,7 @@ from tidelog.log.port import (
     TopicPartition,
 )
 from tidelog.log.topics import PARTITIONS_ADVICE, Topics
+from tidelog.roles.engine.capacity import Capacity
 from tidelog.roles.engine.copies import CopyKeeper
 from tidelog.roles.engine.metrics import EngineCounters, EngineMetrics
 from tidelog.roles.engine.processor import Processor, ProcessorSettings
@@ -108,6 +109,7 @@ class Engine:
     keeps_copies: bool = True
     _member: Member | None = None
     _keeper: CopyKeeper = field(init=False)
+    _capacity: Capacity = field(init=False)
     _is_warming: bool = True
     _has_had_share: bool = False
     _partitions: int = 0
@@ -188,7 +190,7 @@ class Engine:
         A cancellation stops immediately. Commands whose transaction is not committed are decided again by the
         next engine.
         """
-        self._stop = stop
+        self._stop, self._capacity = stop, Capacity(lambda: self.states)
         await self._check_topics()
         keeper = self._keeper = CopyKeeper(
             self.log, self.topics, self._partitions, self.store, self.settings.copy_interval, self._wake.set
@@ -203,6 +205,7 @@ class Engine:
                 self._follow_assignment(member.assignment)
                 self._follow_duties(member)
                 self._restart_stalled()
+                self._capacity.check(self.store, self.topics.prefix)
                 self._log_assignment(member.assignment)
         finally:
             try:
@@ -323,6 +326,7 @@ class Engine:
                 clock=self.clock,
                 settings=self.processor_settings,
                 metrics=self.metrics,
+                capacity=self._capacity,
             )
             served.processor = processor
             self.counters.takeovers += 1

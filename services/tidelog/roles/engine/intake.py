@@ -6,7 +6,8 @@ import logging
 
 from msgspec.structs import replace
 
-from tidelog.core.decide import decide, partition_for, receive
+from tidelog.core.decide import decide, decide_rest, partition_for, receive
+from tidelog.core.decision import Decision
 from tidelog.core.messages import UnreadableMessage, decode_message
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.port import MAX_RECORD_BYTES, TRUNCATED_KEY_BYTES, Record, record_size
@@ -15,6 +16,7 @@ from tidelog.roles.engine.commit_batch import MESSAGE, CommitBatch
 from tidelog.util.clock import Reminder
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim, Command, Enqueue
+from tidelog_events.identity import ClientId
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import Invalid, NotACommand, parse_command, read_object
 from tidelog_events.specs import traceparent_in
@@ -64,9 +66,14 @@ class Intake:
         partitions: the number of partitions.
         claims_from: claims with a lower offset get no jobs, because their workers may be dead. Such claims
             with `wait_seconds` get no reply either. Live workers resend them after the takeover.
+
+    Attributes:
+        unfinished: the last decision of a command that was too large for one, and its sender. Until it is
+            None, only `continue_command` may be called.
     """
 
     def __init__(self, topics: Topics, state: PartitionState, partitions: int, claims_from: int) -> None:
+        self.unfinished: tuple[Decision, ClientId | None] | None = None
         self._commands_topic = topics.commands
         self._claims_from = claims_from
         self._state = state
@@ -129,10 +136,19 @@ class Intake:
         decision = decide(self._state, command, now, position)
         if waits and not decision.outputs:
             batch.parked += 1
+        sender = None if index is None else command.reply_to
         if command.reply_to is None and not isinstance(command, Invalid):
             batch.add(decision, source=(command, _single(record, value, index)))
         else:
-            batch.add(decision, None if index is None else command.reply_to)
+            batch.add(decision, sender)
+        self.unfinished = None if decision.rest is None else (decision, sender)
+
+    def continue_command(self, batch: CommitBatch) -> None:
+        """Decide the next part of the unfinished command."""
+        if self.unfinished is not None:
+            last, sender = self.unfinished
+            batch.add(decision := decide_rest(last), sender)
+            self.unfinished = None if decision.rest is None else (decision, sender)
 
     def _warn_of_key(self, record: Record, command: Enqueue) -> None:
         """Once a minute, point out a job that is not in the queue that the key of its record names."""

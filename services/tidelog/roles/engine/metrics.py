@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tidelog.core.decision import Decision
-    from tidelog.core.state.entities import Job
+    from tidelog.core.state.cold import AnyJob
     from tidelog.core.state.partition import PartitionState
     from tidelog.core.state.queue import Queue
     from tidelog.metrics.serving import Reading
@@ -229,7 +229,7 @@ class _Load:
 def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
     """Count the jobs of a partition, which its engine may change meanwhile."""
     counts = Counter({failed: count for failed, count in tuple(state.failed.items()) if count > 0})
-    due: defaultdict[QueueName, list[Job]] = defaultdict(list)
+    due: defaultdict[QueueName, list[AnyJob]] = defaultdict(list)
     for number, job in enumerate(tuple(state.jobs.values())):
         if not number % _YIELD_INTERVAL:
             time.sleep(0)
@@ -254,7 +254,7 @@ def _count_jobs(state: PartitionState, now: Instant) -> dict[QueueName, _Load]:
     return loads
 
 
-def _demand(state: PartitionState, queue: Queue, due: list[Job], now: Instant) -> int:
+def _demand(state: PartitionState, queue: Queue, due: list[AnyJob], now: Instant) -> int:
     """How many jobs of a queue run, or could run now."""
     settings = queue.settings
     startable, key_limit, key_rate, rate = len(due), settings.key_limit, settings.key_rate, settings.rate

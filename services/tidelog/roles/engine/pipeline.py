@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from tidelog.core.changelog import InputPositions
 from tidelog.core.state.partition import PartitionState
+from tidelog.inspection.shortage import Shortage, shortage_headers
 from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.commit_batch import CommitBatch
 from tidelog.roles.engine.takeover import Term
@@ -30,6 +31,7 @@ class Pipeline:
     Attributes:
         batch: the next transaction. Decisions are added here.
         commit_began: the monotonic time at which the transaction in flight began; None if there is none.
+        shortages: what each position tells `tidelog doctor`.
     """
 
     def __init__(
@@ -37,6 +39,7 @@ class Pipeline:
     ) -> None:
         self.batch = new_batch()
         self.commit_began: float | None = None
+        self.shortages: tuple[Shortage, ...] = ()
         self._term = term
         self._clock = clock
         self._new_batch = new_batch
@@ -61,9 +64,11 @@ class Pipeline:
     def _begin_commit(self) -> None:
         if self.batch:
             batch, self.batch = self.batch, self._new_batch()
-            records = batch.records(self._term.state, self._term.positions, self._term.notes.headers())
+            notes = self._term.notes.headers() + shortage_headers(self.shortages)
+            records = batch.records(self._term.state, self._term.positions, notes)
             records[-1] = self._clock.stamp(records[-1])
-            self._term.store.begin(batch.changes)
+            self._term.store.begin(batch.changes, batch.size)
+            self._term.state.dirty.traffic += batch.size
             self.commit_began = time.monotonic()
             append = self._term.writer.append(records, timeout=self._commit_seconds)
             self._commit = asyncio.create_task(append)

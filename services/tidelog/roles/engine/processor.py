@@ -15,6 +15,7 @@ from tidelog.core.state.retention import Retention
 from tidelog.log.epochs import EpochLog
 from tidelog.log.port import Isolation, Log, Reader, Record, TopicPartition
 from tidelog.log.topics import Topics
+from tidelog.roles.engine.capacity import Capacity
 from tidelog.roles.engine.checked_clock import CheckedClock
 from tidelog.roles.engine.commit_batch import CommitBatch
 from tidelog.roles.engine.intake import Intake, is_message
@@ -57,6 +58,10 @@ class ProcessorSettings:
         max_timers: the most timers of each kind that fire before the next commands are decided.
         max_bytes: a batch of this size is committed, even if more commands are waiting. Both input and output
             count, so a series of large invalid commands is interrupted too.
+        decision_bytes: a cascade, a signal or a claim stops when its jobs have this size. A transaction has
+            at most one such decision, and a few smaller parts, so it stays below twice this size.
+        dirty_bytes: when the engine has read and written this much for all partitions since their dirty jobs
+            became dirty, it writes them. Their payloads are at most half of it.
         commit_seconds: the longest wait for a commit. After that its outcome is unknown.
         idle_seconds: the longest wait for input. Waits double up to this while there is nothing to commit.
         exempt_jobs: whether to exempt jobs from garbage collection. Set it only in a process that runs no
@@ -69,6 +74,8 @@ class ProcessorSettings:
     commit_seconds: float = 15.0
     idle_seconds: float = 5.0
     exempt_jobs: bool = False
+    decision_bytes: int = 32 * 1024 * 1024
+    dirty_bytes: int = 128 * 1024 * 1024
 
 
 class Processor:
@@ -94,6 +101,7 @@ class Processor:
         clock: Clock = wall_clock,
         settings: ProcessorSettings | None = None,
         metrics: EngineMetrics | None = None,
+        capacity: Capacity | None = None,
     ) -> None:
         self.serving = False
         self._log = log
@@ -108,6 +116,7 @@ class Processor:
         self._warned_of_clock = False
         self._settings = settings or ProcessorSettings()
         self._metrics = metrics
+        self._capacity = capacity or Capacity()
         self._commands = TopicPartition(topics.commands, partition)
         self._links = TopicPartition(topics.links, partition)
         self._stop = asyncio.Event()
@@ -197,6 +206,7 @@ class Processor:
         if isinstance(self._log, EpochLog):
             self._log.follow_epochs(reader, term.notes.epochs)
         term.state.has_backlog = term.positions.commands < self._backlog_end
+        term.state.decision_bytes = self._settings.decision_bytes
         intake = Intake(self._topics, term.state, self._partitions, self._backlog_end)
         self._clock.continue_from(term.state.now)
         self._frozen_at = term.state.sequence - len(term.state.jobs)
@@ -206,6 +216,7 @@ class Processor:
             while not self._stop.is_set():
                 self._work_began = time.monotonic()
                 pipeline.batch.has_changes |= term.store.needs_commit
+                self._pass_on_shortages(pipeline)
                 await self._process_next(term, pipeline, intake, reader)
                 if term.store.is_due(term.state):
                     await self._save_changes(term)
@@ -234,8 +245,10 @@ class Processor:
             pipeline.batch.has_changes = True  # so that the position tells `tidelog doctor`
         now = self._clock()
         self._check_clock(now)
-        self._fire_timers(state, pipeline.batch, now)
         self._checkpoint(state, pipeline, now)
+        self._fire_timers(state, pipeline.batch, now)
+        if records and self._is_full(pipeline.batch):  # or a long cascade would leave commands no room
+            await self._begin_next_batch(term, pipeline, now)
         commands_end = 0
         if any(map(is_message, records)):
             commands_end = await self._log.end_offset(self._commands, Isolation.UNCOMMITTED)
@@ -286,7 +299,7 @@ class Processor:
     async def _decide(
         self, term: Term, pipeline: Pipeline, intake: Intake, record: Record, now: Instant, commands_end: int
     ) -> None:
-        """Decide the message or the commands of a record. A large array takes several transactions."""
+        """Decide the message or the commands of a record. A large one takes several transactions."""
         if record.headers:
             self._checked_clock.note_worker(record)
         values, has_message = values_in(record.value), is_message(record)
@@ -295,8 +308,7 @@ class Processor:
         for index, value in enumerate(values[decided:], decided):
             if is_from_clients and index and pipeline.batch.size >= self._max_bytes:
                 term.positions.commands, term.positions.decided = record.offset, index
-                await pipeline.flush()
-                self._checkpoint(term.state, pipeline, now)
+                await self._begin_next_batch(term, pipeline, now)
             size = len(value or b"")
             if size > _LARGE_BYTES:
                 await pipeline.yield_to_commit()
@@ -305,6 +317,12 @@ class Processor:
                 intake.decide_message(pipeline.batch, record, now, commands_end)
             else:
                 intake.decide_command(pipeline.batch, record, value, None if len(values) == 1 else index, now)
+            while intake.unfinished is not None:
+                if is_from_clients:
+                    term.positions.commands, term.positions.decided = record.offset, index
+                await self._begin_next_batch(term, pipeline, now)
+                self._work_began = time.monotonic()
+                intake.continue_command(pipeline.batch)
             pipeline.batch.count_input(size)
             if time.monotonic() - self._work_began > _SLOW_SECONDS:
                 await pipeline.finish_commit()
@@ -317,6 +335,18 @@ class Processor:
         else:
             term.positions.links = record.offset + 1
             term.positions.last_link = term.link_marks.next(record.written_at, record.value)
+
+    async def _begin_next_batch(self, term: Term, pipeline: Pipeline, now: Instant) -> None:
+        """Commit the batch in the midst of the work. Checkpoints and saves keep pace with it."""
+        await pipeline.flush()
+        if term.store.is_due(term.state):
+            await self._save_changes(term)
+        self._checkpoint(term.state, pipeline, now)
+
+    def _pass_on_shortages(self, pipeline: Pipeline) -> None:
+        if pipeline.shortages is not (shortages := self._capacity.shortages):
+            pipeline.batch.has_changes |= len(shortages) != len(pipeline.shortages)
+            pipeline.shortages = shortages
 
     async def _save_changes(self, term: Term) -> None:
         """Start to save what was committed, once the last save has ended."""
@@ -390,6 +420,7 @@ class Processor:
 
         They may end soon. So a busy engine waits until a takeover would take too long without them.
         """
+        state.dirty.is_pressed = self._capacity.must_checkpoint(state, self._settings.dirty_bytes)
         is_urgent = self._stop.is_set() or state.dirty.is_urgent(now, state.sequence)
         if not is_urgent and pipeline.commit_began is not None:
             return False

@@ -1,4 +1,4 @@
-"""Keeps the state of a partition on the local disk, so that ended jobs need no memory.
+"""Keeps the state of a partition on the local disk, so that ended jobs and payloads need no memory.
 
 The store is a copy of `tidelog.state`. It may be deleted while no engine runs: the next engine then reads the
 whole topic, not only what is new since the last save. RocksDB verifies a checksum of everything it reads. So
@@ -42,6 +42,7 @@ from tidelog.core.changelog import (
     decode_job,
     is_job_key,
 )
+from tidelog.core.state.cold import ColdJob
 from tidelog.core.state.entities import PURGED_JOBS, Job, PurgedJobs, id_digest
 from tidelog.core.state.partition import PartitionState
 from tidelog.log.port import Isolation, Log, TopicPartition
@@ -68,10 +69,10 @@ Changes: TypeAlias = Mapping[str, bytes | None]
 
 _FORMAT: Final = 2
 _SAVE_SECONDS: Final = 1.0
-_SAVE_ENTRIES: Final = 10_000
-"""Changes are saved after one second or 10,000 entries, whichever comes first."""
-_MAX_UNSAVED: Final = 100_000
-"""Backpressure: with this many unsaved entries, the engine waits for the disk."""
+_SAVE_BYTES: Final = 16 * 1024 * 1024
+"""Changes are saved after one second, or after transactions of this size, whichever comes first."""
+_MAX_UNSAVED_BYTES: Final = 32 * 1024 * 1024
+"""Backpressure: after transactions of this size during a save, the engine waits for the disk."""
 _SLICE: Final = 25
 """How many entries are written at once. The event loop waits for one slice after each of its system calls,
 because this thread then has the interpreter lock."""
@@ -143,6 +144,8 @@ class Store:
         self._in_flight: dict[str, bytes | None] = {}
         self._unsaved: dict[str, bytes | None] = {}
         self._saving: dict[str, bytes | None] = {}
+        self._new_bytes = 0
+        """The size of the transactions since the last save began."""
         self._proposal: StoreCheckpoint | None = None
         """The next checkpoint. It waits for a commit."""
         self._begun_before_proposal = 0
@@ -214,9 +217,10 @@ class Store:
 
     # What the engine commits
 
-    def begin(self, changes: Iterable[Change]) -> None:
-        """Note the changes of a transaction that begins now."""
+    def begin(self, changes: Iterable[Change], size: int = 0) -> None:
+        """Note the changes of a transaction that begins now. `size` includes the jobs that it has read."""
         self._in_flight = dict(changes)
+        self._new_bytes += size
         self._begun += 1
 
     def commit(self) -> None:
@@ -233,9 +237,8 @@ class Store:
 
     def is_due(self, state: PartitionState) -> bool:
         """Whether committed changes should be saved now, once the last `save` has ended."""
-        waiting = len(self._unsaved)
         if self._is_saving:
-            return waiting >= _MAX_UNSAVED
+            return self._new_bytes >= _MAX_UNSAVED_BYTES
         # The claims of idle workers change only the position. So do duplicates, but they also read jobs into
         # memory, which a save evicts again.
         is_idle = (
@@ -244,11 +247,11 @@ class Store:
             and not state.jobs.purged.purged_at
         )
         longest = _REFRESH_SECONDS if is_idle else _SAVE_SECONDS
-        is_full = waiting >= _SAVE_ENTRIES and not self._has_failed
+        is_full = self._new_bytes >= _SAVE_BYTES and not self._has_failed
         return is_full or time.monotonic() - self._saved_at >= longest
 
     async def save(self, log: Log, source: TopicPartition, state: PartitionState) -> None:
-        """Save what was committed, and evict ended jobs from memory.
+        """Save what was committed, and evict its jobs from memory.
 
         If the disk is full, they stay in memory, and the next call tries again. Raises `LogError`, or
         `StoreFailed` for a damaged store, to which RocksDB never writes again.
@@ -256,7 +259,7 @@ class Store:
         self._is_saving = True
         try:
             checkpoint = await self._next_checkpoint(log, source)
-            self._saving, self._unsaved = self._unsaved, {}
+            self._saving, self._unsaved, self._new_bytes = self._unsaved, {}, 0
             await asyncio.to_thread(self.write, self._saving, checkpoint)
         except StoreFailed as error:
             self._saving.update(self._unsaved)
@@ -269,7 +272,7 @@ class Store:
         else:
             saved, self._saving = self._saving, {}
             self._has_failed = False
-            state.retained.evict([JobId(key) for key in saved if is_job_key(key)], state.now)
+            state.retained.evict([JobId(key) for key in saved if is_job_key(key)], state.now, state.dirty)
         finally:
             self._saved_at = time.monotonic()
             self._is_saving = False
@@ -322,6 +325,20 @@ class Store:
             yield _ANY_JOB, value
 
     # `tidelog.core.state.archive.Archive`. These methods may raise `StoreFailed`
+
+    def read(self, job: ColdJob) -> Job:
+        # An ended parent may become cold before its entry is saved.
+        found = self.find(job.job_id) if job.state.is_terminal else self._get(b"l" + id_digest(job.job_id))
+        if isinstance(found, bytes):
+            return decode_job(found)
+        if not isinstance(found, Job):
+            raise self._failure(LookupError(f"corruption: the entry of {job.job_id} is missing"))
+        return found
+
+    def waiting_bytes(self) -> int:
+        # A new file has keys of all kinds. A compaction soon splits it by its keys.
+        ranges = ((file["start_key"], file["end_key"], file["size"]) for file in self._db.live_files())
+        return sum(size for first, last, size in ranges if first < b"m" and last >= b"l")
 
     def find(self, job_id: JobId) -> Job | Instant | None:
         for changes in (self._in_flight, self._unsaved, self._saving):
@@ -450,25 +467,21 @@ def _write_jobs(batch: WriteBatch, db: Rdict, keys: Sequence[str], changes: Chan
     ended, live = _look_up(db, b"j", digests), _look_up(db, b"l", digests)
     for key, digest, old, old_live in zip(keys, digests, ended, live, strict=True):
         value = changes[key]
-        # A takeover has to pass over each deleted `l` key, even one that never existed.
-        if old_live is not None:
-            batch.delete(b"l" + digest)
         if old is not None:
             batch.delete(b"j" + digest)
             if not old.startswith(_PURGED_PREFIX):
                 for row in _index(digest, decode_index(old)):
                     batch.delete(row)
-        if value is None:
-            continue
-        job = decode_index(value) if _ENDED in value else None
-        if job is None or job.terminal_at is None:
+        job = decode_index(value) if value is not None and _ENDED in value else None
+        ended_job = job if job is not None and job.terminal_at is not None else None
+        if value is not None and (ended_job is None or ended_job.stays_in_memory):
             batch.put(b"l" + digest, value)
-            continue
-        if job.stays_in_memory:
-            batch.put(b"l" + digest, value)
-        batch.put(b"j" + digest, value)
-        for row in _index(digest, job):
-            batch.put(row, key.encode())
+        elif old_live is not None:  # a takeover has to pass over each deleted key, even if it never existed
+            batch.delete(b"l" + digest)
+        if ended_job is not None:
+            batch.put(b"j" + digest, value)
+            for row in _index(digest, ended_job):
+                batch.put(row, key.encode())
 
 
 def _look_up(db: Rdict, prefix: bytes, digests: Sequence[bytes]) -> list[bytes | None]:

@@ -3,14 +3,14 @@
 Only a job's first event has its payload. So when a handler first asks for a job, all jobs of the partition
 are loaded from `state`, the engines' changelog. Jobs whose entries are ahead of the observer are rebuilt from
 their events, in one search. From then on each event is applied to them. A job that the changelog no longer
-has is rebuilt when it is asked for.
+has is rebuilt when it is asked for. `KnownJobs` bounds the memory of these jobs.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from contextlib import aclosing
+from collections.abc import Iterable, MutableMapping
+from contextlib import aclosing, closing
 from copy import copy
 from typing import Final
 
@@ -20,6 +20,7 @@ from tidelog.inspection.state_reader import StateReader
 from tidelog.log.port import Log, Record, TopicPartition
 from tidelog.log.scan import scan
 from tidelog.log.topics import Topics
+from tidelog.roles.observer.known_jobs import KnownJobs
 from tidelog_events.codec import Undecodable, UnknownVersion, decode_transition
 from tidelog_events.identity import JobId, Sequence
 from tidelog_events.record import JobRecord
@@ -43,7 +44,7 @@ class PartitionJobs:
         self._wire_name = wire_name
         self._log = log
         self._reader = StateReader(log, topics, partition)
-        self._jobs: dict[JobId, JobRecord] | None = None
+        self._jobs: KnownJobs | None = None
         self._loading: asyncio.Task[None] | None = None
         self._changed: set[JobId] = set()
         """Jobs that had events while the changelog was being read."""
@@ -64,7 +65,7 @@ class PartitionJobs:
                 self._changed.add(event.job_id)
             return
         if self._ended is not None:
-            self._jobs.pop(self._ended, None)
+            del self._jobs[self._ended]
             self._ended = None
         if _apply(self._jobs, event) or isinstance(event, Purged):  # the events of a later job follow
             self._ended = event.job_id
@@ -97,12 +98,14 @@ class PartitionJobs:
         return await rebuild_job(self._log, self._reader.transitions, event, offset)
 
     async def close(self) -> None:
-        """Stop loading."""
+        """Stop loading, and forget the jobs."""
         if self._loading is not None:
             self._loading.cancel()
             await asyncio.wait([self._loading])
+        if self._jobs is not None:
+            self._jobs.close()
 
-    async def _recall(self, jobs: dict[JobId, JobRecord], event: JobEvent | Purged, offset: int) -> None:
+    async def _recall(self, jobs: KnownJobs, event: JobEvent | Purged, offset: int) -> None:
         """Rebuild a job that the changelog no longer has, and all jobs that were enqueued after it.
 
         A sink that is behind asks for each of them. Every search is several times as long as the one before,
@@ -113,17 +116,13 @@ class PartitionJobs:
         begin = offset if self._recalled_from is None else self._recalled_from
         while event.job_id not in jobs and begin > start:
             begin = max(start, offset - max(_FIRST_WINDOW, _RECALL_GROWTH * (offset - begin)))
-            found: dict[JobId, JobRecord] = {}
-            async with aclosing(scan(self._log, source, offset, begin=begin)) as batches:
-                async for records, _ in batches:
-                    for each in map(_event_in, records):
-                        if (
-                            each
-                            and (isinstance(each, Purged) or self._is_wanted(each))
-                            and _apply(found, each)
-                        ):
-                            del found[each.job_id]
-            jobs |= found
+            with closing(KnownJobs()) as found:
+                async with aclosing(scan(self._log, source, offset, begin=begin)) as batches:
+                    async for records, _ in batches:
+                        for each in filter(None, map(_event_in, records)):
+                            if (isinstance(each, Purged) or self._is_wanted(each)) and _apply(found, each):
+                                del found[each.job_id]
+                await _copy(found, jobs)
             self._recalled_from = begin
         self.apply(event, offset)
 
@@ -131,11 +130,17 @@ class PartitionJobs:
         return self._wire_name in (None, job.wire_name)
 
     async def _keep_loaded(self) -> None:
-        self._jobs = await self._load()
+        jobs = KnownJobs()
+        try:
+            await self._load(jobs)
+        except BaseException:
+            jobs.close()
+            raise
+        self._jobs = jobs
 
-    async def _load(self) -> dict[JobId, JobRecord]:
-        """The jobs as the last event left them, without those that were already final before it."""
-        jobs: dict[JobId, JobRecord] = {}
+    async def _load(self, jobs: KnownJobs) -> None:
+        """Add the jobs as the last event left them, without those that were already final before it."""
+        ahead: set[JobId] = set()
         position: bytes | None = None
         last, end_of_events = self._sequence, self._offset + 1
         self._changed.clear()
@@ -146,12 +151,15 @@ class PartitionJobs:
                         position = value
                     if not is_job_key(key):
                         continue
-                    jobs.pop(JobId(key), None)
+                    del jobs[JobId(key)]
+                    ahead.discard(JobId(key))
                     record = None if value is None else derive(JobRecord, decode_job(value))
                     if record is None or record.enqueue_sequence > last:
                         continue
                     if self._is_wanted(record) and (record.sequence >= last or not _is_final(record)):
                         jobs[record.job_id] = record
+                        if record.sequence > last:
+                            ahead.add(record.job_id)
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
         deferred = await self._reader.deferred_events(position, last)
         for number, _ in enumerate(
@@ -159,14 +167,19 @@ class PartitionJobs:
         ):
             if number % _FIRST_WINDOW == 0:
                 await asyncio.sleep(0)
-        ahead = [job_id for job_id, record in jobs.items() if record.sequence > last]
-        jobs |= await _rebuild_jobs(self._log, self._reader.transitions, ahead, end_of_events)
+        await _rebuild_jobs(self._log, self._reader.transitions, ahead, end_of_events, jobs)
         for job_id in self._changed:
-            jobs.pop(job_id, None)
-        return jobs
+            del jobs[job_id]
 
 
-def _apply(jobs: dict[JobId, JobRecord], event: JobEvent | Purged) -> bool:
+async def _copy(source: KnownJobs, target: KnownJobs) -> None:
+    for number, job_id in enumerate(source, 1):
+        target[job_id] = source[job_id]
+        if number % _FIRST_WINDOW == 0:
+            await asyncio.sleep(0)
+
+
+def _apply(jobs: KnownJobs, event: JobEvent | Purged) -> bool:
     """Apply an event to its job, unless the record is newer.
 
     Returns whether the job is known and finished: this event has purged it, or only its purge can follow.
@@ -192,38 +205,46 @@ async def rebuild_job(log: Log, source: TopicPartition, event: Transition, offse
     """Rebuild a job from its events, up to the one at `offset`. None if the log has lost the first one."""
     if not isinstance(event, (JobEvent, Purged)):
         return None
-    return (await _rebuild_jobs(log, source, [event.job_id], offset + 1)).get(event.job_id)
+    jobs: dict[JobId, JobRecord] = {}
+    await _rebuild_jobs(log, source, [event.job_id], offset + 1, jobs)
+    return jobs.get(event.job_id)
 
 
 async def _rebuild_jobs(
-    log: Log, source: TopicPartition, job_ids: Iterable[JobId], end: int
-) -> dict[JobId, JobRecord]:
-    """Rebuild jobs from their events before the offset `end`, if the log still has their first one.
+    log: Log,
+    source: TopicPartition,
+    job_ids: Iterable[JobId],
+    end: int,
+    jobs: MutableMapping[JobId, JobRecord],
+) -> None:
+    """Put jobs into `jobs` as they were before the offset `end`, if the log still has their first event.
 
     Reads backwards in growing windows, since most jobs do not take long.
     """
-    jobs: dict[JobId, JobRecord] = {}
     later: dict[bytes | None, list[JobEvent]] = {job_id.encode(): [] for job_id in job_ids}
-    """The events that were found so far of each job that is still wanted, newest first."""
+    """The events that were found so far of each job that is still wanted."""
     start, window = await log.start_offset(source), _FIRST_WINDOW
     while later and end > start:
         begin = max(start, end - window)
-        found: list[Record] = []
+        created: dict[bytes | None, JobId] = {}
+        found: dict[bytes | None, list[JobEvent]] = {}
         async with aclosing(scan(log, source, end, begin=begin)) as batches:
             async for records, _ in batches:
-                found += [record for record in records if record.key in later]
-        for number, record in enumerate(reversed(found), 1):
-            event = _event_in(record) if record.key in later else None
-            if isinstance(event, Enqueued):
-                job = jobs[event.job_id] = JobRecord.created(event)
-                for fact in reversed(later.pop(record.key)):
-                    job.apply(fact)
-            elif isinstance(event, JobEvent):
-                later[record.key].append(event)
-            if number % _FIRST_WINDOW == 0:
+                for record in records:
+                    event = _event_in(record) if record.key in later else None
+                    if isinstance(event, Enqueued):
+                        jobs[event.job_id] = JobRecord.created(event)
+                        created[record.key], found[record.key] = event.job_id, []
+                    elif isinstance(event, JobEvent):
+                        found.setdefault(record.key, []).append(event)
                 await asyncio.sleep(0)  # the loop also sends the group's heartbeats
+        for number, (key, events) in enumerate(found.items(), 1):
+            later[key][:0] = events
+            for event in later.pop(key) if key in created else ():
+                jobs[created[key]].apply(event)
+            if number % _FIRST_WINDOW == 0:
+                await asyncio.sleep(0)
         end, window = begin, window * _WINDOW_GROWTH
-    return jobs
 
 
 def _event_in(record: Record) -> JobEvent | Purged | None:

@@ -40,10 +40,11 @@ from tidelog.roles.worker.driver_port import (
 )
 from tidelog.roles.worker.engines import Engines
 from tidelog.roles.worker.runner import Runner
-from tidelog.roles.worker.settings import WorkerLimits, WorkerSettings, resident_bytes
+from tidelog.roles.worker.settings import WorkerLimits, WorkerSettings
 from tidelog.roles.worker.stalls import StallWatch
 from tidelog.util.formatting import byte_size
 from tidelog.util.liveness import report_liveness
+from tidelog.util.memory import resident_bytes
 from tidelog.util.threads import CallQueue, LoopThread
 from tidelog_events.codec import encode_command
 from tidelog_events.commands import Claim

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import mmap
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from pathlib import Path
 from typing import Final, cast
 
 from tidelog.roles.worker.dispatch import BadDispatch, DispatchPolicy, Strict, Weighted
@@ -136,13 +133,3 @@ class WorkerLimits:
 
 
 NO_LIMITS: Final = WorkerLimits()
-
-
-def resident_bytes() -> int:
-    """The resident memory of this process. On systems without /proc, its peak so far."""
-    try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
-    except OSError:
-        import resource  # Windows lacks it, and the harness imports this module
-
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1_024)

@@ -1,0 +1,30 @@
+"""Whether the jobs of an engine are about to fill its memory or its disk."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health
+from tidelog.core.changelog import POSITION_KEY
+from tidelog.inspection.lag import LOG_TIMEOUT
+from tidelog.inspection.shortage import Shortage
+from tidelog.log.tail import newest_records
+from tidelog.util.formatting import listed
+
+TITLE: Final = "an engine is short of memory or disk space"
+
+
+async def find_shortages(context: CheckContext, check: str) -> list[Finding]:
+    """Report what engines have noted with their positions. A note outlasts an engine that was killed."""
+    states = await context.partitions_of(context.topics.state)
+    positions = await newest_records(context.log, states, timeout=LOG_TIMEOUT, key=POSITION_KEY.encode())
+    partitions: dict[str, dict[int, Shortage]] = {}
+    for state, position in sorted(positions.items(), key=lambda item: item[1].written_at or 0):
+        for shortage in Shortage.all_in(position):
+            partitions.setdefault(shortage.runbook, {})[state.partition] = shortage
+    findings = []
+    for runbook, found in partitions.items():
+        partition, newest = next(reversed(found.items()))
+        message = f"the {newest.what} (reported by {listed([partition])})"
+        findings.append(Finding(check, Health.WARNING, message, newest.advice, title=TITLE, runbook=runbook))
+    return findings

@@ -1,0 +1,103 @@
+"""What the partitions of an engine share: the memory of the process, and the disk of the stores."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable
+from itertools import islice
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from tidelog.core.state.partition import PartitionState
+from tidelog.inspection.shortage import Shortage
+from tidelog.roles.engine import disk
+from tidelog.util.clock import Reminder
+from tidelog.util.formatting import byte_size
+from tidelog.util.memory import memory_limit, resident_bytes
+
+logger = logging.getLogger("tidelog.engine")
+
+_CHECK_SECONDS: Final = 5.0
+_WARNING_SHARE: Final = 0.75
+_COLD_JOB_BYTES: Final = 400
+"""The least memory that a waiting job takes."""
+_CAUSE_SHARE: Final = 0.25
+"""With less of the memory than this, jobs are not to blame. The process may run handlers, too."""
+_SAMPLE: Final = 10_000
+_RUNBOOK: Final = "docs/runbooks/engine-is-down.md#an-engine-is-short-of-"
+
+
+class Capacity:
+    """Shares one budget for dirty jobs among partitions, and warns before jobs fill the memory or the disk.
+
+    Args:
+        states: returns the states of the partitions that the engine serves.
+
+    Attributes:
+        shortages: what the last check has found.
+    """
+
+    def __init__(self, states: Callable[[], list[PartitionState]] = list) -> None:
+        self.shortages: tuple[Shortage, ...] = ()
+        self._states = states
+        self._checked_at = -inf
+        self._reminder = Reminder()
+
+    def must_checkpoint(self, state: PartitionState, budget: int) -> bool:
+        """Whether the dirty jobs of all partitions exceed a budget, and this one has its share or more."""
+        size = state.dirty.size
+        if size * state.partitions < budget:
+            return False
+        return size + sum(other.dirty.size for other in self._states() if other is not state) >= budget
+
+    def check(self, folder: Path | None, prefix: str) -> None:
+        """Look for shortages every few seconds, and log them from time to time."""
+        if time.monotonic() < self._checked_at + _CHECK_SECONDS:
+            return
+        self._checked_at, states = time.monotonic(), self._states()
+        found = _short_of_memory(states), None if folder is None else _short_of_disk(states, folder, prefix)
+        self.shortages = tuple(filter(None, found))
+        if self.shortages:
+            text = " ".join(f"{each.what}. {each.advice} See {each.runbook}." for each in self.shortages)
+            logger.log(self._reminder.log_level, "This %s", text)
+
+
+def _short_of_memory(states: list[PartitionState]) -> Shortage | None:
+    used = resident_bytes()
+    if sum(len(state.jobs) for state in states) * _COLD_JOB_BYTES < _CAUSE_SHARE * used:
+        return None
+    if used < _WARNING_SHARE * (limit := memory_limit()):
+        return None
+    return Shortage(
+        f"engine uses {byte_size(used)} of its {byte_size(limit)} of memory, with {_backlog(states)}",
+        "Stop what enqueues them, let them run or cancel them, or give the engines more memory.",
+        f"{_RUNBOOK}memory",
+    )
+
+
+def _short_of_disk(states: list[PartitionState], folder: Path, prefix: str) -> Shortage | None:
+    """Copies of other partitions count as room, since they give way."""
+    sizes, room = disk.store_sizes(folder, prefix), disk.room(folder)
+    used, limit = sum(sizes[state.partition] for state in states), sizes.total() + room.free
+    if not room.total or used <= _WARNING_SHARE * limit:
+        return None
+    waiting = sum(state.jobs.archive.waiting_bytes() for state in states if state.jobs.archive)
+    what = f"engine uses {byte_size(used)} of the {byte_size(limit)} that its disk has room for, mostly for"
+    advice = "Enlarge the disk of TIDELOG_STORE, or"
+    if 2 * waiting > used:
+        what, advice = f"{what} {_backlog(states)}", f"{advice} stop what enqueues them."
+    else:
+        what, advice = f"{what} ended jobs and remembered keys", f"{advice} shorten their retention."
+    return Shortage(what, advice, f"{_RUNBOOK}disk-space")
+
+
+def _backlog(states: list[PartitionState]) -> str:
+    """How many jobs have not ended, and the queue with the most. It is estimated from a sample."""
+    step = sum(len(state.jobs) for state in states) // _SAMPLE + 1
+    sample = (job for state in states for job in islice(state.jobs.values(), 0, None, step))
+    queues = Counter(job.queue for job in sample if not job.state.is_terminal)
+    longest = "".join(f", {n * step:,} of them in the queue {name}" for name, n in queues.most_common(1))
+    return f"about {queues.total() * step:,} unfinished jobs{longest}"
