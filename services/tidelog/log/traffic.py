@@ -27,6 +27,8 @@ _FIRST_BYTES: Final = 256 * 1024
 _LEAST_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16
 _SLOWEST_RATE: Final = 125_000
+_THROTTLED_SECONDS: Final = 60.0
+"""A log counts as throttled for this long after the end of its last pause."""
 
 T = TypeVar("T")
 
@@ -54,6 +56,10 @@ class BatchLimit:
         if self._size == sys.maxsize and self._is_slow():
             self._size = _FIRST_BYTES
         return self._size
+
+    def shrink(self) -> None:
+        """Keep the next transfer small."""
+        self._size = min(self._size, _FIRST_BYTES)
 
     async def measure(self, transfer: Awaitable[T], size: int | Callable[[T], int]) -> T:
         """Return the result of a transfer, and learn from its duration. A timeout leaves the least size."""
@@ -83,6 +89,7 @@ class Traffic:
 
     def __init__(self) -> None:
         self.progressed_at = -inf
+        self._throttle, self._throttled_until = 0.0, -inf
         self.reads = BatchLimit(sys.maxsize, lambda: self.is_slow)
         self.transactions = BatchLimit(sys.maxsize, lambda: self.is_slow)
 
@@ -91,13 +98,34 @@ class Traffic:
         """Whether a slow transfer is running, or has just ended."""
         return time.monotonic() - self.progressed_at < _RECENT_SECONDS
 
+    @property
+    def throttle_seconds(self) -> float:
+        """The longest pause that a server has demanded while it throttles this log, and otherwise 0."""
+        is_recent = self._throttle and time.monotonic() < self._throttled_until + _THROTTLED_SECONDS
+        return self._throttle if is_recent else 0.0
+
+    def note_throttle(self, seconds: float) -> None:
+        """Note that a server demands a pause."""
+        self._throttle = max(self.throttle_seconds, seconds)
+        self._throttled_until = max(self._throttled_until, time.monotonic() + seconds)
+
+    def look(self, transport: asyncio.BaseTransport | None, before: int) -> int:
+        """The bytes that a connection has transferred, or `before` if that is no progress. Begin with 0."""
+        total = _transferred(transport)
+        if before and total < before + _PROGRESS_BYTES:
+            return before
+        if before:
+            self.progressed_at = time.monotonic()
+        return total
+
     def seconds_left(self, seconds: float, since: float, size: int = 0) -> float:
         """What is left of a timeout that began at a monotonic time.
 
         Slow transfers extend it, by at most its own length and the time for `size` bytes at 1 Mbit/s.
+        Throttling extends it by `throttle_seconds`.
         """
         excused = min(max(self.progressed_at - since, 0), seconds + size / _SLOWEST_RATE)
-        return since + excused + seconds - time.monotonic()
+        return since + excused + seconds + self.throttle_seconds - time.monotonic()
 
 
 class SilenceTimeout:
@@ -105,14 +133,12 @@ class SilenceTimeout:
 
     Attributes:
         transport: the connection that the block waits for, if any. Its progress is reported to the traffic.
-        on_progress: called with the monotonic time whenever that connection makes progress.
     """
 
     def __init__(
         self, traffic: Traffic, seconds: float, transport: asyncio.BaseTransport | None = None, size: int = 0
     ) -> None:
         self.transport = transport
-        self.on_progress: Callable[[float], None] | None = None
         self._traffic, self._seconds, self._size = traffic, seconds, size
         self._timeout = asyncio.timeout(None)
         self._began = self._since = time.monotonic()
@@ -138,12 +164,10 @@ class SilenceTimeout:
             self._timeout.reschedule(0)
 
     def _look(self) -> None:
-        total, now = _transferred(self.transport), time.monotonic()
-        self._bytes = self._bytes or total
-        if total >= self._bytes + _PROGRESS_BYTES:
-            self._bytes, self._since, self._traffic.progressed_at = total, now, now
-            if self.on_progress is not None:
-                self.on_progress(now)
+        before, now = self._bytes, time.monotonic()
+        self._bytes = self._traffic.look(self.transport, before)
+        if before and self._bytes > before:
+            self._since = now
         left = self._traffic.seconds_left(self._seconds, self._since, self._size)
         self._look_within(min(left, now - self._began))
 

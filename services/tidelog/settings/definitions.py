@@ -140,6 +140,8 @@ class Settings(BaseSettings):
             makes them as small in less time.
         kafka_session_timeout: how soon a process that has crashed loses its partitions. Brokers accept what
             is between their `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
+        kafka_client_id: the `client.id` of all connections, to which an administrator can attach a quota.
+            Default: a different one for each kind of connection.
         monitor_access: the file that says who may use the monitor, and has its secret. Created if missing.
         monitor_anonymous: whether users of this machine may see jobs without signing in.
         monitor_sensitive: whether users with the scope `sensitive` may see payloads, outputs and failure
@@ -217,6 +219,7 @@ class Settings(BaseSettings):
         "gzip"
     )
     kafka_session_timeout: Annotated[Duration, AfterValidator(check_session_timeout)] = SESSION_SECONDS
+    kafka_client_id: Annotated[str, AfterValidator(check_prefix)] | None = None
     monitor_access: AbsolutePath = ".tidelog/monitor.toml"
     monitor_anonymous: Switch = True
     monitor_sensitive: Switch = True
@@ -236,6 +239,8 @@ class Settings(BaseSettings):
     def __setstate__(self, state: dict[Any, Any]) -> None:
         super().__setstate__(state)
         self._edition = getattr(self, "_edition", 1)  # a pickle of 0.6.0 lacks it
+        for name in type(self).model_fields.keys() - vars(self).keys():  # settings of a later release
+            vars(self)[name] = type(self).model_fields[name].get_default(call_default_factory=True)
 
     @property
     def _creates_folder(self) -> bool:
@@ -266,6 +271,7 @@ class Settings(BaseSettings):
             KafkaReplication(self.kafka_replication_factor, self.kafka_min_insync_replicas),
             self.kafka_compression,
             self.kafka_session_timeout,
+            self.kafka_client_id,
         )
 
     @property

@@ -45,7 +45,6 @@ from aiokafka.errors import (
     KafkaConnectionError,
     KafkaError,
     NodeNotReadyError,
-    RequestTimedOutError,
     for_code,
 )
 from aiokafka.producer.message_accumulator import BatchBuilder
@@ -53,13 +52,22 @@ from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
-from aiokafka.protocol.transaction import AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest
+from aiokafka.protocol.transaction import EndTxnRequest
 from aiokafka.structs import ConsumerRecord
 from aiokafka.structs import TopicPartition as KafkaPartition
 
 from tidelog.log.kafka.batch_format import gzip_batch, mend_header_names
-from tidelog.log.kafka.refusals import BrokerAnswer, error_code
+from tidelog.log.kafka.refusals import BrokerAnswer
 from tidelog.log.kafka.requests import OffsetForLeaderEpochRequest
+from tidelog.log.kafka.retries import (
+    ADD_PARTITIONS,
+    INIT_PRODUCER_ID,
+    PRODUCE,
+    REPEATED,
+    error_code,
+    replace_retriable_errors,
+)
+from tidelog.log.kafka.throttling import Throttling
 from tidelog.log.kafka.tokens import NoToken
 from tidelog.log.port import TopicPartition
 from tidelog.log.traffic import SilenceTimeout, Traffic
@@ -87,6 +95,8 @@ _logger: Final = logging.getLogger("aiokafka")
 
 _Key: TypeAlias = tuple[int, int]
 """A broker's id and a connection group. Requests to coordinators have a connection of their own."""
+_Refusal: TypeAlias = tuple[float, float, int, int | None]
+"""The times of the last and the first refusal in a row, its code, and the kind of coordinator looked up."""
 _Offsets: TypeAlias = Mapping[tuple[str, int], int]
 
 
@@ -107,7 +117,9 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
       transaction with CONCURRENT_TRANSACTIONS. aiokafka retries after 20 ms, which it has no option for.
     - After a failed connection attempt it waits. aiokafka has one retry interval for busy and for unreachable
       brokers, and a writer needs a short one.
+    - It retries as Kafka's own client does (`retries.py`), and ever more slowly while a refusal lasts.
     - A request does not time out while a slow network still transfers data.
+    - It sends nothing during a broker's throttle time, in which that broker would not read the connection.
     - It leaves no connection open if it is cancelled or closed while connecting.
 
     Attributes:
@@ -126,15 +138,16 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """Add the attributes that aiokafka's client lacks."""
         self.is_closed = False
         self.traffic = Traffic()
+        self.throttling = Throttling(self.traffic)
         self.progress: dict[_Key, float] = {}
-        """When each connection last transferred a part of a slow request."""
+        """When each connection last transferred a part of a slow request, or until when it is throttled."""
         self.known_brokers = KnownBrokers()
         self.has_unanswered_commit = False
         self.mends_headers = False
         self.epochs: dict[str, int] | None = None
         self.lost_end: TopicPartition | None = None
         self.on_sign_in: Callable[[str, Exception | None], None] = lambda *_: None
-        self._refusals: dict[type[Request], tuple[int, int | None, float]] = {}
+        self._refusals: dict[int, _Refusal] = {}
         self._connecting: dict[_Key, asyncio.Task[None]] = {}
         self._slow_brokers: set[int] = set()
         self._watching: asyncio.Task[None] | None = None
@@ -153,7 +166,7 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         """The error that a broker has just answered, unless that kind of request has succeeded since."""
         if not self._refusals:
             return None
-        code, coordinator, at = max(self._refusals.values(), key=itemgetter(2))
+        at, _, code, coordinator = max(self._refusals.values(), key=itemgetter(0))
         return BrokerAnswer.of(code, coordinator) if time.monotonic() - at < _REFUSAL_SECONDS else None
 
     async def bootstrap(self) -> None:
@@ -186,12 +199,16 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             return response
         if (node_id, group) in self._long_fetches:
             group = ConnectionGroup.COORDINATION
-        began = time.monotonic()
-        while _is_concurrent(request, response := await self._send_once((node_id, group), request)):
-            # If a broker has failed, the transaction before takes many seconds to end.
-            waited = time.monotonic() - began
-            await asyncio.sleep(min(max(_MARKER_SECONDS, waited / 10), _UNREACHABLE_SECONDS))
-        return response
+        while True:
+            response = await self._send_once((node_id, group), request)
+            if not (self._refusals and _is_concurrent(response)):
+                return response
+            await asyncio.sleep(_MARKER_SECONDS)
+
+    async def wait_out_throttle(self) -> None:
+        """Wait until no connection is throttled."""
+        if self.progress and (seconds := max(self.progress.values()) - time.monotonic()) > 0:
+            await asyncio.sleep(seconds)
 
     async def ask_any(self, request: Request) -> Response:
         """Send a request that changes nothing, and return the first response. Raises `KafkaError`."""
@@ -289,31 +306,45 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
         if not await self.ready(node_id, group=group):
             raise NodeNotReadyError(f"there is no connection to broker {node_id}")
         connection = self._conns[key]
+        if key in self.progress and (pause := self.progress[key] - time.monotonic()) > 0:
+            await asyncio.sleep(pause)
+        self._is_in_use.set()
         try:
-            async with self._timeout(connection.transport) as limit:
-                limit.on_progress = partial(self.progress.__setitem__, key)
-                response = await connection.send(request)
+            response = await connection.send(request)  # `_watch` ends it if it is overdue
         except BaseException as error:
             self.has_unanswered_commit |= isinstance(request, EndTxnRequest)
-            if isinstance(error, TimeoutError):
-                connection.close(CloseReason.CONNECTION_TIMEOUT)
-                raise RequestTimedOutError from error
+            if isinstance(error, KafkaConnectionError) and request.API_KEY in REPEATED.keys() - {PRODUCE}:
+                # Only after this error does aiokafka look for the coordinator again.
+                raise NodeNotReadyError(f"the connection to broker {node_id} was lost") from error
             raise
-        if code := error_code(request, response):
-            coordinator = request._coordinator_type if isinstance(request, FindCoordinatorRequest) else None  # noqa: SLF001 - there is no public name for it
-            self._refusals[type(request)] = code, coordinator, time.monotonic()
-        elif self._refusals:
-            self._refusals.pop(type(request), None)
+        if seconds := getattr(response, "throttle_time_ms", 0) / 1_000:
+            self.progress[key] = time.monotonic() + seconds
+            name = type(response).__name__.partition("Response")[0].lstrip("_")
+            self.throttling.note(self._client_id, node_id, f"{name} request", seconds)
+        if code := error_code(response):
+            await self._note_refusal(request, response, code)
+        elif request.API_KEY in self._refusals:
+            del self._refusals[request.API_KEY]
         return response
 
-    def _timeout(self, transport: asyncio.BaseTransport | None = None) -> SilenceTimeout:
-        return SilenceTimeout(self.traffic, self._request_timeout_ms / 1_000, transport)
+    async def _note_refusal(self, request: Request, response: Response, code: int) -> None:
+        coordinator = request._coordinator_type if isinstance(request, FindCoordinatorRequest) else None  # noqa: SLF001 - there is no public name for it
+        now = time.monotonic()
+        _, began, *_ = self._refusals.get(request.API_KEY, (now, now))
+        self._refusals[request.API_KEY] = now, began, code, coordinator
+        if request.API_KEY in REPEATED:
+            replace_retriable_errors(response)
+            # A writer retries within milliseconds, but an election or a failed broker takes many seconds.
+            await asyncio.sleep(min((now - began) / 10, _UNREACHABLE_SECONDS))
+
+    def _timeout(self) -> SilenceTimeout:
+        return SilenceTimeout(self.traffic, self._request_timeout_ms / 1_000)
 
     async def _get_conn(self, node_id: int, *, group: int) -> AIOKafkaConnection | None:
         """The connection to a broker, or None. aiokafka has one lock for connecting to all brokers."""
         key = (node_id, group)
-        self._is_in_use.set()
         if not self._is_connected(key) and not self.is_closed:
+            self._is_in_use.set()
             if key not in self._connecting:
                 self._connecting[key] = asyncio.create_task(self._connect(key))
                 self._connecting[key].add_done_callback(lambda _: self._connecting.pop(key))
@@ -406,8 +437,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
     async def _watch(self) -> None:
         """Stop waiting for brokers that have left the cluster.
 
-        It also ends a connection whose requests were all cancelled before they timed out. It counts rounds,
-        not seconds, so that a busy event loop does not look like a silent broker.
+        It also ends overdue requests, so that no request needs a timer of its own. It counts rounds, not
+        seconds, so that a busy event loop does not look like a silent broker.
         """
         rounds: Counter[tuple[_Key, object]] = Counter()
         while True:
@@ -425,6 +456,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             if self._slow_brokers:
                 self.force_metadata_update()
             for (key, _), count in rounds.items():
+                if key not in self._connecting:
+                    self._note_progress(key, is_first=count == 1)
                 since = max(time.monotonic() - (count - 1) * _WATCH_SECONDS, self.progress.get(key, -inf))
                 is_overdue = self.traffic.seconds_left(self._request_timeout_ms / 1_000, since) < 0
                 if is_overdue or (count > 1 and self.cluster.broker_metadata(key[0]) is None):
@@ -434,11 +467,19 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
                     else:
                         self._conns[key].close(CloseReason.CONNECTION_TIMEOUT)
 
+    def _note_progress(self, key: _Key, *, is_first: bool) -> None:
+        connection = self._conns[key]
+        before = 0 if is_first else connection.transferred
+        connection.transferred = self.traffic.look(connection.transport, before)
+        if before and connection.transferred > before:
+            self.progress[key] = time.monotonic()
+
 
 class _CheckedConnection(AIOKafkaConnection):  # type: ignore[misc] # aiokafka ships no types
     """A connection that notices a rejected token. aiokafka takes the broker's error for a success."""
 
     transport: asyncio.BaseTransport
+    transferred = 0
 
     def close(self, reason: CloseReason | None = None, exc: Exception | None = None) -> asyncio.Future[None]:
         """Close without waiting for the broker to take unsent bytes, or to end TLS."""
@@ -503,13 +544,10 @@ def _with_wait(request: FetchRequest, milliseconds: int) -> FetchRequest:
     return changed
 
 
-def _is_concurrent(request: Request, response: Response) -> bool:
+def _is_concurrent(response: Response) -> bool:
     """Whether the request has to wait until the transaction before it has ended."""
-    if isinstance(request, AddPartitionsToTxnRequest):
-        return any(
-            code == ConcurrentTransactions.errno for _, errors in response.errors for _, code in errors
-        )
-    return isinstance(request, InitProducerIdRequest) and response.error_code == ConcurrentTransactions.errno
+    is_first = response.API_KEY in {INIT_PRODUCER_ID, ADD_PARTITIONS}
+    return is_first and error_code(response) == ConcurrentTransactions.errno
 
 
 def _skip_empty_control_batches() -> None:

@@ -32,6 +32,7 @@ from tidelog.log.kafka.client_logs import limited_logs
 from tidelog.log.kafka.options import IDLE_MS, KAFKA_SCHEME, SESSION_SECONDS, Compression, KafkaSecurity
 from tidelog.log.kafka.refusals import known_answer
 from tidelog.log.kafka.sign_ins import SignIns
+from tidelog.log.kafka.throttling import Throttling
 from tidelog.log.kafka.tls import reloading_context
 from tidelog.log.kafka.tokens import NoToken, Tokens, tokens_for
 from tidelog.log.port import LogUnavailable
@@ -59,6 +60,7 @@ class ClientOptions(TypedDict, total=False):
     """Parameters that all clients of aiokafka take."""
 
     bootstrap_servers: str
+    client_id: str
     request_timeout_ms: int
     connections_max_idle_ms: int
     security_protocol: str
@@ -77,14 +79,17 @@ class Connection:
     security: KafkaSecurity
     compression: Compression = "none"
     session_seconds: float = SESSION_SECONDS
+    client_id: str | None = None
     traffic: Traffic = field(default_factory=Traffic, init=False, repr=False)
     _brokers: KnownBrokers = field(default_factory=KnownBrokers, init=False, repr=False)
+    throttling: Throttling = field(init=False, repr=False)
     sign_ins: SignIns = field(init=False, repr=False)
     _ssl_context: ssl.SSLContext | None = field(init=False, repr=False)
     _tokens: Tokens | None = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_ssl_context", reloading_context(self.security))
+        object.__setattr__(self, "throttling", Throttling(self.traffic))
         object.__setattr__(self, "sign_ins", SignIns(self.security))
         object.__setattr__(self, "_tokens", tokens_for(self.security))
 
@@ -98,14 +103,16 @@ class Connection:
         """The `compression_type` of a producer."""
         return None if self.compression == "none" else self.compression
 
-    def options(self) -> ClientOptions:
-        """Parameters for a client of aiokafka."""
+    def options(self, default_client_id: str | None = None) -> ClientOptions:
+        """Parameters for a client of aiokafka. Without any client id, aiokafka chooses one."""
         options: ClientOptions = {
             "bootstrap_servers": self.bootstrap,
             "request_timeout_ms": _REQUEST_TIMEOUT_MS,
             "connections_max_idle_ms": IDLE_MS,
             "security_protocol": self.security.protocol,
         }
+        if client_id := self.client_id or default_client_id:
+            options["client_id"] = client_id
         if self._ssl_context is not None:
             options["ssl_context"] = self._ssl_context
         if self.security.uses_sasl:
@@ -141,10 +148,16 @@ class Connection:
             reason, detail = "failed", f": {error}"
         if failure := self.sign_ins.failure:
             return LogUnavailable(f"{self.address} failed while {action}{detail}. {failure}")
+        if (error is None or isinstance(error, TimeoutError)) and (cause := self.throttling.cause):
+            return LogUnavailable(f"{self.address} was too slow while {action}. {cause}")
         return LogUnavailable(
             f"{self.address} {reason} while {action}{detail}. Check that the brokers are running, that this"
             " host can reach the addresses they advertise, and that the TLS and SASL settings are right."
         )
+
+    def timeout_cause(self, client: Client) -> object:
+        """What is known about why a client's append has timed out, or None."""
+        return last_refusal(client) or self.sign_ins.failure or self.throttling.cause
 
     def closed(self) -> LogUnavailable:
         """The error for using something after it was closed."""
@@ -177,6 +190,7 @@ class Connection:
         use_broker_client(client)
         broker_client(client).on_sign_in = self.sign_ins.record
         broker_client(client).traffic = self.traffic
+        broker_client(client).throttling = self.throttling
         broker_client(client).known_brokers = self._brokers
         try:
             async with self.request(action, client=client):

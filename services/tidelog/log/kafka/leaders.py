@@ -15,6 +15,7 @@ from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.fetch import FetchRequest
 
 from tidelog.log.kafka.client import broker_client
+from tidelog.log.kafka.retries import error_code
 
 _VERSION: Final = 10
 _REFUSED_SECONDS: Final = 0.05
@@ -39,9 +40,10 @@ def fetch_from_leaders(consumer: AIOKafkaConsumer) -> None:
             return await send(node_id, request, **options)
         request.__class__ = _LeaderFetchRequest
         response = await send(node_id, request, **options)
-        parts = [part for _, partitions in response.topics for part in partitions]
-        if any(code for _, code, *_ in parts) and not any(records for *_, records in parts):
-            await asyncio.sleep(_REFUSED_SECONDS)
+        if error_code(response):
+            client.force_metadata_update()  # aiokafka does so after only two of the errors
+            if not any(records for _, parts in response.topics for *_, records in parts):
+                await asyncio.sleep(_REFUSED_SECONDS)
         return response
 
     client.send = send_to_leader  # type: ignore[method-assign] # Faust has no BrokerClient

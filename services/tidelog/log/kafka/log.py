@@ -63,7 +63,9 @@ class KafkaLog(Log, EpochLog):
             WrongKafkaOptions: a file of the security settings cannot be used.
         """
         options = options or KafkaOptions()
-        connection = Connection(bootstrap, options.security, options.compression, options.session_seconds)
+        connection = Connection(
+            bootstrap, options.security, options.compression, options.session_seconds, options.client_id
+        )
         client = BrokerClient(**connection.options())
         await connection.start(client, "connecting")
         return cls(connection, client, options.replication)

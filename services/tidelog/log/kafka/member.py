@@ -163,9 +163,8 @@ class KafkaMember(SignalledMember):
 
     async def _connect(self) -> None:
         client = AIOKafkaConsumer(
-            **self._connection.options(),
+            **self._connection.options(f"tidelog-{process_name()}"),  # the prefix of the member id
             group_id=self._group,
-            client_id=f"tidelog-{process_name()}",  # the prefix of the member id
             partition_assignment_strategy=[self._assignor],
             session_timeout_ms=round(self._connection.session_seconds * 1_000),
             heartbeat_interval_ms=_HEARTBEAT_MS,

@@ -141,3 +141,4 @@ class KafkaOptions:
     replication: KafkaReplication = field(default_factory=KafkaReplication)
     compression: Compression = "gzip"
     session_seconds: float = SESSION_SECONDS
+    client_id: str | None = None

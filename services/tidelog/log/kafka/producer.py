@@ -22,7 +22,7 @@ from aiokafka.structs import RecordMetadata
 
 from tidelog.log.adapter import check_sizes, value_bytes
 from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.client import GzipBatchBuilder, end_transactions, last_refusal
+from tidelog.log.kafka.client import GzipBatchBuilder, end_transactions
 from tidelog.log.kafka.connection import ACCESS_DENIED, GRANT_ACCESS, Connection, stop
 from tidelog.log.kafka.options import Compression
 from tidelog.log.kafka.refusals import known_answer
@@ -114,7 +114,7 @@ class KafkaProducer(Producer):
             raise OutcomeUnknown(
                 f"{self._connection.address} did not confirm {len(records)} records within {timeout:g} s."
                 " They may have been written."
-                f" {last_refusal(client) or self._connection.sign_ins.failure or ''}".rstrip()
+                f" {self._connection.timeout_cause(client) or ''}".rstrip()
             ) from error
 
     async def close(self) -> None:

@@ -335,7 +335,7 @@ class KafkaReader(Reader):
             )
             < 0
         ):
-            raise self._connection.unavailable("reading records")
+            raise self._connection.unavailable("reading records", client=self._client)
 
     async def _out_of_range(self, error: OffsetOutOfRangeError) -> LogError:
         (offsets,) = error.args

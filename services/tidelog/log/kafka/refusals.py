@@ -10,9 +10,6 @@ from typing import Final, NamedTuple
 
 from aiokafka import errors
 from aiokafka.client import CoordinationType
-from aiokafka.protocol.api import Request, Response
-from aiokafka.protocol.produce import ProduceRequest
-from aiokafka.protocol.transaction import AddPartitionsToTxnRequest
 
 _TOO_FEW_REPLICAS: Final = (
     "Fewer replicas are in sync than min.insync.replicas of the topic demands. Start the missing brokers;"
@@ -70,12 +67,3 @@ def known_answer(error: BaseException | None) -> BrokerAnswer | None:
         if isinstance(error, kind):
             return BrokerAnswer.of(kind.errno)  # type: ignore[attr-defined] # aiokafka ships no types
     return None
-
-
-def error_code(request: Request, response: Response) -> int:
-    """The first error in a response, or 0."""
-    if isinstance(request, ProduceRequest):
-        return next((part[1] for _, parts in response.topics for part in parts if part[1]), 0)
-    if isinstance(request, AddPartitionsToTxnRequest):
-        return next((code for _, parts in response.errors for _, code in parts if code), 0)
-    return int(getattr(response, "error_code", 0))

@@ -13,7 +13,7 @@ from aiokafka.errors import InvalidProducerEpoch, KafkaError, ProducerFenced
 
 from tidelog.log.adapter import check_sizes, value_bytes
 from tidelog.log.kafka.admin import KafkaAdmin
-from tidelog.log.kafka.client import last_refusal, retrieve_errors
+from tidelog.log.kafka.client import retrieve_errors
 from tidelog.log.kafka.connection import CLOSE_SECONDS, Connection, logger, stop
 from tidelog.log.kafka.producer import MAX_BATCH_BYTES, MAX_REQUEST_BYTES, append_error, confirm, send
 from tidelog.log.port import (
@@ -98,8 +98,10 @@ class KafkaWriter(Writer):
         check_sizes(records, _MAX_FOREIGN_BYTES if group else MAX_RECORD_BYTES)
         self._state = _State.APPENDING
         traffic = self._connection.traffic
-        deadline = asyncio.get_running_loop().time() + timeout
         try:
+            # A transaction that waited for the throttle would block readers, and Kafka might abort it.
+            await self._client.client.wait_out_throttle()
+            deadline = asyncio.get_running_loop().time() + timeout
             with self._connection.explain_errors(f"{self._name} was appending"):
                 async with asyncio.timeout_at(deadline):
                     await self._admin.check_records(records)
@@ -111,7 +113,7 @@ class KafkaWriter(Writer):
                 transaction = self._run_transaction(records, group, offsets)
                 await traffic.transactions.measure(transaction, value_bytes(records))
         except TimeoutError:
-            answer = last_refusal(self._client) or self._connection.sign_ins.failure
+            answer = self._connection.timeout_cause(self._client)
             if answer is None and traffic.is_slow:
                 answer = f"The network is slow, maybe too slow for {byte_size(value_bytes(records))}."
             what = "did not respond to" if answer is None else "did not confirm the records of"
@@ -129,6 +131,8 @@ class KafkaWriter(Writer):
         except BaseException:
             self._fail(OutcomeUnknown(f"An append of {self._name} was interrupted."))
             raise
+        if traffic.throttle_seconds:
+            traffic.transactions.shrink()  # to one Produce request, so that no pause falls into a transaction
         self._finish()
 
     async def close(self) -> None:
