@@ -57,8 +57,9 @@ _PROPERTIES = {
     "transaction.state.log.num.partitions": "4",
     "share.coordinator.state.topic.replication.factor": "1",
     "share.coordinator.state.topic.min.isr": "1",
-    # After a kill, the broker waits until its old session has ended.
-    "broker.session.timeout.ms": "1000",
+    # A broker that gets no CPU time for this long fences itself, and unloads its coordinators. After a kill,
+    # it waits until its old session has ended.
+    "broker.session.timeout.ms": "6000",
     "broker.heartbeat.interval.ms": "200",
     # How often it looks for transactions that have timed out.
     "transaction.abort.timed.out.transaction.cleanup.interval.ms": "200",
@@ -127,7 +128,7 @@ class JavaBroker(Broker):
         self._properties = folder / "server.properties"
         port, controller_port, secured_port = free_ports(3)
         alone = single_broker(port, controller_port)
-        properties = {**(of_cluster or alone), "log.dirs": str(folder / "data")}
+        properties = {"log.dirs": str(folder / "data"), **(of_cluster or alone)}
         cluster_id = properties.pop("cluster.id")
         self.address = properties["advertised.listeners"].removeprefix("PLAINTEXT://")
         self.secured = None if of_cluster else make_listener(f"127.0.0.1:{secured_port}", folder)

@@ -25,6 +25,9 @@ _PROPERTIES = {
     "log.cleaner.dedupe.buffer.size": "8000000",
     # A broker that has returned soon leads its partitions again, so that its next failure matters too.
     "leader.imbalance.check.interval.seconds": "5",
+    # As docs/production.md advises. A commit waits this long for a silent broker, or for a failed disk.
+    "request.timeout.ms": "10000",
+    "replica.lag.time.max.ms": "10000",
 }
 
 
@@ -39,6 +42,23 @@ class Cluster:
         """Wait until Kafka has recovered: the other brokers lead all partitions."""
         others = set(range(SIZE)) - {failed}
         await self._until(others, lambda part: part["leader"] in others)
+
+    async def fail_disk(self, node: int) -> None:
+        """Take one of two disks from a running broker, and wait until the replicas on it are out of sync."""
+        disk = _disks(self.brokers[node].log_file.parent)[0]
+        lost = {path.name for path in disk.iterdir()}
+        disk.rename(disk.with_suffix(".failed"))
+        disk.touch()  # or the broker would create the folder again
+        await self._until(set(range(SIZE)), lambda part: part["name"] not in lost or node not in part["isr"])
+
+    def repair_disk(self, node: int) -> None:
+        """Give the disk back. A broker uses it only after a restart."""
+        broker = self.brokers[node]
+        broker.shut_down()
+        disk = _disks(broker.log_file.parent)[0]
+        disk.unlink()
+        disk.with_suffix(".failed").rename(disk)
+        broker.start()
 
     async def until_whole(self) -> None:
         """Wait until all replicas are in sync, and each broker leads its share."""
@@ -58,7 +78,11 @@ class Cluster:
                         found = (await connection.send(MetadataRequest())).to_object()
                     finally:
                         await connection.close()
-                    parts = [part for topic in found["topics"] for part in topic["partitions"]]
+                    parts = [
+                        part | {"name": f"{topic['topic']}-{part['partition']}"}
+                        for topic in found["topics"]
+                        for part in topic["partitions"]
+                    ]
                     if {one["node_id"] for one in found["brokers"]} == nodes and all(map(is_right, parts)):
                         return
                 await asyncio.sleep(_LOOK_SECONDS)
@@ -76,6 +100,10 @@ def running_cluster(folder: Path) -> Iterator[Cluster]:
             own = folder / f"broker-{node}"
             own.mkdir()
             properties = shared | listeners(ports[node], ports[SIZE + node]) | {"node.id": str(node)}
+            properties |= {
+                "log.dirs": ",".join(map(str, _disks(own))),
+                "metadata.log.dir": str(own / "metadata"),
+            }
             brokers.append(JavaBroker(own, properties))
             stack.callback(_end, brokers[-1])
         with ThreadPoolExecutor(SIZE) as threads:  # none responds without a quorum
@@ -83,6 +111,10 @@ def running_cluster(folder: Path) -> Iterator[Cluster]:
         cluster = Cluster(brokers)
         asyncio.run(cluster.until_whole())
         yield cluster
+
+
+def _disks(folder: Path) -> list[Path]:
+    return [folder / "disk-0", folder / "disk-1"]
 
 
 def _end(broker: JavaBroker) -> None:

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
+from aiokafka import AIOKafkaProducer
 from rich.console import Console
 from tests.providers.kafka_cluster import SIZE, Cluster, running_cluster
 from tests.providers.postgres_pair import Pair, running_pair
@@ -40,6 +41,8 @@ _KAFKA_BOUND: Final = 30.0
 _POSTGRES_BOUND: Final = 15.0
 """Seconds after the address points to the new primary."""
 _STALE_NAME_SECONDS: Final = 5.0
+_OPEN_SECONDS: Final = 30.0
+"""Longer than the leases, and than every timeout of Tidelog's own transactions."""
 _MARGIN_SECONDS: Final = 5.0
 _SETTLE_SECONDS: Final = 120.0
 _NEW_CLIENTS: Final = 12
@@ -49,7 +52,7 @@ _WARNING: Final = re.compile(r"^\S+ (?:WARNING|ERROR) (?!.*torture-\d/)", re.MUL
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """A failure of one server.
+    """A failure of one server, or a neighbour that blocks the log.
 
     Attributes:
         bound: the most seconds without progress after the service has recovered.
@@ -72,6 +75,27 @@ def kafka_outages(cluster: Cluster) -> Iterator[Outage]:
         await asyncio.to_thread(end)
         await cluster.until_whole()
 
+    @asynccontextmanager
+    async def failed_disk(node: int) -> AsyncIterator[None]:
+        await cluster.until_whole()
+        await cluster.fail_disk(node)
+        yield
+        await asyncio.to_thread(cluster.repair_disk, node)
+        await cluster.until_whole()
+
+    @asynccontextmanager
+    async def open_transaction() -> AsyncIterator[None]:
+        """A stream processor writes to each partition of `commands`, hangs, and finally aborts."""
+        async with AIOKafkaProducer(bootstrap_servers=cluster.address, transactional_id="neighbour") as other:
+            topics = (await other.client.fetch_all_metadata()).topics()
+            (commands,) = [topic for topic in topics if topic.endswith(".commands")]
+            await other.begin_transaction()
+            for partition in await other.partitions_for(commands):
+                await other.send_and_wait(commands, b"never committed", partition=partition)
+            await asyncio.sleep(_OPEN_SECONDS)
+            await other.abort_transaction()
+        yield
+
     first, second, _ = cluster.brokers
     for name, node, begin, end in (
         *(("silence", node, broker.pause, broker.resume) for node, broker in enumerate(cluster.brokers)),
@@ -79,6 +103,8 @@ def kafka_outages(cluster: Cluster) -> Iterator[Outage]:
         ("shut down", 1, second.shut_down, second.start),
     ):
         yield Outage(f"{name} broker {node}", _KAFKA_BOUND, partial(happening, node, begin, end))
+    yield Outage("failed disk", _KAFKA_BOUND, partial(failed_disk, 2))
+    yield Outage("open transaction", _KAFKA_BOUND, open_transaction)
 
 
 def postgres_outages(pair: Pair) -> Iterator[Outage]:
