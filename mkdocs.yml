@@ -185,3 +185,4 @@ nav:
       - adr/0014-blocks-in-the-postgres-log.md
       - adr/0015-the-projector-waits.md
       - adr/0016-standbys-keep-copies.md
+      - adr/0017-large-decisions-are-cut.md

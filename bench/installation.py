@@ -90,6 +90,12 @@ class RunningRole:
         pages = Path(f"/proc/{self._process.pid}/statm").read_text().split()[1]
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
+    @property
+    def peak_bytes(self) -> int:
+        """The most resident memory that the process has had."""
+        status = Path(f"/proc/{self._process.pid}/status").read_text()
+        return int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) * 1_024
+
     def check(self) -> None:
         """Raise `MeasureFailed` if the process has ended."""
         if self._process.returncode is not None:

@@ -18,6 +18,11 @@ async def noop() -> None:
     """Do nothing."""
 
 
+@app.job("bench-holder", queue=QUEUE)
+async def holder(text: str) -> None:
+    """Do nothing with a payload."""
+
+
 @app.job("bench-summary", queue=QUEUE)
 async def summary(ctx: JobContext) -> int:
     """Return how many members the batch has."""

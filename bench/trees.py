@@ -26,9 +26,14 @@ def tree_of(commit: str) -> Iterator[Path]:
         yield Path(folder)
 
 
+def packages_of(tree: Path) -> str:
+    """The `PYTHONPATH` with which a process runs the product of a tree."""
+    return os.pathsep.join(str(tree / each) for each in ("services", "events", "projections"))
+
+
 def run_in(tree: Path, source: str, wrapper: Sequence[str] = ()) -> str:
     """Run a program with the packages of a tree. Returns its standard error."""
-    path = os.pathsep.join(str(tree / each) for each in (".", "services", "events", "projections"))
+    path = os.pathsep.join((str(tree), packages_of(tree)))
     variables = os.environ | {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": ""}
     command = [*wrapper, sys.executable, "-c", source]
     done = subprocess.run(command, cwd=tree, env=variables, capture_output=True, text=True, check=False)  # noqa: S603

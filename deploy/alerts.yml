@@ -82,21 +82,25 @@ groups:
           max(process_resident_memory_bytes and on (job, instance) tidelog_engine_jobs) > 1.5 * 2^30
           or sum(process_resident_memory_bytes and on (job, instance) tidelog_engine_jobs)
              / clamp_min(count(tidelog_engine_jobs) - 1, 1) > 1.5 * 2^30
-        for: 2m
+        for: 1m
         labels: {severity: warning}
         annotations:
           summary: "An engine needs {{ $value | humanize1024 }}B of memory, now or after a takeover"
-          description: "Engines keep unfinished jobs in memory. Run `tidelog queues` to see where they wait."
+          description: "Each unfinished job takes about 0.5 KB of an engine's memory. Run `tidelog queues` to see where they wait."
           runbook: "docs/runbooks/engine-is-down.md#an-engine-is-short-of-memory"
 
       - alert: TidelogEngineDiskLow
-        # Engines begin to delete their copies when 1 GiB is left.
-        expr: tidelog_engine_disk_free_bytes / tidelog_engine_disk_size_bytes < 0.15
-        for: 5m
+        # Engines begin to delete their copies when 1 GiB is left. The second part is for a backlog that grows fast:
+        # half of the disk is used, and the rest would be full in half an hour.
+        expr: |
+          tidelog_engine_disk_free_bytes / tidelog_engine_disk_size_bytes < 0.15
+          or tidelog_engine_disk_free_bytes / tidelog_engine_disk_size_bytes < 0.5
+             and predict_linear(tidelog_engine_disk_free_bytes[10m], 1800) < 0
+        for: 2m
         labels: {severity: warning}
         annotations:
           summary: "Only {{ $value | humanizePercentage }} of an engine's disk is free"
-          description: "Engines keep ended jobs and remembered keys in TIDELOG_STORE. Enlarge that disk."
+          description: "Engines keep waiting jobs, ended jobs and remembered keys in TIDELOG_STORE. Run `tidelog queues` to look for a backlog."
           runbook: "docs/runbooks/engine-is-down.md#an-engine-is-short-of-disk-space"
 
       - alert: TidelogPartitionWithoutStandby

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from tests.core.case_syntax import lines_of, mismatch, short
 from tests.core.case_validation import checks_of, without_repeats
+from tests.core.cold import cold_jobs
 from tests.core.log_checker import LogChecker, fields_of
 
 from tidelog.core.replay import BadInput, Replay
@@ -61,6 +62,8 @@ def run(case: WireObject) -> None:
     partitions = int(options[1])
     output = _replay(script, partitions)
     _check_log(output, partitions)
+    with cold_jobs():
+        assert _replay(script, partitions) == output, "no decision depends on where a job is"
     if case.get("twice"):
         _check_other_process(options, script, output)
     alternatives = checks.pop("any_of", [{}])

@@ -120,6 +120,12 @@ def test_an_alert_comes_before_the_copies_of_an_engine_give_way(check, free, fir
     check("TidelogEngineDiskLow", series, {8: ["{}"] * fires})
 
 
+@pytest.mark.parametrize(("megabytes_a_minute", "fires"), [(10, False), (300, True)])
+def test_an_alert_comes_early_if_a_backlog_fills_the_disk_fast(check, megabytes_a_minute, fires) -> None:
+    series = {"engine_disk_free_bytes": f"5e9-{megabytes_a_minute}e6x10", "engine_disk_size_bytes": "1e10x10"}
+    check("TidelogEngineDiskLow", series, {5: ["{}"] * fires})
+
+
 def test_a_missing_standby_raises_an_alert_only_if_it_outlasts_a_rollout(check) -> None:
     series = {"engine_partitions_without_standby": "1x20 0x9 1x70"}
     check("TidelogPartitionWithoutStandby", series, {20: [], 80: [], 95: ["{}"]})

@@ -135,9 +135,6 @@ class _Database:
     def iter(self, options):
         return _Cursor(self, self._rows(), options.upper_bound)
 
-    def live_files(self):
-        return []
-
     def put(self, key, value):
         self.write({key: value})
 

@@ -106,7 +106,7 @@ BROKEN_SCHEDULES = _define("gauge", "schedules_broken", "Schedules that can no l
 # Engine: itself
 PARTITIONS = _define("gauge", "partitions", "Partitions of the installation.")
 ENGINE_PARTITIONS = _define("gauge", "engine_partitions", "Partitions that this engine serves.")
-ENGINE_JOBS = _define("gauge", "engine_jobs", "Jobs in memory: those that have not ended, and a few others.")
+ENGINE_JOBS = _define("gauge", "engine_jobs", "Jobs in memory: the unfinished ones, and their parents.")
 COMMANDS = _define("counter", "engine_commands_total", "Commands and messages that were decided.")
 COMMANDS_BEHIND = _define(
     "gauge",

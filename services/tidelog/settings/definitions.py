@@ -102,8 +102,8 @@ class Settings(BaseSettings):
         log_retention: how long the log keeps events, with the payloads of purged jobs: `90d`, or `forever`.
             `tidelog init` and `tidelog up` apply it. Default: unchanged; a new log keeps events forever.
         remember: how long the id of a deleted job stays taken, so that the same key does not run it again.
-        store: the folder in which engines keep ended jobs, on a local disk. You may delete it while no engine
-            runs. The next start then takes longer.
+        store: the folder in which engines keep waiting and ended jobs, on a local disk. You may delete it
+            while no engine runs. The next start then takes longer.
         standby_copies: whether engines keep copies of other engines' partitions, so that a takeover reads
             only the latest changes. Give all engines the same value.
         ready_needs_copies: whether `/readyz` of a starting engine also waits for these copies, so that a

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+import tracemalloc
 from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -307,3 +310,32 @@ async def test_a_handler_that_times_out_does_not_stop_the_loading(
     async with stage.observing(find_late, share=1, timeout=0.2):
         await eventually(lambda: len(found) == 1)
     assert len(loads) == 1
+
+
+@pytest.mark.parametrize("wire_name", [None, "w"])
+@pytest.mark.parametrize("has_file", [True, False])
+async def test_the_payloads_of_a_backlog_leave_the_memory_and_come_back(
+    house: House, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, wire_name, has_file
+) -> None:
+    monkeypatch.setattr("tidelog.roles.observer.known_jobs._MEMORY_BYTES", 100_000)
+    if not has_file:
+        monkeypatch.setattr(
+            sqlite3, "connect", partial(lambda connect, _, **kw: connect("/", **kw), sqlite3.connect)
+        )
+    for number in range(60):
+        command = {"type": "enqueue", "command_id": str(number), "wire_name": "w", "job_id": f"q/{number}"}
+        await house.ask({**command, "payload": f"{number}" * 10_000})
+    await run_all(house, "done")
+    records, entries = await expected(house), await read_to_end(house.log, house.topics.transitions)
+    jobs, most = PartitionJobs(house.log, house.topics, 0, wire_name), 0
+    tracemalloc.start()
+    try:
+        for entry in entries:
+            event = decode_transition(entry.value)
+            jobs.apply(event, entry.offset)
+            assert await jobs.find(event, entry.offset) == records[event.sequence]
+            most = max(most, tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+        await jobs.close()
+    assert (most < 500_000, "Set TMPDIR" not in caplog.text) == (has_file, has_file)

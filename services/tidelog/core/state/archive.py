@@ -32,9 +32,6 @@ class Archive(Protocol):
     def read(self, job: ColdJob) -> Job:
         """The job with all its fields."""
 
-    def waiting_bytes(self) -> int:
-        """About how much of the disk the jobs take that have not ended."""
-
     def find(self, job_id: JobId) -> Job | Instant | None:
         """The ended job with this id, or the time of its purge if the id is still remembered."""
 

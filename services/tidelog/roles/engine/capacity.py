@@ -11,12 +11,14 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
+from tidelog.core.state.cold import AnyJob
 from tidelog.core.state.partition import PartitionState
 from tidelog.inspection.shortage import Shortage
 from tidelog.roles.engine import disk
 from tidelog.util.clock import Reminder
 from tidelog.util.formatting import byte_size
 from tidelog.util.memory import memory_limit, resident_bytes
+from tidelog_events.errors import TidelogError
 
 logger = logging.getLogger("tidelog.engine")
 
@@ -26,7 +28,9 @@ _COLD_JOB_BYTES: Final = 400
 """The least memory that a waiting job takes."""
 _CAUSE_SHARE: Final = 0.25
 """With less of the memory than this, jobs are not to blame. The process may run handlers, too."""
-_SAMPLE: Final = 10_000
+_COUNTED_SAMPLE: Final = 10_000
+_READ_SAMPLE: Final = 100
+"""A backlog is estimated from samples of these sizes, because a check holds up the event loop."""
 _RUNBOOK: Final = "docs/runbooks/engine-is-down.md#an-engine-is-short-of-"
 
 
@@ -84,20 +88,30 @@ def _short_of_disk(states: list[PartitionState], folder: Path, prefix: str) -> S
     used, limit = sum(sizes[state.partition] for state in states), sizes.total() + room.free
     if not room.total or used <= _WARNING_SHARE * limit:
         return None
-    waiting = sum(state.jobs.archive.waiting_bytes() for state in states if state.jobs.archive)
-    what = f"engine uses {byte_size(used)} of the {byte_size(limit)} that its disk has room for, mostly for"
-    advice = "Enlarge the disk of TIDELOG_STORE, or"
+    try:
+        sample, step = _sample(states, _READ_SAMPLE)
+        waiting = step * sum(state.jobs.peek(job).size for state, job in sample)
+    except TidelogError:  # the store is damaged, which its partition deals with
+        return None
+    what = f"engine's stores take {byte_size(used)} of the {byte_size(limit)} that their disk has room for"
     if 2 * waiting > used:
-        what, advice = f"{what} {_backlog(states)}", f"{advice} stop what enqueues them."
+        what += f", with {_backlog(states)}. These jobs have about {byte_size(waiting)} before compression"
+        advice = "stop what enqueues them, and let them run or cancel them. Then purge them"
     else:
-        what, advice = f"{what} ended jobs and remembered keys", f"{advice} shorten their retention."
-    return Shortage(what, advice, f"{_RUNBOOK}disk-space")
+        what, advice = f"{what}, mostly for ended jobs and remembered keys", "shorten their retention"
+    return Shortage(what, f"Enlarge the disk of TIDELOG_STORE. Or {advice}.", f"{_RUNBOOK}disk-space")
 
 
 def _backlog(states: list[PartitionState]) -> str:
-    """How many jobs have not ended, and the queue with the most. It is estimated from a sample."""
-    step = sum(len(state.jobs) for state in states) // _SAMPLE + 1
-    sample = (job for state in states for job in islice(state.jobs.values(), 0, None, step))
-    queues = Counter(job.queue for job in sample if not job.state.is_terminal)
+    """How many jobs have not ended, and the queue with the most."""
+    sample, step = _sample(states, _COUNTED_SAMPLE)
+    queues = Counter(job.queue for _, job in sample)
     longest = "".join(f", {n * step:,} of them in the queue {name}" for name, n in queues.most_common(1))
-    return f"about {queues.total() * step:,} unfinished jobs{longest}"
+    return f"about {len(sample) * step:,} unfinished jobs{longest}"
+
+
+def _sample(states: list[PartitionState], most: int) -> tuple[list[tuple[PartitionState, AnyJob]], int]:
+    """Some of the unfinished jobs, and how many jobs each stands for."""
+    step = sum(len(state.jobs) for state in states) // most + 1
+    jobs = ((state, job) for state in states for job in islice(state.jobs.values(), step // 2, None, step))
+    return [(state, job) for state, job in jobs if not job.state.is_terminal], step

@@ -335,11 +335,6 @@ class Store:
             raise self._failure(LookupError(f"corruption: the entry of {job.job_id} is missing"))
         return found
 
-    def waiting_bytes(self) -> int:
-        # A new file has keys of all kinds. A compaction soon splits it by its keys.
-        ranges = ((file["start_key"], file["end_key"], file["size"]) for file in self._db.live_files())
-        return sum(size for first, last, size in ranges if first < b"m" and last >= b"l")
-
     def find(self, job_id: JobId) -> Job | Instant | None:
         for changes in (self._in_flight, self._unsaved, self._saving):
             if job_id in changes:

@@ -130,15 +130,18 @@ class PartitionJobs:
         return self._wire_name in (None, job.wire_name)
 
     async def _keep_loaded(self) -> None:
+        self._jobs = await self._load()
+
+    async def _load(self) -> KnownJobs:
         jobs = KnownJobs()
         try:
-            await self._load(jobs)
+            await self._fill(jobs)
         except BaseException:
             jobs.close()
             raise
-        self._jobs = jobs
+        return jobs
 
-    async def _load(self, jobs: KnownJobs) -> None:
+    async def _fill(self, jobs: KnownJobs) -> None:
         """Add the jobs as the last event left them, without those that were already final before it."""
         ahead: set[JobId] = set()
         position: bytes | None = None

@@ -6,6 +6,7 @@ import logging
 import sqlite3
 from collections import OrderedDict
 from collections.abc import Iterator, MutableMapping
+from itertools import chain
 from typing import Final
 
 from tidelog_events.identity import JobId
@@ -55,7 +56,7 @@ class KnownJobs(MutableMapping[JobId, JobRecord]):
 
     def __iter__(self) -> Iterator[JobId]:
         rows = () if self._file is None else self._file.execute("SELECT id FROM jobs")
-        return iter({*self._recent, *(job_id for (job_id,) in rows)})
+        return iter(dict.fromkeys(chain((job_id for (job_id,) in rows), self._recent)))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
