@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
+from types import CoroutineType
 from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET
@@ -109,6 +110,8 @@ class StepOperation(StrictOperation):
         self.own_cursor, attempt.last_step = step.own_cursor, step.name
         self.error: BaseException | None = None
         self._began = AT_ONCE
+        # The attempt keeps this up to date. Most steps never fail, so the frequent calls test it first.
+        self._tries = attempt.failure_records[self.name]
         if len(self.name) > MAX_NAME_CHARS:
             attempt.refuse(f"The name {self.name!r} of ctx.step has more than {MAX_NAME_CHARS} characters.")
         if step.timeout is not None and not self.is_async:
@@ -119,9 +122,7 @@ class StepOperation(StrictOperation):
 
     @property
     def _newest_try(self) -> StepValue | None:
-        if not (records := self.attempt.failure_records.get(self.name)):
-            return None
-        tries = (step for step in records.values() if step.kind is StepKind.STEP)
+        tries = (step for step in self._tries.values() if step.kind is StepKind.STEP)
         return max(tries, key=lambda step: step.origin[1] or 0, default=None)
 
     @property
@@ -135,13 +136,13 @@ class StepOperation(StrictOperation):
 
     @property
     def position(self) -> int | None:
-        if (last := self._last_failure) is not None and last.retry_at is None:
+        if self._tries and (last := self._last_failure) is not None and last.retry_at is None:
             return self.records.positions[TryName.FAILED.of(self.name, self._failures)]
         return self.records.positions.get(self.name)
 
     @property
     def places(self) -> int:
-        return 0 if self._failures else 1
+        return 0 if self._tries and self._failures else 1
 
     @property
     def marks(self) -> tuple[StepMark, ...]:
@@ -156,7 +157,7 @@ class StepOperation(StrictOperation):
 
     @property
     def due(self) -> Instant:
-        pauses = self.waits
+        pauses = self.waits if self._tries else None
         return pauses[0].until if pauses and pauses[0].name not in self.records.steps else AT_ONCE
 
     @property
@@ -167,7 +168,7 @@ class StepOperation(StrictOperation):
         return [NamedWait(kind=WaitKind.SLEEP, name=name, until=last.retry_at)]
 
     def result(self) -> Any:
-        if (last := self._last_failure) is not None and last.retry_at is None:
+        if self._tries and (last := self._last_failure) is not None and last.retry_at is None:
             raise StepFailed(self.name, last.error_type, last.message, self._failures)
         return self.records.value_of(self.name, StepKind.STEP, self._returns)
 
@@ -184,7 +185,8 @@ class StepOperation(StrictOperation):
 
     @property
     def _ran(self) -> int:
-        return max(self.attempt.host.now() - self._began, 0)
+        now = self.attempt.host.now()
+        return now - self._began if now > self._began else 0
 
     async def advance(self) -> None:
         self._begin()
@@ -212,7 +214,8 @@ class StepOperation(StrictOperation):
             running_step.set(None)  # this runs in `self.context`, which would otherwise form a cycle with it
 
     async def _record(self, name: str, text: JsonBytes, error: str = "") -> None:
-        number = failures + 1 if (failures := self._failures) else None
+        failures = self._failures if self._tries else 0
+        number = failures + 1 if failures else None
         self.note(ran=self._ran, number=number, error=error[:MAX_NOTE_CHARS] if error or failures else None)
         await self.attempt.record(name, text, marks=self.marks, step=self.name)
 
@@ -221,7 +224,7 @@ class StepOperation(StrictOperation):
 
     async def _try(self) -> object:
         value = self._call() if self.is_async else await self.attempt.host.call_in_thread(self._call)
-        if not inspect.isawaitable(value):
+        if type(value) is not CoroutineType and not inspect.isawaitable(value):
             return value
         if self.is_abandoned and inspect.iscoroutine(value):
             value.close()
