@@ -73,6 +73,20 @@ async def test_nothing_is_read_from_another_log(
     assert await tables.everything() == before
 
 
+@pytest.mark.parametrize("read", [0, 2], ids=["the same partitions", "fewer partitions"])
+async def test_a_projector_with_only_unread_partitions_reads_nothing_from_another_log(
+    projection: Projection, tables: Tables, read: int
+) -> None:
+    old = story_of(4, "old", Partition(read))
+    await project(await log_of(*(Story(Partition(each)) for each in range(read)), old), projection, old)
+    before = await tables.everything()
+    log = await log_of(story_of(9, "new"), story_of(1, "unread", Partition(1)))
+    other = await log.join(TOPICS.projector_group, TOPICS.transitions)
+    await until(lambda: len(other.assignment) == 2)  # it keeps partition 0
+    assert "partition 1 of test.transitions: nothing was read yet" in await error_of(log, projection)
+    assert await tables.everything() == before
+
+
 async def test_partitions_from_another_log_stop_until_a_rebuild(
     projection: Projection, tables: Tables
 ) -> None:

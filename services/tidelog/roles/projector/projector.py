@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from tidelog.inspection.mismatches import find_mismatches
+from tidelog.inspection.mismatches import Mismatch, find_mismatches
 from tidelog.log.port import LogUnavailable, OffsetOutOfRange, TopicPartition
 from tidelog.log.topics import TopicWatch
 from tidelog.log.traffic import BatchLimit
@@ -40,7 +40,6 @@ from tidelog_projections.postgres.wakeups import Listener
 from tidelog_projections.tables.position import EventBatch, LogEntry, ProjectionPosition
 
 if TYPE_CHECKING:
-    from tidelog.inspection.mismatches import Mismatch
     from tidelog.log.port import Log, Member, Reader, Record
     from tidelog.log.topics import Topics
     from tidelog_events.instants import Instant
@@ -300,12 +299,14 @@ class Projector:
         positions = await self._projection.positions()
         await self._log.check_not_moved()  # otherwise the positions may be those of the new log
         self._watch = TopicWatch(self._log, await self._log.topic_ids([self._topics.transitions]))
-        marks = {
-            self._source(partition): last
-            for partition in sorted(assigned)
-            if partition in positions and (last := positions[partition].last) is not None
-        }
-        mismatches = await find_mismatches(self._log, marks, timeout=_FIND_SECONDS)
+        marks = {self._source(one): each.last for one, each in positions.items() if each.last is not None}
+        if all(self._source(partition) in marks for partition in assigned):
+            marks = {source: mark for source, mark in marks.items() if source.partition in assigned}
+        # Otherwise only the partitions of other projectors may show that an unread one is of another log.
+        count = await self._log.partitions(self._topics.transitions)
+        gone = {source: Mismatch.NO_RECORD for source in marks if source.partition >= count}
+        existing = {source: mark for source, mark in marks.items() if source not in gone}
+        mismatches = gone | await find_mismatches(self._log, existing, timeout=_FIND_SECONDS)
         offsets: dict[TopicPartition, int] = {}
         for partition in sorted(assigned - self.stopped.keys()):
             source = self._source(partition)
