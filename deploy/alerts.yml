@@ -75,6 +75,16 @@ groups:
           description: "Run `tidelog doctor`, and check that `tidelog engine` runs."
           runbook: "docs/runbooks/engine-is-down.md"
 
+      - alert: TidelogTransactionOpen
+        # Kafka ends the transaction of a crashed engine sooner. The range is for producers that commit one long transaction
+        # after the other.
+        expr: max by (topic) (max_over_time(tidelog_open_transaction_seconds[5m])) > 40
+        labels: {severity: critical}
+        annotations:
+          summary: "A transaction has held back the readers of {{ $labels.topic }} for {{ $value | humanizeDuration }}"
+          description: "Jobs wait behind it, and running jobs lose their leases. Run `tidelog doctor --only lag` to see its producer."
+          runbook: "docs/runbooks/engine-is-down.md#a-transaction-stays-open"
+
       - alert: TidelogEngineMemoryHigh
         # 1.5 GiB is three quarters of the limit in deploy/kubernetes/engine.yaml. Change both numbers to suit your engines.
         # The second part is what each engine would need after it has taken its share of a lost one.

@@ -126,6 +126,19 @@ def test_an_alert_comes_early_if_a_backlog_fills_the_disk_fast(check, megabytes_
     check("TidelogEngineDiskLow", series, {5: ["{}"] * fires})
 
 
+@pytest.mark.parametrize(
+    ("ages", "fires"),
+    [
+        pytest.param("_x4 20 stale", False, id="a crashed engine"),
+        pytest.param("_x4 50+60x5 stale", True, id="a crashed stream processor"),
+        pytest.param("_x4 50 stale 10 stale", True, id="a long time between checkpoints"),
+    ],
+)
+def test_only_a_long_transaction_raises_an_alert(check, ages, fires) -> None:
+    series = {'open_transaction_seconds{topic="tidelog.commands", partition="0"}': ages}
+    check("TidelogTransactionOpen", series, {3: [], 8: ["{}"] * fires, 20: []})
+
+
 def test_a_missing_standby_raises_an_alert_only_if_it_outlasts_a_rollout(check) -> None:
     series = {"engine_partitions_without_standby": "1x20 0x9 1x70"}
     check("TidelogPartitionWithoutStandby", series, {20: [], 80: [], 95: ["{}"]})

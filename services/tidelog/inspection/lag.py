@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
-from tidelog.log.port import Reader, Record, TopicPartition
+from tidelog.log.port import Isolation, Reader, Record, TopicPartition
 from tidelog.log.tail import bounds_of, first_records, newest_records
 from tidelog.util.clock import gather
 from tidelog.util.together import both
@@ -32,7 +32,7 @@ class PartitionLag:
     """The events of a partition that a reader has not read yet.
 
     Attributes:
-        events: how many; an upper bound if an event's sequence cannot be read.
+        events: how many; an upper bound if an event's sequence cannot be read, or a transaction is open.
         oldest, newest: when the first and the last of them happened; None if unknown.
     """
 
@@ -93,7 +93,19 @@ async def committed_lags(
         if start - 1 <= committed[tp] <= end
     }
     lags = await partition_lags(log, offsets, newest)
-    return {tp: lags.get(tp, PartitionLag(tp.partition, 0, None, None)) for tp in offsets}
+    held = await held_back(log, offsets)
+    found = {tp: lags.get(tp, PartitionLag(tp.partition, 0, None, None)) for tp in offsets}
+    return {tp: replace(lag, events=lag.events + held.get(tp, 0)) for tp, lag in found.items()}
+
+
+async def held_back(log: Log, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+    """How many offsets after the given ones are in or behind an open transaction, and cannot be read yet."""
+
+    async def count(tp: TopicPartition) -> int:
+        written = await log.end_offset(tp, Isolation.UNCOMMITTED)  # first, so that no new record counts
+        return max(written - max(await log.end_offset(tp), offsets[tp]), 0)
+
+    return dict(zip(offsets, await gather(map(count, offsets)), strict=True)) if log.is_shared else {}
 
 
 def sequence_and_time(record: Record | None) -> tuple[Sequence | None, Instant | None]:

@@ -327,6 +327,22 @@ class Committed(NamedTuple):
 GroupOffsets: TypeAlias = Mapping[TopicPartition, Committed]
 
 
+class OpenTransaction(NamedTuple):
+    """The oldest open transaction of a partition.
+
+    Attributes:
+        offset: that of its first record, where the committed records end.
+        seconds: how long it has been open, at least.
+        producer_id, transactional_id: None if the log does not tell.
+    """
+
+    tp: TopicPartition
+    offset: int
+    seconds: float
+    producer_id: int | None = None
+    transactional_id: str | None = None
+
+
 class Producer(ABC):
     """Appends records without a transaction. Clients send commands with it.
 
@@ -644,6 +660,18 @@ class Log(ABC):
     @abstractmethod
     async def end_offset(self, tp: TopicPartition, isolation: Isolation = Isolation.COMMITTED) -> int:
         """The offset after the last record. With `COMMITTED`, it stops at the first open transaction."""
+
+    async def open_transactions(
+        self,
+        topics: Sequence[str],  # noqa: ARG002
+        seconds: float,  # noqa: ARG002
+        where: Callable[[TopicPartition], bool] | None = None,  # noqa: ARG002
+    ) -> list[OpenTransaction]:
+        """The transactions that are open now, and still after `seconds`. It returns once all have ended.
+
+        `where` selects partitions. Those that are missing, forbidden or without a leader are skipped.
+        """
+        return []
 
     @abstractmethod
     async def offset_at(self, tp: TopicPartition, at: float) -> int:

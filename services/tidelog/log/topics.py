@@ -242,6 +242,10 @@ class TopicReplaced(OffsetOutOfRange):
     """The topic with this name is not the one that the offsets belong to."""
 
 
+SLOTS_WAIT = ("slots-wait", b"1")
+"""A header of a worker's commands: it does not prefetch, and short jobs leave its slots mostly waiting."""
+
+
 class TopicWatch:
     """Compares the ids of topics with those that a reader's offsets belong to.
 

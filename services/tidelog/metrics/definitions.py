@@ -113,6 +113,13 @@ COMMANDS_BEHIND = _define(
     "engine_commands_behind",
     "Commands and messages that wait for a decision. On Kafka this is an upper bound.",
 )
+OPEN_TRANSACTION = _define(
+    "gauge",
+    "open_transaction_seconds",
+    "On Kafka, the least age of a transaction that has held back a partition's readers for 10 s or more.",
+    "topic",
+    "partition",
+)
 COMMITS = _define("histogram", "engine_commit_seconds", "Duration of transactions.")
 TAKEOVERS = _define("histogram", "engine_takeover_seconds", "How long it took to take over a partition.")
 WITHOUT_STANDBY = _define(

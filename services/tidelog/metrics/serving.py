@@ -32,7 +32,7 @@ from prometheus_client.metrics import MetricWrapperBase
 from prometheus_client.multiprocess import MultiProcessCollector, mark_process_dead
 from prometheus_client.registry import Collector
 
-from tidelog.log.port import Log, LogError, TopicPartition
+from tidelog.log.port import Isolation, Log, LogError, TopicPartition
 from tidelog.metrics.definitions import BUILD_INFO, Definition, Durations
 from tidelog.metrics.http_server import start_server
 from tidelog.metrics.probes import forget_report, hanging, report_to_parent, unready
@@ -141,7 +141,7 @@ class Limited(Generic[M]):
 def read_unread(
     definition: Definition, log: Log, next_offsets: Callable[[], Mapping[TopicPartition, int]]
 ) -> ReadMetrics:
-    """Measure how many records of the log a role has not read yet.
+    """Measure how many records of the log a role has not read yet, even behind an open transaction.
 
     Call this on the event loop of the log. Each request for metrics then asks the log there. If it does not
     respond in time, there is no value.
@@ -150,7 +150,7 @@ def read_unread(
 
     async def count() -> int:
         async with asyncio.timeout(_LOG_SECONDS):
-            ends = {source: await log.end_offset(source) for source in next_offsets()}
+            ends = {source: await log.end_offset(source, Isolation.UNCOMMITTED) for source in next_offsets()}
         return sum(max(ends.get(source, 0) - offset, 0) for source, offset in next_offsets().items())
 
     def read() -> Iterator[Reading]:

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from tidelog.inspection.lag import PartitionLag, committed_lags
+from tidelog.inspection.lag import PartitionLag, committed_lags, held_back
 from tidelog.log.port import GroupDescription, Isolation, Log, LogError, TopicPartition, UnknownTopic
 from tidelog.log.scan import scan
 from tidelog.log.tail import newest_records
@@ -204,8 +204,9 @@ async def _source_position(log: Log, tp: TopicPartition, committed: int | None) 
     offset = start if committed is None else committed
     if not start <= offset <= await log.end_offset(tp, Isolation.UNCOMMITTED):
         return PartitionPosition(tp.partition, committed, 0, None, is_in_log=False)
+    held = (await held_back(log, {tp: offset})).get(tp, 0)
     if offset >= end:
-        return PartitionPosition(tp.partition, committed, 0, None)
+        return PartitionPosition(tp.partition, committed, held, None)
     oldest: Instant | None = None
     try:
         async with aclosing(scan(log, tp, end, begin=offset)) as batches:
@@ -214,11 +215,11 @@ async def _source_position(log: Log, tp: TopicPartition, committed: int | None) 
         oldest = None
     else:
         if not records:  # only the markers of transactions are left
-            return PartitionPosition(tp.partition, committed, 0, None)
+            return PartitionPosition(tp.partition, committed, held, None)
         # Producers choose the timestamp, so it may be invalid or in the future.
         if 0 < (written := 1_000 * (records[0].written_at or 0)) <= wall_clock():
             oldest = Instant(written)
-    return PartitionPosition(tp.partition, committed, end - offset, oldest)
+    return PartitionPosition(tp.partition, committed, end - offset + held, oldest)
 
 
 def _position(group: GroupDescription, tp: TopicPartition, left: PartitionLag | None) -> PartitionPosition:

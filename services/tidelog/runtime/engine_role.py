@@ -10,13 +10,15 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryFile
 
+from tidelog.inspection.transactions import TransactionWatch
 from tidelog.metrics.probes import log_responds, probed
 from tidelog.roles.engine import Engine, ProcessorSettings
-from tidelog.roles.engine.metrics import EngineMetrics
+from tidelog.roles.engine.metrics import EngineMetrics, read_transactions
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import Role, require_topics
 from tidelog.settings import Settings, SettingsError
 from tidelog.util.private import create_folder
+from tidelog.util.together import meanwhile
 
 logger = logging.getLogger("tidelog.cli")
 
@@ -84,6 +86,9 @@ async def open_engine(
         )
         if on_ready is not None:
             stack.callback(asyncio.create_task(_report_ready(engine, on_ready)).cancel)
+        watch = TransactionWatch(log, settings.topics)
+        if log.is_shared:
+            await stack.enter_async_context(meanwhile(watch.run()))
         if not metrics_enabled:
             yield engine.run
             return
@@ -96,6 +101,7 @@ async def open_engine(
             return engine.is_ready and await log_responds(log, settings.topics)
 
         engine.metrics = EngineMetrics(engine)
-        with reading(engine.metrics.read, read_unread(COMMANDS_BEHIND, log, lambda: engine.next_offsets)):
+        unread = read_unread(COMMANDS_BEHIND, log, lambda: engine.next_offsets)
+        with reading(engine.metrics.read, unread, lambda: read_transactions(watch)):
             async with probed("engine", is_ready):
                 yield engine.run

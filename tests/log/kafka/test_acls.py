@@ -18,6 +18,7 @@ import psycopg
 import pytest
 import typer.main
 from scripts import kafka_acls
+from tests.admin.doctor.test_transactions import held
 from tests.cli.running import SECONDS, Installation, wait_until
 from tests.providers.kafka_authorizer import Authorizer, running_authorizer
 from tests.providers.ports import free_ports
@@ -25,6 +26,7 @@ from tests.providers.ports import free_ports
 from tidelog.cli.commands import app
 from tidelog.log.address import open_log
 from tidelog.log.port import TopicPartition
+from tidelog.log.topics import Topics
 from tidelog.settings import Settings
 
 PREFIX = "shop"
@@ -139,7 +141,8 @@ def test_the_script_names_the_roles(arguments: list[str]) -> None:
 def authorizer(java, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Authorizer]:  # noqa: ARG001
     """A broker with a user for each role."""
     with running_authorizer(
-        tmp_path_factory.mktemp("acls"), [*kafka_acls.ROLES, "up", "earlier", "member", "TOPICS", "OPERATOR"]
+        tmp_path_factory.mktemp("acls"),
+        [*kafka_acls.ROLES, "up", "earlier", "member", "TOPICS", "OPERATOR", "watcher"],
     ) as broker:
         yield broker
 
@@ -411,3 +414,27 @@ def test_a_user_who_may_only_join_the_group(
     assert caplog.text.count("cannot show the lag") == 1
     with site.having(**authorizer.login("member")).start("engine") as engine:
         assert "denied access" in engine.expect("cannot serve partition 0")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+async def test_an_open_transaction_is_found_with_whatever_rights_there_are(authorizer: Authorizer) -> None:
+    topics = Topics("held")
+    async with await open_log(f"kafka://{authorizer.address}") as log:
+        await log.create_topics(topics.specs(1, 1))
+    settings = Settings(**authorizer.login("watcher"))
+    rights = [
+        ("Describe", "--topic", topics.commands),
+        ("Read", "--topic", topics.commands),
+        ("Describe", "--transactional-id", "stream"),
+    ]
+    told = []
+    async with (
+        held(authorizer.address, "stream", (topics.commands, 0), (topics.links, 0)),
+        await open_log(settings.log, kafka=settings.kafka) as log,
+    ):
+        for right in rights:
+            await asyncio.to_thread(authorizer.allow, "watcher", "--operation", *right)
+            [found] = await log.open_transactions(topics.partitioned, 0.5)
+            told.append((found.producer_id is not None, found.transactional_id))
+    assert told == [(False, None), (True, None), (True, "stream")]

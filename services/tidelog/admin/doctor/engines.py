@@ -14,7 +14,7 @@ from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.core.changelog import POSITION_KEY, restore
 from tidelog.core.state.retention import Retention
 from tidelog.inspection.active_workers import are_parked
-from tidelog.inspection.lag import LOG_TIMEOUT
+from tidelog.inspection.lag import LOG_TIMEOUT, held_back
 from tidelog.inspection.origin import ids_by_topic, is_replaced
 from tidelog.log.clock_headers import WORKER_NAMED_FOR, WrongClock
 from tidelog.log.port import GroupDescription, TopicPartition
@@ -214,6 +214,8 @@ async def partition_statuses(context: CheckContext) -> list[PartitionStatus]:
     pending = Counter[int]()
     for tp, count in (await _pending(context, ends, {tp.partition for tp in ends})).items():
         pending[tp.partition] += count
+    for tp, count in (await held_back(context.log, dict.fromkeys(await _inputs(context), 0))).items():
+        pending[tp.partition] += count
     return [
         PartitionStatus(
             partition=number,
@@ -225,11 +227,14 @@ async def partition_statuses(context: CheckContext) -> list[PartitionStatus]:
     ]
 
 
-async def _input_ends(context: CheckContext) -> dict[TopicPartition, int]:
-    """Where the inputs of the engines end now. Empty ones are missing."""
+async def _inputs(context: CheckContext) -> list[TopicPartition]:
     topics = context.topics
-    inputs = [*await context.partitions_of(topics.commands), *await context.partitions_of(topics.links)]
-    newest = await newest_records(context.log, inputs, timeout=LOG_TIMEOUT)
+    return [*await context.partitions_of(topics.commands), *await context.partitions_of(topics.links)]
+
+
+async def _input_ends(context: CheckContext) -> dict[TopicPartition, int]:
+    """Where the committed inputs of the engines end now. Empty ones are missing."""
+    newest = await newest_records(context.log, await _inputs(context), timeout=LOG_TIMEOUT)
     return {tp: record.offset + 1 for tp, record in newest.items()}
 
 

@@ -9,7 +9,9 @@ from dataclasses import replace
 from typing import Final
 
 from tidelog.admin.doctor.findings import TOPICS_RUNBOOK, CheckContext, Finding, Health, Remedy, worst
-from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers, active_workers_of
+from tidelog.admin.doctor.transactions import with_open
+from tidelog.inspection import transactions
+from tidelog.inspection.active_workers import ACTIVE_SECONDS, NO_WORKERS, ActiveWorkers, active_workers_of
 from tidelog.log.port import LogError
 from tidelog.topics.groups import dead_letters_id
 from tidelog.util.formatting import ago, first_few, plural, seconds, span
@@ -58,9 +60,16 @@ async def check_queues(context: CheckContext) -> list[Finding]:
         return []
     loads, now = context.postgres.queues, context.clock()
     partitions = {load.settings.partition for load in loads if _is_overdue(load, now)}
-    workers = await active_workers_of(context.log, context.topics, partitions, clock=context.clock)
+    held = await transactions.holding_jobs(context.log, context.topics, partitions, transactions.LONG_SECONDS)
+    # Behind a transaction, a queue looks slow and its workers look absent.
+    blocked = {each.tp.partition for each in held}
+    if any(each.tp.topic == context.topics.replies for each in held):
+        blocked = set(partitions)
+    free = [load for load in loads if not (_is_overdue(load, now) and load.settings.partition in blocked)]
+    workers = await active_workers_of(context.log, context.topics, partitions - blocked, clock=context.clock)
+    overdue = judge_queues(free, workers, now, context.postgres.usual)
     return [
-        *judge_queues(loads, workers, now, context.postgres.usual),
+        *with_open(QUEUES, held, overdue),
         *judge_failing(context.postgres.recent, context.postgres.usual, context.postgres.failing),
         *judge_failing_steps(context.postgres.failing_steps),
         *judge_rates(loads, context.postgres.recent),
@@ -105,7 +114,8 @@ def judge_queues(
         if _lacks_worker(load, workers):
             unserved.append(_without_worker(load, load.oldest_due, now))
         elif load.is_late(now):
-            slow += _slow(load, load.oldest_due, now, usual_of.get(load.settings.queue, ()))
+            active = workers.get(load.settings.partition, NO_WORKERS)
+            slow += _slow(load, load.oldest_due, now, usual_of.get(load.settings.queue, ()), active)
     findings = [
         *_summarise(unserved, "queues have due jobs but no worker"),
         *_summarise(slow, "queues are slower than usual"),
@@ -478,7 +488,9 @@ def _paused_again(load: QueueLoad, now: Instant) -> list[Finding]:
     ]
 
 
-def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity]) -> list[Finding]:
+def _slow(
+    load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Activity], workers: ActiveWorkers
+) -> list[Finding]:
     """Whether jobs wait much longer than on the day before, and the most likely cause."""
     settings = load.settings
     waits = [each.wait for each in usual if each.wait is not None]
@@ -501,7 +513,7 @@ def _slow(load: QueueLoad, oldest: Instant, now: Instant, usual: Collection[Acti
         advice = f"Check its rate limit: {suggest('rate', settings.queue, 'N/min')}. Or start more workers."
     else:
         remedy = None
-        advice = "Start more workers, or raise their `--concurrency`."
+        advice = workers.prefetch_advice(settings) or "Start more workers, or raise their `--concurrency`."
     title = f"{load.due.of('job')} backed up in {settings.queue}"
     return [
         Finding(QUEUES, Health.WARNING, message, advice, queue=settings.queue, title=title, remedy=remedy)

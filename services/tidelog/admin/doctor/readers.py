@@ -8,6 +8,7 @@ from typing import Final
 
 from tidelog.admin.doctor.engines import check_engine_lag, group_roles
 from tidelog.admin.doctor.findings import TOPICS_RUNBOOK, CheckContext, Finding, Health, Remedy
+from tidelog.admin.doctor.transactions import unless_held
 from tidelog.inspection.lag import (
     LOG_TIMEOUT,
     PartitionLag,
@@ -18,15 +19,16 @@ from tidelog.inspection.lag import (
 from tidelog.inspection.mismatches import find_mismatches
 from tidelog.log.port import GroupDescription, Record, TopicPartition
 from tidelog.log.tail import bounds_of, newest_records
+from tidelog.observer.bookmarks import OffsetGap, read_bookmarks
 from tidelog.observer.status import ObserverStatus, observer_statuses
 from tidelog.topics.groups import SINK, SOURCE, Halt
-from tidelog.util.clock import gather
-from tidelog.util.formatting import listed, plural
+from tidelog.util.formatting import at, listed, plural
 from tidelog.util.shell import suggest
 from tidelog.util.together import both
 from tidelog_events.identity import Partition
 from tidelog_events.instants import SECOND, Instant
 from tidelog_projections.errors import MISMATCH_ADVICE
+from tidelog_projections.read.inspection import Inspection
 from tidelog_projections.tables.position import ProjectionPosition
 
 LAG: Final = "lag"
@@ -35,6 +37,8 @@ OBSERVERS: Final = "observers"
 _LAG_WARNING_SECONDS: Final = 10.0
 _LATE_SECONDS: Final = 60.0
 _ERROR_CHARS: Final = 200
+_GAP_SHOWN: Final = 7 * 86_400 * SECOND
+_GAP_RUNBOOK: Final = "docs/runbooks/observer-is-stuck.md#its-offsets-have-expired"
 
 
 # --- Engines, and consumer groups that are not Tidelog's
@@ -57,7 +61,8 @@ class GroupLag:
 
 async def check_lag(context: CheckContext) -> list[Finding]:
     """The lag of the engines, and of each group on Tidelog's topics that is not a role or an observer."""
-    engine, groups = await gather([_engine_lag(context), _group_lags(context)])
+    names = [spec.name for spec in context.topics.specs()]
+    engine, groups = await both(unless_held(context, LAG, names, _engine_lag(context)), _group_lags(context))
     return [*engine, *groups]
 
 
@@ -122,11 +127,16 @@ async def check_projection(context: CheckContext) -> list[Finding]:
     """Compare the positions in Postgres with the log. Returns nothing without Postgres."""
     if context.postgres is None:
         return []
+    comparing = _compare_positions(context, context.postgres)
+    return await unless_held(context, PROJECTION, [context.topics.transitions], comparing)
+
+
+async def _compare_positions(context: CheckContext, postgres: Inspection) -> list[Finding]:
     log = context.log
-    if context.postgres.positions and not await log.describe_topics([context.topics.transitions]):
-        return judge_projection([], [], sorted(context.postgres.positions), context.clock())
+    if postgres.positions and not await log.describe_topics([context.topics.transitions]):
+        return judge_projection([], [], sorted(postgres.positions), context.clock())
     tps = await context.partitions_of(context.topics.transitions)
-    positions = {tp: context.postgres.positions.get(Partition(tp.partition)) for tp in tps}
+    positions = {tp: postgres.positions.get(Partition(tp.partition)) for tp in tps}
     marks = {tp: each.last for tp, each in positions.items() if each is not None and each.last is not None}
     newest, mismatches = await both(
         newest_records(log, tps, timeout=LOG_TIMEOUT), find_mismatches(log, marks, timeout=LOG_TIMEOUT)
@@ -204,15 +214,33 @@ def _judge_age(lags: Collection[PartitionLag], now: Instant) -> Finding:
 
 
 async def check_observers(context: CheckContext) -> list[Finding]:
-    """The lag, failures and dead letters of each observer."""
+    """The lag, failures, dead letters and gaps of each observer."""
     now = context.clock()
     statuses = await observer_statuses(context.log, context.topics)
     if not statuses:
         return [Finding(OBSERVERS, Health.OK, "no observers")]
     is_required = context.requires_observers
+    bookmarks = await read_bookmarks(context.log, context.topics)
     return [
-        finding for status in statuses for finding in judge_observer(status, now, is_required=is_required)
+        finding
+        for status in statuses
+        for finding in judge_observer(status, now, is_required=is_required)
+        + judge_gaps(status.observer_id, bookmarks[status.observer_id].gaps, now)
     ]
+
+
+def judge_gaps(observer: str, gaps: Collection[OffsetGap], now: Instant) -> list[Finding]:
+    """The events that an observer has skipped in the last week. Each of its processes notes its own gap."""
+    if not (gaps := [gap for gap in gaps if now - gap.until < _GAP_SHOWN]):
+        return []
+    since = min((gap.since for gap in gaps if gap.since is not None), default=None)
+    whole = OffsetGap(sum(gap.events for gap in gaps), since, max(gap.until for gap in gaps))
+    message = (
+        f"the offsets of {observer} had expired, so it skipped up to {plural(whole.events, 'event')}"
+        f"{'' if since is None else f' from {at(Instant(since))}'} until {at(Instant(whole.until))}"
+    )
+    title, runbook = f"The observer {observer} has skipped events", _GAP_RUNBOOK
+    return [Finding(OBSERVERS, Health.WARNING, message, whole.advice(observer), title=title, runbook=runbook)]
 
 
 def judge_observer(status: ObserverStatus, now: Instant, *, is_required: bool = False) -> list[Finding]:

@@ -24,6 +24,9 @@ class ReasonCode(StrEnum):
     """It ended, and only the archive has it. `state`, `terminal_at`, `terminal_cause`, `purged_at`."""
     NO_ENGINE = "no_engine"
     """No engine serves the job's partition, or a handler in `tidelog up` blocks the process. `partition`."""
+    OPEN_TRANSACTION = "open_transaction"
+    """On Kafka, a transaction stays open and holds back the records of the job's queue. Of the oldest one:
+    `topic`, `partition`, its least age in `seconds`; `producer_id` and `transactional_id`, or null."""
     QUEUE_PAUSED = "queue_paused"
     """The queue is paused. `queue`, `paused_by`, `paused_at`, and `paused_until` for a timed pause."""
     JOB_PAUSED = "job_paused"
@@ -75,6 +78,8 @@ class ReasonCode(StrEnum):
     `handlers`: [{`wire_name`, `attempts`}]."""
     SOON = "soon"
     """The job is due and waits for a free worker. `queue`, `ahead`: due jobs before it, `due_time`."""
+    SLOTS_WAIT = "slots_wait"
+    """The jobs are so short that the queue's workers mostly wait for the log. Prefetch helps. `queue`."""
     RUNNING = "running"
     """A worker runs the job. `worker_id`, `attempt`, `since`, `lease_expiry`, `last_seen` of the worker."""
     WORKER_SILENT = "worker_silent"

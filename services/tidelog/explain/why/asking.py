@@ -14,7 +14,8 @@ from tidelog.explain.why.timeline import MAX_RECORDS, MAX_SECONDS, Timeline
 from tidelog.inspection.active_workers import active_workers
 from tidelog.inspection.lag import HasPositions, projection_lags, wait_until_fresh
 from tidelog.inspection.spans import Position, of_queue, offsets_at, read_span
-from tidelog.log.port import LogError, TopicPartition
+from tidelog.inspection.transactions import holding_jobs
+from tidelog.log.port import LogError, OpenTransaction, TopicPartition
 from tidelog.util.clock import Clock, wall_clock
 from tidelog.util.together import both
 from tidelog_events.identity import JobId, Partition, Sequence, partition_of, queue_of
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 LEAD_IN: Final = 5_000
 """How many offsets earlier the reading begins. Their events show the tokens of rate limits, and the pauses
 that workers asked for, which Postgres does not keep."""
+_OPEN_SECONDS: Final = 5.0
+"""How long the answer waits for an open transaction to end, before it names that transaction."""
 
 
 class HasDiagnostics(HasPositions, Protocol):
@@ -107,13 +110,18 @@ async def _explain(
         await projection_lags(log, topics.transitions, await projection.positions(), behind) if behind else []
     )
     is_scheduled = job is not None and job.state is JobState.SCHEDULED
+    engine, held = EngineState.UNKNOWN, list[OpenTransaction]()
+    if needs_engine:
+        holding = holding_jobs(log, topics, [partition], _OPEN_SECONDS)
+        engine, held = await both(_engine(log, topics, commands), holding)
     snapshot = Evidence(
         now=clock(),
         job_id=job_id,
         partition=partition,
         diagnostics=diagnostics,
         lag=lags[0] if lags else None,
-        engine=await _engine(log, topics, commands) if needs_engine else EngineState.UNKNOWN,
+        engine=engine,
+        held=held,
         workers=(workers or await active_workers(log, commands, clock=clock)) if is_scheduled else None,
     )
     return Why(job_id, None if job is None else job.state, snapshot.now, tuple(explain(snapshot)))

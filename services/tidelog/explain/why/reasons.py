@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, assert_never
@@ -21,6 +21,7 @@ from tidelog.explain.why.waits import (
 )
 from tidelog.inspection.active_workers import ACTIVE_SECONDS, ActiveWorkers
 from tidelog.inspection.lag import PartitionLag
+from tidelog.inspection.transactions import TRANSACTION_ADVICE, describe_open
 from tidelog.util.formatting import ago, at, first_few, optional, plural, span, when
 from tidelog.util.shell import plain, suggest
 from tidelog_events.identity import JobId, Partition
@@ -32,6 +33,7 @@ from tidelog_projections.read.diagnostics import MAX_COUNTED, JobDiagnostics
 from tidelog_projections.read.program import OperationState
 
 if TYPE_CHECKING:
+    from tidelog.log.port import OpenTransaction
     from tidelog_projections.tables.fold import QueueRow
 
 _LONG_SECONDS: Final = 30
@@ -56,6 +58,7 @@ class Evidence:
         diagnostics: what Postgres has about the job.
         lag: the events that Postgres does not have yet; None if it has them all.
         workers: the partition's active workers; None if they do not matter.
+        held: the open transactions that can hold the job back.
     """
 
     now: Instant
@@ -65,6 +68,7 @@ class Evidence:
     lag: PartitionLag | None
     engine: EngineState
     workers: ActiveWorkers | None
+    held: Sequence[OpenTransaction] = ()
 
 
 def explain(snapshot: Evidence) -> list[Reason]:
@@ -77,10 +81,10 @@ def explain(snapshot: Evidence) -> list[Reason]:
             undoing = Reason(ReasonCode.UNDOING, repairs.undoing, {"undos": list(repairs.undos.pending)})
             reasons = [undoing, *(each for each in reasons if each.code is not ReasonCode.CANCEL_REQUESTED)]
         reasons += *failing_steps(snapshot.diagnostics, reasons), *around(snapshot.diagnostics.calls)
-        return [*reasons, *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
+        return [*_held(snapshot), *reasons, *_clock_ahead(snapshot, job), *_projection_behind(snapshot)]
     if snapshot.diagnostics.archived is not None:
         return [purged(snapshot.diagnostics.archived), *_projection_behind(snapshot)]
-    return [*_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot.job_id)]
+    return [*_held(snapshot), *_no_engine(snapshot), *_projection_behind(snapshot), _unknown(snapshot.job_id)]
 
 
 def _reasons(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
@@ -122,13 +126,16 @@ def _scheduled(snapshot: Evidence, job: JobRecord) -> Iterator[Reason]:
         yield _limit_reached(snapshot, queue)
     if is_due and queue is not None:
         yield from _limited(snapshot, job, queue)
-    without_worker = list(_without_worker(snapshot, job))
+    # Behind a transaction, the workers look absent or busy.
+    without_worker = [] if snapshot.held else list(_without_worker(snapshot, job))
     yield from without_worker
     is_blocked = snapshot.engine in {EngineState.ABSENT, EngineState.REBALANCING} or (
         job.paused or (queue and queue.paused)
     )
-    if is_due and not is_full and not without_worker and not is_blocked:
+    if is_due and not is_full and not without_worker and not is_blocked and not snapshot.held:
         yield _soon(snapshot, job)
+        if queue and snapshot.workers and (advice := snapshot.workers.prefetch_advice(queue)):
+            yield Reason(ReasonCode.SLOTS_WAIT, advice, {"queue": job.queue})
     if job.cancel_requested:
         yield _cancel_requested(snapshot, "It will end without running when a worker claims it.")
 
@@ -284,6 +291,21 @@ def _soon(snapshot: Evidence, job: JobRecord) -> Reason:
         "run `tidelog doctor`.",
         {"queue": job.queue, "ahead": ahead, "due_time": at(job.due_time)},
     )
+
+
+def _held(snapshot: Evidence) -> Iterator[Reason]:
+    if snapshot.held:
+        oldest = max(snapshot.held, key=lambda each: each.seconds)
+        yield Reason(
+            ReasonCode.OPEN_TRANSACTION,
+            f"Jobs of this queue may wait, because {describe_open(snapshot.held)}. {TRANSACTION_ADVICE}",
+            {
+                **oldest.tp._asdict(),
+                "seconds": oldest.seconds,
+                "producer_id": oldest.producer_id,
+                "transactional_id": oldest.transactional_id,
+            },
+        )
 
 
 def _no_engine(snapshot: Evidence) -> Iterator[Reason]:

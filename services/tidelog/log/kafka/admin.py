@@ -142,6 +142,12 @@ class KafkaAdmin:
         self._counts[topic] = found[topic]
         return found[topic]
 
+    async def led_partitions(self, names: Sequence[str]) -> list[TopicPartition]:
+        """The partitions that have a leader, of the topics that exist and that this user may describe."""
+        topics = await self._retry("looking up the topics", lambda: self._request_metadata(names))
+        parts = ((name, part) for name, topic in topics.items() for part in topic["partitions"])
+        return [TopicPartition(name, part["partition"]) for name, part in parts if part["leader"] >= 0]
+
     async def topic_ids(self, names: Sequence[str]) -> dict[str, str]:
         """As `Log.topic_ids`."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar, cast
 
 from tidelog.log.epochs import EpochLog
@@ -14,6 +14,7 @@ from tidelog.log.kafka.member import KafkaMember
 from tidelog.log.kafka.options import KafkaOptions, KafkaReplication
 from tidelog.log.kafka.producer import KafkaProducer
 from tidelog.log.kafka.reader import KafkaOffsets, KafkaReader
+from tidelog.log.kafka.transactions import find_open, with_producer
 from tidelog.log.kafka.writer import KafkaWriter
 from tidelog.log.port import (
     TRANSACTION_SECONDS,
@@ -24,6 +25,7 @@ from tidelog.log.port import (
     Log,
     LogDescription,
     Member,
+    OpenTransaction,
     Producer,
     Reader,
     TopicDescription,
@@ -31,6 +33,7 @@ from tidelog.log.port import (
     TopicSpec,
     Writer,
 )
+from tidelog.util.clock import gather
 
 _Child = TypeVar("_Child", KafkaProducer, KafkaWriter, KafkaReader, KafkaMember)
 
@@ -134,6 +137,14 @@ class KafkaLog(Log, EpochLog):
         await self._admin.check_partitions([tp])
         found = await self._offsets.at(tp, at)
         return await self._offsets.end(tp, Isolation.COMMITTED) if found is None else found
+
+    async def open_transactions(
+        self, topics: Sequence[str], seconds: float, where: Callable[[TopicPartition], bool] | None = None
+    ) -> list[OpenTransaction]:
+        self._check_open()
+        tps = list(filter(where, await self._admin.led_partitions(topics)))
+        found = await find_open(self._offsets, tps, seconds) if tps else []
+        return await gather(with_producer(self._client, each) for each in found)
 
     async def epoch_end(self, tp: TopicPartition, epoch: int) -> int | None:
         self._check_open()

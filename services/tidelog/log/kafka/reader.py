@@ -73,6 +73,13 @@ class KafkaOffsets:
         ):
             return _only(await consumer.end_offsets([aiokafka.TopicPartition(*tp)]))
 
+    async def ends(self, tps: Collection[TopicPartition], isolation: Isolation) -> dict[TopicPartition, int]:
+        """As `end`, with one request to each leader."""
+        consumer = await self._consumer(isolation)
+        async with self._connection.request(f"looking up the ends of {len(tps)} partitions"):
+            found = await consumer.end_offsets([aiokafka.TopicPartition(*tp) for tp in tps])
+        return {TopicPartition(*tp): offset for tp, offset in found.items()}
+
     async def at(self, tp: TopicPartition, at: float) -> int | None:
         """The offset of the first record written at or after a time, in seconds since 1970."""
         consumer = await self._consumer(Isolation.UNCOMMITTED)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import struct
 from base64 import urlsafe_b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from io import BytesIO
 from typing import Final
 
@@ -273,6 +273,61 @@ class StableOffsetsRequest(Request[_StableOffsetsStruct]):
     def build(self, request_struct_class: type[_StableOffsetsStruct]) -> _StableOffsetsStruct:
         """The request in a version that the broker has."""
         return request_struct_class(self._group, self._topics, True, {})
+
+
+def _structs(**fields: object) -> CompactArray:
+    return CompactArray(*fields.items(), ("tags", _Tags))
+
+
+def _first_version(key: int, asked: dict[str, object], answered: dict[str, object]) -> Callable[..., Request]:
+    """Version 0 of a request that has `_Tags`. It takes the values of the fields in `asked`."""
+
+    class _FirstResponse(Response):
+        API_KEY, API_VERSION = key, 0
+        SCHEMA = Schema(("throttle_time_ms", Int32), *answered.items(), ("tags", _Tags))
+
+    class _FirstStruct(_TaggedHeaders, RequestStruct):
+        API_KEY, API_VERSION, RESPONSE_TYPE = key, 0, _FirstResponse
+        SCHEMA = Schema(*asked.items(), ("tags", _Tags))
+
+    class _FirstRequest(Request[_FirstStruct]):
+        API_KEY = key
+
+        def __init__(self, *values: object) -> None:
+            self._values = values
+
+        def build(self, request_struct_class: type[_FirstStruct]) -> _FirstStruct:
+            return request_struct_class(*self._values, {})
+
+    return _FirstRequest
+
+
+_TEXTS: Final = CompactArray(_COMPACT_TEXT)
+_TOPICS: Final = _structs(name=_COMPACT_TEXT, partitions=CompactArray(Int32))
+_PRODUCERS: Final = _structs(
+    id=Int64, epoch=Int32, sequence=Int32, timestamp=Int64, coordinator_epoch=Int32, open_offset=Int64
+)
+_PRODUCED: Final = _structs(partition=Int32, error_code=Int16, message=_COMPACT_TEXT, producers=_PRODUCERS)
+_LISTED: Final = _structs(name=_COMPACT_TEXT, producer_id=Int64, state=_COMPACT_TEXT)
+_DESCRIBED: Final = _structs(
+    error_code=Int16,
+    name=_COMPACT_TEXT,
+    state=_COMPACT_TEXT,
+    timeout_ms=Int32,
+    began_ms=Int64,
+    producer_id=Int64,
+    epoch=Int16,
+    topics=_TOPICS,
+)
+DESCRIBE_PRODUCERS: Final = _first_version(
+    61, {"topics": _TOPICS}, {"topics": _structs(name=_COMPACT_TEXT, partitions=_PRODUCED)}
+)
+DESCRIBE_TRANSACTIONS: Final = _first_version(65, {"names": _TEXTS}, {"transactions": _DESCRIBED})
+LIST_TRANSACTIONS: Final = _first_version(
+    66,
+    {"states": _TEXTS, "producer_ids": CompactArray(Int64)},
+    {"error_code": Int16, "unknown_states": _TEXTS, "transactions": _LISTED},
+)
 
 
 def format_topic_id(halves: tuple[int, int]) -> str:

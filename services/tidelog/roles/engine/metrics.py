@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from tidelog.core.state.cold import AnyJob
     from tidelog.core.state.partition import PartitionState
     from tidelog.core.state.queue import Queue
+    from tidelog.inspection.transactions import TransactionWatch
     from tidelog.metrics.serving import Reading
     from tidelog.util.clock import Clock
     from tidelog_events.identity import QueueName
@@ -192,6 +193,12 @@ class EngineMetrics:
         for labels in tuple(self.transitions):
             if labels[0] == queue:
                 del self.transitions[labels]
+
+
+def read_transactions(watch: TransactionWatch) -> Iterator[Reading]:
+    """The age of each transaction that stays open."""
+    for (topic, partition), _, seconds, *_ in watch.found:
+        yield definitions.OPEN_TRANSACTION, (topic, str(partition)), seconds
 
 
 @dataclass(slots=True)

@@ -19,6 +19,7 @@ from tidelog.log.topics import TopicReplaced, Topics, TopicWatch
 from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.errors import OffsetNotInLog
 from tidelog.roles.observer.delivery import Deliveries, ObserverCounters
+from tidelog.roles.observer.expiry import ExpiryWatch
 from tidelog.roles.observer.handlers import Handlers
 from tidelog.roles.observer.offsets import followed_topic
 from tidelog.roles.observer.partition import PartitionConsumer
@@ -119,6 +120,7 @@ class Observer:
         self._reader: Reader | None = None
         self._reading: set[int] = set()
         self._watch: TopicWatch | None = None
+        self._expiry = ExpiryWatch(log, topics, self._observer_id)
         self._backoff = Backoff()
         self._commit_due = 0.0
         self._alarm_due = 0.0
@@ -218,19 +220,23 @@ class Observer:
             del self._revoked[partition]
         first_starts: dict[int, list[int]] = {}  # partitions by offset
         # To keep the order of events, a revoked partition that comes back waits until its last try has ended.
-        for partition in sorted(assigned - self._consumers.keys() - self._revoked.keys()):
-            offset = await member.committed(partition)
-            if offset is None:
-                # The partition may have been added after the start offsets were chosen.
-                offset = self._starts.get(partition, 0)
+        new = sorted(assigned - self._consumers.keys() - self._revoked.keys())
+        committed = {partition: await member.committed(partition) for partition in new}
+        # A partition may have been added after the start offsets were chosen.
+        starts = {each: self._starts.get(each, 0) for each, offset in committed.items() if offset is None}
+        if starts:
+            await self._expiry.check(starts)
+        for partition in new:
+            if (offset := committed[partition]) is None:
+                offset = starts[partition]
                 first_starts.setdefault(offset, []).append(partition)
             await self._close_reader()
             consumer = self._consumers[partition] = PartitionConsumer(self._deliveries, partition, offset)
             self._commit_due = 0.0  # a start of "now" would move with each restart until it is committed
             await self._check_range(consumer)
         if first_starts:
-            starts = "; ".join(f"{listed(each)} at offset {offset}" for offset, each in first_starts.items())
-            _logger.info("Observer %s starts %s.", self._observer_id, starts)
+            where = "; ".join(f"{listed(each)} at offset {offset}" for offset, each in first_starts.items())
+            _logger.info("Observer %s starts %s.", self._observer_id, where)
 
     async def _check_range(self, consumer: PartitionConsumer) -> None:
         """Stop the partition if its next offset is not in the log."""
@@ -352,6 +358,10 @@ class Observer:
             is_first = consumer.committed is None
             if not is_first or await member.committed(consumer.partition) == progress.offset:
                 consumer.committed = progress
+        await self._expiry.mark(self._committed())
+
+    def _committed(self) -> dict[int, int]:
+        return {number: each.committed.offset for number, each in self._consumers.items() if each.committed}
 
     async def _leave(self, member: Member, *, grace: bool) -> None:
         """Finish running deliveries, commit, and leave the group, so that other members take over at once."""
@@ -365,6 +375,7 @@ class Observer:
             await asyncio.gather(*ending)
             await self._close_reader()
             await self._commit(member)
+            await self._expiry.mark(self._committed(), is_last=True)
         except LogUnavailable as error:
             _logger.warning(
                 "Observer %s stopped without its last commit, so some events will be delivered again: %s",

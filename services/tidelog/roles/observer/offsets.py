@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from tidelog.log.port import GroupInUse, Log, LogUnavailable, Member, TopicPartition
 from tidelog.log.topics import Topics, is_another, letters_partition
+from tidelog.observer.bookmarks import Bookmark, write_bookmark
 from tidelog.observer.errors import ObserverRunning, OffsetNotInLog
 from tidelog.observer.status import stopped_group
 from tidelog.topics.groups import (
@@ -105,6 +106,8 @@ async def reset_offsets(
     if observer_id.startswith((SOURCE, SINK)):
         topic_id = (await log.topic_ids([topic])).get(topic)
         await follow(log, topics, observer_id, FollowedTopic(topic, topic_id, known.queue if known else ""))
+    else:
+        await write_bookmark(log, topics, observer_id, Bookmark(offsets, is_reset=True))
     return offsets
 
 
@@ -146,6 +149,8 @@ async def delete_offsets(log: Log, topics: Topics, observer_id: str) -> None:
         ) from None
     if observer_id.startswith((SOURCE, SINK)):
         await follow(log, topics, observer_id, None)
+    else:
+        await write_bookmark(log, topics, observer_id, Bookmark(is_reset=True))
     await _follow_present_topic(log, topics, observer_id)
 
 

@@ -71,6 +71,9 @@ _ENOUGH_SLOTS = 100
 """With this many slots, short jobs are limited by CPU time and not by round trips."""
 _SAMPLE_SECONDS = 5.0
 _SAMPLE_JOBS = 200
+_SHORT_SECONDS = 0.05
+"""Longer jobs gain little or nothing from prefetch."""
+_TELL_SECONDS = 1.0
 _LONGEST_ROUND_TRIP = 0.25
 """A longer wait is an outage, which more slots do not shorten."""
 
@@ -216,6 +219,11 @@ class Driver:
         if self._prefetched.return_at == inf or not self._reports.can_wait(self._prefetched.delays, now):
             commands += self._reports.take(self._max_batch + self._settings.prefetch, now)
         return commands + claims
+
+    @property
+    def needs_prefetch(self) -> bool:
+        """Whether the next commands should tell `tidelog doctor` that prefetch would help this worker."""
+        return self._now < self._utilization.tell_until and not self._settings.prefetch
 
     def next_wake(self) -> float:
         """When to call `advance` again even if nothing happens; `inf` for never."""
@@ -394,9 +402,15 @@ class Driver:
 
 
 class _Utilization:
-    """Logs a hint, once, if jobs are due and the slots wait for the engine longer than they run handlers."""
+    """Logs a hint, once, if jobs are due and the slots wait for the engine longer than they run handlers.
+
+    Attributes:
+        tell_until: until when the worker's commands say so. Each sample that finds it renews this time.
+    """
 
     def __init__(self, concurrency: int) -> None:
+        self.tell_until = -inf
+        self._has_logged = False
         self._concurrency = concurrency
         self._is_watching = concurrency < _ENOUGH_SLOTS
         self._at = inf
@@ -414,8 +428,11 @@ class _Utilization:
             total = self._busy + self._waiting
             if total < _SAMPLE_SECONDS * self._concurrency or started - self._started_before < _SAMPLE_JOBS:
                 return
-            if self._waiting > self._busy:
-                self._is_watching = False
+            is_short = self._busy < _SHORT_SECONDS * (started - self._started_before)
+            if self._waiting > self._busy and is_short:
+                self.tell_until = now + _TELL_SECONDS
+            if self._waiting > self._busy and not self._has_logged:
+                self._has_logged = True
                 logger.info(
                     "Jobs are due, but the handlers are so short that this worker's slots wait for the "
                     "engine %.0f %% of the time. A --concurrency above %d would run more jobs, if the "

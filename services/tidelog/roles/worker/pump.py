@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from tidelog.client.sending.inbox import Inbox
 from tidelog.log.adapter import wait_for_signal
 from tidelog.log.port import Log, LogUnavailable, NewRecord, OutcomeUnknown, Producer
-from tidelog.log.topics import Topics
+from tidelog.log.topics import SLOTS_WAIT, Topics
 from tidelog.metrics.probes import Probe, log_responds
 from tidelog.roles.worker.dispatch import DispatchPolicy
 from tidelog.roles.worker.driver import Driver
@@ -209,7 +209,7 @@ class Pump:
                         scoreboard.put((claim.queue, claim.prefetch > 0), encode_command(repeat))
                 # A stopping worker appends durably. If the log crashed and lost these commands, the worker
                 # might exit before it could resend them.
-                send = sender.send(batch, is_durable=driver.is_draining)
+                send = sender.send(batch, is_durable=driver.is_draining, slots_wait=driver.needs_prefetch)
                 sending = asyncio.create_task(send, name="tidelog worker send")
                 sending.add_done_callback(lambda _: self._wake.set())
             if sending is None and driver.is_done():
@@ -250,16 +250,19 @@ class _Sender:
         self._stalls = stalls
         self._is_failing = False
 
-    async def send(self, batch: Sequence[Outgoing], *, is_durable: bool) -> SendFailed | Stored | None:
+    async def send(
+        self, batch: Sequence[Outgoing], *, is_durable: bool, slots_wait: bool = False
+    ) -> SendFailed | Stored | None:
         """Append a batch. Returns None if the outcome is unknown, or if a crash could still lose it."""
         command_ids = tuple(outgoing.command_id for outgoing in batch)
+        headers = () if self._engines is None else self._engines.headers
         records = [
             NewRecord(
                 self._topic,
                 partition_of(outgoing.queue, self._partitions),
                 outgoing.queue.encode(),
                 encode_command(outgoing.command),
-                () if self._engines is None else self._engines.headers,
+                (*headers, SLOTS_WAIT) if slots_wait else headers,
             )
             for outgoing in batch
         ]

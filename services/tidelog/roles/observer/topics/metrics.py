@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from tidelog.log.port import Log, LogError, TopicPartition
+from tidelog.log.port import Isolation, Log, LogError, TopicPartition
 from tidelog.metrics import definitions
 from tidelog.topics.groups import SOURCE, Halt
 
@@ -66,6 +66,6 @@ async def _lag_and_halts(log: Log, group: str, topic: str) -> tuple[int, set[Hal
     for tp in (TopicPartition(topic, number) for number in range(await log.partitions(topic))):
         start = await log.start_offset(tp)
         offset, note = committed.get(tp, (start, ""))
-        lag += max(0, await log.end_offset(tp) - offset)
+        lag += max(0, await log.end_offset(tp, Isolation.UNCOMMITTED) - offset)
         halts |= {Halt.EXPIRED} if offset < start else {halt for halt in Halt if halt.cause_in(note)}
     return lag, halts

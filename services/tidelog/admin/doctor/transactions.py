@@ -1,0 +1,29 @@
+"""Open transactions. The other checks see only committed records, so they miss all that waits behind one."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from tidelog.admin.doctor.findings import CheckContext, Finding, Health
+from tidelog.inspection import transactions
+from tidelog.log.port import OpenTransaction
+from tidelog.util.together import both
+
+
+def with_open(check: str, found: Sequence[OpenTransaction], findings: list[Finding]) -> list[Finding]:
+    """Replace the good news of a check by one finding for all partitions: a transaction may span many."""
+    if not found:
+        return findings
+    message, advice = transactions.describe_open(found), transactions.TRANSACTION_ADVICE
+    title, runbook = "A transaction stays open", transactions.TRANSACTION_RUNBOOK
+    held = Finding(check, Health.ERROR, message, advice, title=title, runbook=runbook)
+    return [held, *(each for each in findings if each.health is not Health.OK)]
+
+
+async def unless_held(
+    context: CheckContext, check: str, topics: Sequence[str], checking: Coroutine[Any, Any, list[Finding]]
+) -> list[Finding]:
+    """Run a check, and look for transactions in its topics meanwhile."""
+    findings, found = await both(checking, context.log.open_transactions(topics, transactions.LONG_SECONDS))
+    return with_open(check, found, findings)
