@@ -80,7 +80,7 @@ async def _measure(names: list[str], logs: list[str], load: Load, repeat: int, d
             readings += _readings(name, None, [await encryption(load.jobs) for _ in range(repeat)])
             continue
         for log in logs:
-            if name in TOPIC_MEASURES and not log.startswith("kafka:"):
+            if name in (*TOPIC_MEASURES, "floor") and not log.startswith("kafka:"):
                 continue
             values = []
             for _ in range(repeat):

@@ -16,10 +16,11 @@ from typing import IO, Any
 from uuid import uuid4
 
 import orjson
-from tests.providers.kafka import running_kafka
+from tests.providers.kafka import GivenBroker, running_kafka
 from tests.providers.proxy import Proxy
 
 from bench.figures import MeasureFailed
+from bench.floor import warm
 from bench.jobs import QUEUE
 from tidelog.client.client import Client
 from tidelog.client.errors import ReplyTimeout
@@ -53,11 +54,13 @@ _EXPECTED_EVENTS = frozenset(
 
 @contextmanager
 def addresses(logs: list[str]) -> Iterator[list[str]]:
-    """Start a broker if one is needed, and replace `KAFKA` by its address."""
+    """Start and warm a broker if one is needed, and replace `KAFKA` by its address."""
     if KAFKA not in logs:
         yield logs
         return
     with TemporaryDirectory(prefix="tidelog-bench-") as folder, running_kafka(Path(folder)) as broker:
+        if not isinstance(broker, GivenBroker):
+            asyncio.run(warm(f"kafka://{broker.address}"))
         yield [f"kafka://{broker.address}" if log == KAFKA else log for log in logs]
 
 

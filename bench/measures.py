@@ -12,6 +12,7 @@ from statistics import median, quantiles
 from typing import Final, TypeAlias
 
 from bench.figures import Figure
+from bench.floor import plain_echo
 from bench.installation import EMBEDDED, Installation, installed
 from bench.jobs import QUEUE, noop, pickup, summary
 from bench.rules import compare_claims, run_jobs
@@ -70,6 +71,11 @@ STEP_WRITE = Figure("pickup step, p50: sent to written", "ms")
 STEP_DECIDE = Figure("pickup step, p50: sent to decided", "ms")
 STEP_REPLY = Figure("pickup step, p50: decided to confirmed", "ms")
 STEP_START = Figure("pickup step, p50: decided to started", "ms")
+
+FLOOR_ENQUEUE = Figure("awaited enqueue without a worker, p50", "ms")
+FLOOR = Figure("a command and its reply in one transaction of plain aiokafka, p50", "ms")
+FLOOR_RATIO = Figure("that enqueue, compared with plain aiokafka", "times")
+_FLOOR_JOBS = 1_000
 
 PROJECT = Figure("projector: write events to Postgres", "events/s")
 PROJECT_CPU = Figure("projector", "CPU µs/event")
@@ -295,6 +301,21 @@ async def beside_empty(
         return [(await measure(installation), await measure(empty)) for _ in range(_BACKLOG_ROUNDS)]
 
 
+async def _floor(installation: Installation, load: Load) -> Values:
+    """An awaited enqueue without a worker, and one transaction of plain aiokafka, in turns."""
+    ours, floors = [], []
+    async with plain_echo(installation.address) as echo:
+        for _ in range(_WARM_UP_JOBS + min(load.jobs, _FLOOR_JOBS)):
+            began = time.perf_counter()
+            await installation.client.enqueue(noop.job())
+            between = time.perf_counter()
+            await echo()
+            ours.append(1_000 * (between - began))
+            floors.append(1_000 * (time.perf_counter() - between))
+    enqueue, floor = median(ours[_WARM_UP_JOBS:]), median(floors[_WARM_UP_JOBS:])
+    return {FLOOR_ENQUEUE: enqueue, FLOOR: floor, FLOOR_RATIO: enqueue / floor}
+
+
 async def _senders(installation: Installation, load: Load) -> Values:  # noqa: ARG001
     """Many clients that each wait until the log has a job before they send the next one."""
     found = await rates(installation.address, installation.topics.prefix, _SENDERS, _SENDER_ROUNDS)
@@ -314,5 +335,6 @@ MEASURES: Final[Mapping[str, Callable[[Installation, Load], Awaitable[Values]]]]
     "senders": _senders,
     "project": _project,
     "batch": _batch,
+    "floor": _floor,
 }
 """The measures that need an installation."""

@@ -18,7 +18,7 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     file = tmp_path / "results.json"
     options = ["--log=kafka", "--only=core", "--only=drain", "--only=topics", "--jobs=50", f"--json={file}"]
     result = subprocess.run(
-        [sys.executable, "-m", "bench", *options, "--delay=1"],
+        [sys.executable, "-m", "bench", *options, "--only=floor", "--delay=1"],
         cwd=Path(__file__).parents[2],
         env={**os.environ, ADDRESS_VARIABLE: kafka.address},
         capture_output=True,
@@ -30,7 +30,7 @@ def test_results_on_kafka(tmp_path: Path, kafka: Broker | GivenBroker) -> None:
     assert "no-op drain" in result.stdout
     assert "1 ms added" in result.stdout
     readings = json.loads(file.read_text())["readings"]
-    assert {reading["measure"] for reading in readings} == {"core", "drain", "topics"}
+    assert {reading["measure"] for reading in readings} == {"core", "drain", "topics", "floor"}
 
 
 @pytest.mark.long
