@@ -16,8 +16,8 @@ from tidelog.log.address import open_log
 from tidelog.log.port import TopicSpec
 
 _VALUE: Final = os.urandom(150).hex().encode()
-_WARM_UP_ECHOES: Final = 6_000
-"""They cause some 40,000 requests. Java optimises a method after 5,000 to 15,000 calls."""
+_WARM_UP_ECHOES: Final = 2_000
+"""The broker of the tests has only Java's quick compiler, which takes a method after some hundred calls."""
 _WARM_UP_CLIENTS: Final = 4
 
 
