@@ -300,11 +300,12 @@ class Projector:
         await self._log.check_not_moved()  # otherwise the positions may be those of the new log
         self._watch = TopicWatch(self._log, await self._log.topic_ids([self._topics.transitions]))
         marks = {self._source(one): each.last for one, each in positions.items() if each.last is not None}
+        gone: dict[TopicPartition, Mismatch] = {}
         if all(self._source(partition) in marks for partition in assigned):
             marks = {source: mark for source, mark in marks.items() if source.partition in assigned}
-        # Otherwise only the partitions of other projectors may show that an unread one is of another log.
-        count = await self._log.partitions(self._topics.transitions)
-        gone = {source: Mismatch.NO_RECORD for source in marks if source.partition >= count}
+        elif marks:  # only the partitions of other projectors may show that an unread one is of another log
+            count = await self._log.partitions(self._topics.transitions)
+            gone = {source: Mismatch.NO_RECORD for source in marks if source.partition >= count}
         existing = {source: mark for source, mark in marks.items() if source not in gone}
         mismatches = gone | await find_mismatches(self._log, existing, timeout=_FIND_SECONDS)
         offsets: dict[TopicPartition, int] = {}
