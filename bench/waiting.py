@@ -13,7 +13,7 @@ import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from tempfile import TemporaryDirectory
-from typing import Annotated
+from typing import Annotated, Any
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -23,7 +23,7 @@ from bench.figures import MeasureFailed
 from bench.installation import EMBEDDED, Installation, RunningRole, addresses, running
 from bench.jobs import holder
 from bench.trees import packages_of, tree_of
-from tidelog import Client, NewJob
+from tidelog import Client, JobRequest
 from tidelog.log.address import open_log
 from tidelog.log.topics import Topics
 
@@ -41,7 +41,7 @@ class _Backlog:
     payload: int
     memory: float
 
-    def job(self) -> NewJob:
+    def job(self) -> JobRequest[Any]:
         return holder.job(base64.b64encode(os.urandom((self.payload - len('{"text":""}')) * 3 // 4)).decode())
 
 

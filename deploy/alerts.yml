@@ -101,11 +101,12 @@ groups:
 
       - alert: TidelogEngineDiskLow
         # Engines begin to delete their copies when 1 GiB is left. The second part is for a backlog that grows fast:
-        # half of the disk is used, and the rest would be full in half an hour.
+        # half of the disk is used, and the rest would be full in half an hour. A new engine is only copying.
         expr: |
           tidelog_engine_disk_free_bytes / tidelog_engine_disk_size_bytes < 0.15
           or tidelog_engine_disk_free_bytes / tidelog_engine_disk_size_bytes < 0.5
              and predict_linear(tidelog_engine_disk_free_bytes[10m], 1800) < 0
+             and on (job, instance) time() - process_start_time_seconds > 1200
         for: 2m
         labels: {severity: warning}
         annotations:

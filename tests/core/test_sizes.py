@@ -20,16 +20,18 @@ from tests.core.playing import (
     success,
     time_of,
 )
-from tests.core.stored import ArchivedPartition, events_of
+from tests.core.stored import ArchivedPartition, StoredPartition, events_of
 
 from tidelog.core.decide import decide, decide_rest, fire_timers, receive
 from tidelog.core.decision import OutgoingReply
-from tidelog.core.messages import ChildEnded, LinkParent, ParentEnded
+from tidelog.core.messages import ChildEnded, LinkParent, ParentEnded, ParentLinked
 from tidelog.core.replay import START
 from tidelog.core.state.retention import Retention
+from tidelog_events.identity import partition_of
 from tidelog_events.instants import SECOND, Instant
 from tidelog_events.parsing import parse_command
 from tidelog_events.states import JobState
+from tidelog_events.wire import derive
 
 LARGE = "x" * 10_000
 BUDGET = 160_000
@@ -280,3 +282,27 @@ def test_large_callers_learn_through_the_log_that_many_children_have_ended(parti
     assert {type(message) for message in messages} == {ChildEnded}
     decisions += [receive(partition.state, message, partition.now) for message in messages]
     assert sorted(one for each in decisions for one in subjects(each, "step_recorded")) == sorted(IDS)
+
+
+@pytest.mark.parametrize("has_takeovers", [False, True])
+@pytest.mark.parametrize("result", ["Ok", "UnknownParent"])
+def test_enqueues_that_waited_for_a_pending_parent_are_decided_in_parts(result, has_takeovers):
+    stored = StoredPartition(partition_of("q", 2), 2)
+    remote = next(f"{queue}/a" for queue in "abcdef" if not stored.state.owns(f"{queue}/a"))
+    commands = [enqueue(one, parents=["q/parent"], payload=LARGE, command_id=one) for one in IDS]
+    [link] = decide(stored.state, parse_command(enqueue("q/parent", parents=[remote])), START, (0,)).messages
+    for command in commands:
+        decide(stored.state, parse_command(command), START, (0,))
+    stored.state.decision_bytes, parts, now = BUDGET, [], Instant(START + 30 * SECOND)
+    if result == "Ok":
+        linked = derive(ParentLinked, link, state=JobState.SUCCEEDED, parent_sequence=0)
+        parts.append(receive(stored.state, linked, START))
+    while stored.state.pending.keys() - {"q/parent"}:
+        assert stored.state.next_timer() <= now
+        parts.append(fire_timers(stored.state, now))
+        stored.commit()
+        if has_takeovers:
+            stored.restart().state.decision_bytes = BUDGET
+    answers = [[(one.command_id, one.result) for one in replies(part) if one.command_id] for part in parts]
+    assert list(chain.from_iterable(answers)) == [(one, result) for one in IDS]
+    assert max(map(len, answers)) == 8

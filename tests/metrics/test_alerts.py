@@ -120,9 +120,12 @@ def test_an_alert_comes_before_the_copies_of_an_engine_give_way(check, free, fir
     check("TidelogEngineDiskLow", series, {8: ["{}"] * fires})
 
 
-@pytest.mark.parametrize(("megabytes_a_minute", "fires"), [(10, False), (300, True)])
-def test_an_alert_comes_early_if_a_backlog_fills_the_disk_fast(check, megabytes_a_minute, fires) -> None:
-    series = {"engine_disk_free_bytes": f"5e9-{megabytes_a_minute}e6x10", "engine_disk_size_bytes": "1e10x10"}
+@pytest.mark.parametrize(
+    ("megabytes", "started", "fires"), [(10, -3_600, False), (300, -3_600, True), (300, 0, False)]
+)
+def test_an_alert_comes_early_if_a_backlog_fills_the_disk_fast(check, megabytes, started, fires) -> None:
+    series = {"engine_disk_free_bytes": f"5e9-{megabytes}e6x10", "engine_disk_size_bytes": "1e10x10"}
+    series["process_start_time_seconds"] = f"{started}x10"
     check("TidelogEngineDiskLow", series, {5: ["{}"] * fires})
 
 

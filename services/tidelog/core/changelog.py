@@ -458,13 +458,21 @@ def _rebuild_indexes(state: PartitionState) -> None:
     state.key_buckets.reindex()
     for schedule in state.schedules.values():
         state.schedule_index.set_timer(schedule.schedule_id, schedule.next_due)
+    _index_pending(state)
+
+
+def _index_pending(state: PartitionState) -> None:
     for pending in sorted(state.pending.values(), key=lambda pending: pending.number):
         for job_id in pending.kept_jobs:
             state.jobs.load_cold(job_id)  # puts it into the table
             state.retained.add_reference(job_id)
         for parent_id, parent in pending.parents.items():
-            if parent is None and parent_id in state.pending:
+            if parent is not None or not state.owns(parent_id):
+                continue
+            if parent_id in state.pending and state.pending[parent_id].deadline is not None:
                 state.pending_by_parent.setdefault(parent_id, {})[pending.job_id] = None
+            else:
+                state.postponed.append((pending.job_id, parent_id))
     deadlines = [
         (pending.deadline, job_id)
         for job_id, pending in state.pending.items()

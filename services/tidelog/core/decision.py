@@ -60,6 +60,8 @@ _FRAME_BYTES = 2_048
 _MAX_CAUSE_BYTES = 1_024
 _MAX_WARNINGS = 100
 """How many warnings a partition gives between two takeovers."""
+MESSAGE_BYTES = 512
+"""About the size of a message to another partition, or of the entry of a remote dependent."""
 _PARTS = 16
 """Work that need not be atomic is done in parts, of which this many make a full decision."""
 
@@ -298,6 +300,7 @@ class Decision:
             fields = self.dependency_fields(job.job_id, pending_number, parent_id)
             if event.state.is_terminal:
                 self.messages.append(DependentEnded(**fields))
+                self.size += MESSAGE_BYTES
             elif isinstance(event, Requeued):
                 self.messages.append(DependentRequeued(**fields, parent_sequence=sequence))
 

@@ -6,7 +6,6 @@ import asyncio
 import sqlite3
 import tracemalloc
 from collections.abc import AsyncGenerator, AsyncIterator
-from functools import partial
 from typing import Any
 
 import pytest
@@ -313,15 +312,19 @@ async def test_a_handler_that_times_out_does_not_stop_the_loading(
 
 
 @pytest.mark.parametrize("wire_name", [None, "w"])
-@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize("pages", [1_000, 100, 1])
 async def test_the_payloads_of_a_backlog_leave_the_memory_and_come_back(
-    house: House, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, wire_name, has_file
+    house: House, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, wire_name, pages
 ) -> None:
     monkeypatch.setattr("tidelog.roles.observer.known_jobs._MEMORY_BYTES", 100_000)
-    if not has_file:
-        monkeypatch.setattr(
-            sqlite3, "connect", partial(lambda connect, _, **kw: connect("/", **kw), sqlite3.connect)
-        )
+    has_file, connect = pages == 1_000, sqlite3.connect
+
+    def connect_to_a_small_disk(*arguments, **options):
+        file = connect(*arguments, **options)
+        file.execute(f"PRAGMA max_page_count = {pages}")
+        return file
+
+    monkeypatch.setattr(sqlite3, "connect", connect_to_a_small_disk)
     for number in range(60):
         command = {"type": "enqueue", "command_id": str(number), "wire_name": "w", "job_id": f"q/{number}"}
         await house.ask({**command, "payload": f"{number}" * 10_000})

@@ -129,7 +129,7 @@ class _Move:
                     await self._copy_offsets(observers)
                     await self._copy([letters])  # after the offsets: each event is in one of them
                     self._begin("Copying the state")
-                    # One after the other, because each needs the memory of an engine.
+                    # One after the other, because each is held in memory with all its payloads.
                     forwarded = {number: await self._copy_state(number) for number in range(partitions)}
                     await self._guard.check_unused()
                     self._begin("Switching to the new log")

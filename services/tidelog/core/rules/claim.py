@@ -160,7 +160,7 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
         grants.append(_grant_of(job))
         if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
             break
-        if decision.size >= decision.state.decision_bytes:
+        if decision.size >= decision.state.decision_bytes:  # `is_full`, without a call for each job
             break
     return grants
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from tidelog.core.decision import Decision
+from tidelog.core.decision import MESSAGE_BYTES, Decision
 from tidelog.core.messages import (
     DependencyMessage,
     DependentEnded,
@@ -43,8 +43,6 @@ from tidelog_events.wire import derive
 _PENDING_TIMEOUT: Final = Micros(30 * SECOND)
 """How long dependents wait for a pending enqueue. Without a limit, two enqueues that name each other as
 parents would wait forever."""
-_MESSAGE_BYTES: Final = 1_024
-"""About what a dependent in another partition takes in a transaction: its entry, and a message."""
 _COUNTS: Final = {
     JobState.SUCCEEDED: "succeeded",
     JobState.CANCELLED: "cancelled",
@@ -293,7 +291,7 @@ def _notify_remote_dependent(decision: Decision, dependent: RemoteDependent, end
         dependent.is_waiting = False
         decision.state.remote_dependents.changed[link.key] = None
         decision.messages.append(derive(ParentEnded, link, cause_command_id=decision.cause, state=ended_as))
-        decision.size += _MESSAGE_BYTES
+        decision.size += 2 * MESSAGE_BYTES
 
 
 def dependent_ended(decision: Decision, message: DependentEnded) -> None:

@@ -43,6 +43,9 @@ Parents: TypeAlias = Mapping[JobId, ParentState | None]
 
 _new_enqueued: Final = constructor(Enqueued)
 
+_PENDING_BYTES: Final = 1_024
+"""About what the end of a pending enqueue writes, besides its payload."""
+
 
 class EnqueueRefusal(NamedTuple):
     """Why a job was not created. After a conflict, `job_id` is the job that holds the unique key."""
@@ -353,6 +356,7 @@ def parent_ended(decision: Decision, message: ParentEnded) -> None:
 def expire_pending_enqueues(decision: Decision) -> None:
     """After the deadline of a pending enqueue, tell its dependents that there is no such parent."""
     state = decision.state
+    _continue_pending(decision)
     for job_id, deadline in list(state.deadlines.items()):
         if deadline > decision.now:
             return
@@ -364,33 +368,44 @@ def expire_pending_enqueues(decision: Decision) -> None:
         state.pending.changed[job_id] = None
         _reply_to_links(decision, job_id)
         for dependent in state.pending_by_parent.pop(job_id, {}):
-            _parent_found(decision, state.pending[dependent], job_id, UNKNOWN_PARENT)
+            _parent_found(decision, state.pending[dependent], job_id, None)
 
 
-def _parent_found(decision: Decision, pending: PendingEnqueue, parent_id: JobId, parent: ParentState) -> None:
+def _continue_pending(decision: Decision) -> None:
+    """Handle one part of the pending enqueues that earlier decisions had no room for."""
+    state, until = decision.state, decision.size + decision.part_bytes
+    while state.postponed and decision.size <= until and not decision.is_full:
+        job_id, parent_id = state.postponed.popleft()
+        _parent_found(decision, state.pending[job_id], parent_id, None)
+
+
+def _parent_found(
+    decision: Decision, pending: PendingEnqueue, parent_id: JobId, parent: ParentState | None
+) -> None:
     """Record the state of a parent, and decide the enqueues that now know all their parents.
 
+    `parent` is None for a parent in this partition whose own enqueue was decided, or has taken too long.
     It does not recurse, because a chain of pending enqueues may be long.
     """
     state = decision.state
     todo = deque([(pending, parent_id, parent)])
     while todo:
         pending, parent_id, parent = todo.popleft()
+        if parent is None and decision.is_full:
+            state.postponed.append((pending.job_id, parent_id))
+            continue
+        if parent is None:
+            parent = _find_parents(decision, [parent_id])[parent_id] or UNKNOWN_PARENT
+            if parent != UNKNOWN_PARENT:
+                _hold(decision, pending, parent_id)
         pending.parents[parent_id] = parent
         state.pending.changed[pending.job_id] = None
-        if None in pending.parents.values():
-            continue
-        dependents = state.pending_by_parent.pop(pending.job_id, {})
-        _complete(decision, pending)
-        created = state.jobs.get(pending.job_id)
-        outcome = UNKNOWN_PARENT
-        if created is not None:
-            outcome = ParentState(state=created.state, sequence=created.enqueue_sequence)
-        for dependent in dependents:
-            waiting = state.pending[dependent]
-            if created is not None:
-                _hold(decision, waiting, created.job_id)
-            todo.append((waiting, pending.job_id, outcome))
+        payload = pending.command.payload if isinstance(pending.command, Enqueue) else b""
+        decision.size += _PENDING_BYTES + 2 * len(payload)
+        if None not in pending.parents.values():
+            dependents = state.pending_by_parent.pop(pending.job_id, {})
+            _complete(decision, pending)
+            todo += ((state.pending[dependent], pending.job_id, None) for dependent in dependents)
 
 
 def _complete(decision: Decision, pending: PendingEnqueue) -> None:

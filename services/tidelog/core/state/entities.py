@@ -51,6 +51,7 @@ HeldCommand: TypeAlias = Enqueue | GuardedCommand | CloseBatch | SignalJob
 
 _FIELD_BYTES: Final = 1_024
 """About what the small fields of a job take in its entry and in one event."""
+_PARENT_BYTES: Final = 200
 _STEP_BYTES: Final = 64
 """About what a step takes in an entry, besides its name and value."""
 
@@ -143,6 +144,8 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     def size(self) -> int:
         """About how many bytes a transaction takes for the job's entry and one of its events."""
         size = _FIELD_BYTES + len(self.payload) + len(self.output)
+        if self.parents:
+            size += _PARENT_BYTES * len(self.parents)
         if self.tags is not NO_TAGS:
             size += 2 * len(repr(self.tags).encode())
         if self.journal is not None:

@@ -95,6 +95,8 @@ class PartitionState:
         """The jobs that wait for a parent in this partition."""
         self.pending_by_parent: dict[JobId, dict[JobId, None]] = {}
         """The pending enqueues whose parent is itself a pending enqueue."""
+        self.postponed: deque[tuple[JobId, JobId]] = deque()
+        """The pending enqueues that a full decision has taken from `pending_by_parent`, with that parent."""
         self.remote_by_parent: dict[JobId, dict[DependencyKey, RemoteDependent]] = {}
         """The remote dependents that are not in `deferred`."""
         self.deferred: dict[DependencyKey, RemoteDependent] = {}
@@ -207,7 +209,7 @@ class PartitionState:
         return min(self._timer_instants(), default=None)
 
     def _timer_instants(self) -> Iterator[Instant]:
-        if self.cascades:
+        if self.cascades or self.postponed:
             yield self.now
         yield from self.retained.timer_instants(self.now)
         if self.schedules:

@@ -24,6 +24,8 @@ logger = logging.getLogger("tidelog.engine")
 
 _CHECK_SECONDS: Final = 5.0
 _WARNING_SHARE: Final = 0.75
+_BACKLOG_SHARE: Final = 0.5
+"""A backlog is named earlier on the disk, because a job that ends is written again before it frees room."""
 _COLD_JOB_BYTES: Final = 400
 """The least memory that a waiting job takes."""
 _CAUSE_SHARE: Final = 0.25
@@ -86,7 +88,7 @@ def _short_of_disk(states: list[PartitionState], folder: Path, prefix: str) -> S
     """Copies of other partitions count as room, since they give way."""
     sizes, room = disk.store_sizes(folder, prefix), disk.room(folder)
     used, limit = sum(sizes[state.partition] for state in states), sizes.total() + room.free
-    if not room.total or used <= _WARNING_SHARE * limit:
+    if not room.total or used <= _BACKLOG_SHARE * limit:
         return None
     try:
         sample, step = _sample(states, _READ_SAMPLE)
@@ -97,8 +99,12 @@ def _short_of_disk(states: list[PartitionState], folder: Path, prefix: str) -> S
     if 2 * waiting > used:
         what += f", with {_backlog(states)}. These jobs have about {byte_size(waiting)} before compression"
         advice = "stop what enqueues them, and let them run or cancel them. Then purge them"
-    else:
+    elif used > _WARNING_SHARE * limit:
         what, advice = f"{what}, mostly for ended jobs and remembered keys", "shorten their retention"
+    else:
+        return None
+    if 2 * limit < room.total:
+        what += f". Other files take {byte_size(room.total - limit)} of that disk"
     return Shortage(what, f"Enlarge the disk of TIDELOG_STORE. Or {advice}.", f"{_RUNBOOK}disk-space")
 
 

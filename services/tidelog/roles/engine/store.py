@@ -267,7 +267,7 @@ class Store:
             if self._is_damaged:
                 raise
             if not self._has_failed:
-                logger.warning("Ended jobs stay in memory until the store can be written again: %s", error)
+                logger.warning("Jobs stay whole in memory until the store can be written again: %s", error)
             self._has_failed = True
         else:
             saved, self._saving = self._saving, {}

@@ -9,6 +9,8 @@ has is rebuilt when it is asked for. `KnownJobs` bounds the memory of these jobs
 from __future__ import annotations
 
 import asyncio
+import logging
+import sqlite3
 from collections.abc import Iterable, MutableMapping
 from contextlib import aclosing, closing
 from copy import copy
@@ -27,6 +29,8 @@ from tidelog_events.record import JobRecord
 from tidelog_events.states import JobState
 from tidelog_events.transitions import Enqueued, JobEvent, Purged, Transition
 from tidelog_events.wire import derive
+
+logger = logging.getLogger("tidelog.observer")
 
 _FIRST_WINDOW: Final = 1_000
 _WINDOW_GROWTH: Final = 8
@@ -54,6 +58,7 @@ class PartitionJobs:
         self._offset = -1
         self._recalled_from: int | None = None
         """All jobs that were enqueued at this offset or later are known."""
+        self._may_use_file = True
 
     def apply(self, event: Transition, offset: int) -> None:
         """Apply the next event of the partition."""
@@ -64,11 +69,14 @@ class PartitionJobs:
             if self._loading is not None:
                 self._changed.add(event.job_id)
             return
-        if self._ended is not None:
-            del self._jobs[self._ended]
-            self._ended = None
-        if _apply(self._jobs, event) or isinstance(event, Purged):  # the events of a later job follow
-            self._ended = event.job_id
+        try:
+            if self._ended is not None:
+                del self._jobs[self._ended]
+                self._ended = None
+            if _apply(self._jobs, event) or isinstance(event, Purged):  # the events of a later job follow
+                self._ended = event.job_id
+        except sqlite3.Error as error:
+            self._give_up_file(error)
 
     async def find(self, event: Transition, offset: int) -> JobRecord | None:
         """The job as an event left it.
@@ -81,14 +89,35 @@ class PartitionJobs:
         """
         if not isinstance(event, (JobEvent, Purged)):
             return None
+        try:
+            return await self._find(event, offset)
+        except sqlite3.Error as error:
+            self._give_up_file(error)
+            return await self._find(event, offset)
+
+    def _give_up_file(self, error: sqlite3.Error) -> None:
+        """Forget the jobs, so that the next `find` loads them into memory."""
+        if self._may_use_file:
+            logger.warning(
+                "The unfinished jobs of partition %d stay in memory, because a temporary file cannot take"
+                " them: %s. Set TMPDIR to a writable folder with room for their payloads, and restart.",
+                self._reader.state.partition,
+                error,
+            )
+            if self._jobs is not None:
+                self._jobs.close()
+            self._may_use_file, self._jobs, self._ended, self._recalled_from = False, None, None, None
+
+    async def _find(self, event: JobEvent | Purged, offset: int) -> JobRecord | None:
         while self._jobs is None:
             if self._loading is None or self._loading.done():
                 self._loading = asyncio.create_task(self._keep_loaded())
             # It may take longer than the timeout of a handler. The next try then waits for the rest.
             await asyncio.shield(self._loading)
-        if self._wire_name is not None and event.job_id not in self._jobs:
-            await self._recall(self._jobs, event, offset)
-        record = self._jobs.get(event.job_id)
+        jobs = self._jobs
+        if self._wire_name is not None and event.job_id not in jobs:
+            await self._recall(jobs, event, offset)
+        record = jobs.get(event.job_id) if jobs is self._jobs else None  # the file may have failed
         if (
             record is not None
             and event.sequence == self._sequence  # else the handler has outlived its delivery
@@ -116,7 +145,7 @@ class PartitionJobs:
         begin = offset if self._recalled_from is None else self._recalled_from
         while event.job_id not in jobs and begin > start:
             begin = max(start, offset - max(_FIRST_WINDOW, _RECALL_GROWTH * (offset - begin)))
-            with closing(KnownJobs()) as found:
+            with closing(KnownJobs(may_use_file=self._may_use_file)) as found:
                 async with aclosing(scan(self._log, source, offset, begin=begin)) as batches:
                     async for records, _ in batches:
                         for each in filter(None, map(_event_in, records)):
@@ -133,7 +162,7 @@ class PartitionJobs:
         self._jobs = await self._load()
 
     async def _load(self) -> KnownJobs:
-        jobs = KnownJobs()
+        jobs = KnownJobs(may_use_file=self._may_use_file)
         try:
             await self._fill(jobs)
         except BaseException:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 from collections import OrderedDict
 from collections.abc import Iterator, MutableMapping
@@ -13,8 +12,6 @@ from tidelog_events.identity import JobId
 from tidelog_events.record import JobRecord
 from tidelog_events.wire import decode, encode
 
-logger = logging.getLogger("tidelog.observer")
-
 _MEMORY_BYTES: Final = 8 * 1024 * 1024
 """For each partition."""
 _RECORD_BYTES: Final = 1_024
@@ -22,13 +19,16 @@ _RECORD_BYTES: Final = 1_024
 
 
 class KnownJobs(MutableMapping[JobId, JobRecord]):
-    """Records by job id. A record that was looked up may be changed in place, until the next look-up."""
+    """Records by job id. A record that was looked up may be changed in place, until the next look-up.
 
-    def __init__(self) -> None:
+    After a `sqlite3.Error`, which every method may raise, it must not be used again.
+    """
+
+    def __init__(self, *, may_use_file: bool) -> None:
         self._recent: OrderedDict[JobId, tuple[JobRecord, int]] = OrderedDict()
         self._size = 0
         self._file: sqlite3.Connection | None = None
-        self._has_failed = False
+        self._may_use_file = may_use_file
 
     def __getitem__(self, job_id: JobId) -> JobRecord:
         if job_id in self._recent:
@@ -44,7 +44,7 @@ class KnownJobs(MutableMapping[JobId, JobRecord]):
         """The file may keep an older record of the job, which the one in memory hides."""
         size = _RECORD_BYTES + len(record.payload) + len(record.output)
         self._size += size - self._recent.pop(job_id, (None, 0))[1]
-        while self._size > _MEMORY_BYTES and self._recent and not self._has_failed:
+        while self._size > _MEMORY_BYTES and self._recent and self._may_use_file:
             self._move_oldest()
         self._recent[job_id] = record, size
 
@@ -68,21 +68,11 @@ class KnownJobs(MutableMapping[JobId, JobRecord]):
             self._file = None
 
     def _move_oldest(self) -> None:
-        job_id, (record, size) = next(iter(self._recent.items()))
-        try:
-            if self._file is None:
-                # Without a name, SQLite uses a private file that vanishes even if the process is killed.
-                self._file = sqlite3.connect("", isolation_level=None)
-                self._file.execute("PRAGMA journal_mode = MEMORY")
-                self._file.execute("CREATE TABLE jobs (id TEXT PRIMARY KEY, record BLOB NOT NULL)")
-            self._file.execute("INSERT OR REPLACE INTO jobs VALUES (?, ?)", (job_id, encode(record)))
-        except sqlite3.OperationalError as error:
-            self._has_failed = True
-            logger.warning(
-                "The unfinished jobs of a partition stay in memory, because a temporary file cannot take"
-                " them: %s. Set TMPDIR to a writable folder with room for their payloads, and restart.",
-                error,
-            )
-        else:
-            del self._recent[job_id]
-            self._size -= size
+        if self._file is None:
+            # Without a name, SQLite uses a private file that vanishes even if the process is killed.
+            self._file = sqlite3.connect("", isolation_level=None)
+            self._file.execute("PRAGMA journal_mode = OFF")
+            self._file.execute("CREATE TABLE jobs (id TEXT PRIMARY KEY, record BLOB NOT NULL)")
+        job_id, (record, size) = self._recent.popitem(last=False)
+        self._size -= size
+        self._file.execute("INSERT OR REPLACE INTO jobs VALUES (?, ?)", (job_id, encode(record)))
