@@ -28,7 +28,7 @@ _LEAST_BYTES: Final = 64 * 1024
 _GROWTH: Final = 16
 _SLOWEST_RATE: Final = 125_000
 _THROTTLED_SECONDS: Final = 60.0
-"""A log counts as throttled for this long after the end of its last pause."""
+"""A pause counts for this long after its end."""
 
 T = TypeVar("T")
 
@@ -89,7 +89,8 @@ class Traffic:
 
     def __init__(self) -> None:
         self.progressed_at = -inf
-        self._throttle, self._throttled_until = 0.0, -inf
+        self._pauses: list[tuple[float, float]] = []
+        """The seconds of each pause that no later one exceeds, and until when it counts."""
         self.reads = BatchLimit(sys.maxsize, lambda: self.is_slow)
         self.transactions = BatchLimit(sys.maxsize, lambda: self.is_slow)
 
@@ -100,14 +101,15 @@ class Traffic:
 
     @property
     def throttle_seconds(self) -> float:
-        """The longest pause that a server has demanded while it throttles this log, and otherwise 0."""
-        is_recent = self._throttle and time.monotonic() < self._throttled_until + _THROTTLED_SECONDS
-        return self._throttle if is_recent else 0.0
+        """The longest pause that a server has recently demanded, and otherwise 0."""
+        while self._pauses and self._pauses[0][1] <= time.monotonic():
+            del self._pauses[0]
+        return self._pauses[0][0] if self._pauses else 0.0
 
     def note_throttle(self, seconds: float) -> None:
         """Note that a server demands a pause."""
-        self._throttle = max(self.throttle_seconds, seconds)
-        self._throttled_until = max(self._throttled_until, time.monotonic() + seconds)
+        longer = [pause for pause in self._pauses if pause[0] > seconds]
+        self._pauses = [*longer, (seconds, time.monotonic() + seconds + _THROTTLED_SECONDS)]
 
     def look(self, transport: asyncio.BaseTransport | None, before: int) -> int:
         """The bytes that a connection has transferred, or `before` if that is no progress. Begin with 0."""

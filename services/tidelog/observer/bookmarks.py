@@ -1,4 +1,4 @@
-"""A copy of each observer's offsets that does not expire, and the gaps that it has revealed.
+"""A copy of each observer's offsets that outlasts them, and the gaps that it has revealed.
 
 Kafka deletes the offsets of a group that has had no member for a week. The observer then looks new, and
 begins at its declared start. A bookmark beside the dead letters shows that it ran before, and about how far.
@@ -16,6 +16,7 @@ import msgspec
 from tidelog.log.port import Log, LogError, NewRecord
 from tidelog.log.scan import scan
 from tidelog.log.topics import Topics, letters_partition
+from tidelog.observer.dead_letters import MAX_LETTERS
 from tidelog.topics.groups import append_records
 from tidelog.util.formatting import at
 from tidelog.util.shell import suggest
@@ -66,13 +67,18 @@ async def write_bookmark(log: Log, topics: Topics, observer_id: str, bookmark: B
             _logger.warning("The bookmark of observer %s was not saved: %s", observer_id, error)
 
 
-async def read_bookmarks(log: Log, topics: Topics) -> dict[str, Bookmark]:
-    """The sum of each observer's bookmarks, by id. Raises `LogError`."""
+async def read_bookmarks(log: Log, topics: Topics, since: float = 0) -> dict[str, Bookmark]:
+    """The sum of each observer's bookmarks since a time in seconds, by id. Raises `LogError`.
+
+    It reads only the newest records, because an observer may have left any number of dead letters.
+    """
     found: dict[str, Bookmark] = defaultdict(Bookmark)
     if not log.is_shared:
         return found
     tp = letters_partition(topics)
-    async with aclosing(scan(log, tp, await log.end_offset(tp))) as batches:
+    end = await log.end_offset(tp)
+    begin = max(await log.offset_at(tp, since), end - MAX_LETTERS)
+    async with aclosing(scan(log, tp, end, begin=begin)) as batches:
         async for records, _ in batches:
             for record in (each for each in records if _KIND in each.headers):
                 with suppress(ValueError, msgspec.DecodeError):

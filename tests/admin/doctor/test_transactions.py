@@ -76,7 +76,7 @@ async def test_doctor_and_why_name_it_and_advise_no_worker(kafka, on_kafka: Loca
     for text in lag.message, queues.message, reason.sentence:
         assert f"records of {topics.commands}[0]. It has been open" in text
         assert f'the transactional id "{topics.prefix}-\'tidelog purge`"' in text
-    assert (reason.code, reason.details["transactional_id"]) == ("open_transaction", name)
+    assert (reason.code, reason.details["topic"]) == ("open_transaction", on_kafka.topics.commands)
     assert 0.3 <= reason.details["seconds"] < 1_800
 
 

@@ -15,6 +15,7 @@ from tests.roles.observer.stage import PARTITIONS, Seen, Stage
 from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.admin.doctor.readers import check_observers
 from tidelog.log.topics import Topics
+from tidelog.observer import bookmarks
 from tidelog.roles.observer.offsets import delete_offsets, reset_offsets
 from tidelog.util.clock import wall_clock
 from tidelog_events.instants import SECOND
@@ -73,3 +74,10 @@ async def test_a_forgotten_observer_is_new_and_an_idle_one_has_no_gap(stage: Sta
         pass
     assert "have expired in partitions 0-1, so it begins at its declared start. It skips no" in caplog.text
     assert await warnings(stage) == []
+
+
+async def test_only_the_newest_records_are_searched_for_bookmarks(stage: Stage, monkeypatch) -> None:
+    monkeypatch.setattr(bookmarks, "MAX_LETTERS", 2)
+    for name in "abc":
+        await bookmarks.write_bookmark(stage.log, stage.topics, name, bookmarks.Bookmark({0: 1}))
+    assert list(await bookmarks.read_bookmarks(stage.log, stage.topics)) == ["b", "c"]

@@ -220,7 +220,7 @@ async def check_observers(context: CheckContext) -> list[Finding]:
     if not statuses:
         return [Finding(OBSERVERS, Health.OK, "no observers")]
     is_required = context.requires_observers
-    bookmarks = await read_bookmarks(context.log, context.topics)
+    bookmarks = await read_bookmarks(context.log, context.topics, (now - _GAP_SHOWN) / SECOND)
     return [
         finding
         for status in statuses

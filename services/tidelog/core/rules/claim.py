@@ -28,6 +28,9 @@ _new_grant: Final = constructor(Grant)
 _MAX_STEP_BYTES: Final = 8 * 1024 * 1024
 """A claim gets no more jobs once their steps are this large, so that its transaction stays short."""
 
+_GRANT_BYTES: Final = 1_024
+"""About what a grant and its event take, besides the payload and the steps."""
+
 _MAX_OVERDUE: Final = 1_000
 """How many overdue jobs a claim may skip for each job that it gets."""
 
@@ -141,7 +144,7 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
             due = _first_in_time(decision, queue, due)
         if due is None:
             break
-        job = decision.take(due.job_id)
+        job = due if type(due) is Job else decision.state.jobs.whole(due.job_id)
         fields = decision.transition_fields(job)
         # A parked claim is served in the decision of another command, which is not the cause of the lease.
         fields["cause_command_id"] = command.command_id
@@ -158,9 +161,11 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
             event.retry = command.policies[job.wire_name]
         decision.emit(event)
         grants.append(_grant_of(job))
-        if job.journal is not None and (step_bytes := step_bytes + job.journal.size) >= _MAX_STEP_BYTES:
-            break
-        if decision.size >= decision.state.decision_bytes:  # `is_full`, without a call for each job
+        decision.size += _GRANT_BYTES + len(job.payload)
+        if job.journal is not None:
+            decision.size += job.journal.size
+            step_bytes += job.journal.size
+        if step_bytes >= _MAX_STEP_BYTES or decision.size >= decision.state.decision_bytes:
             break
     return grants
 

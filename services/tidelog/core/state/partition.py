@@ -117,8 +117,6 @@ class PartitionState:
         """The clients that wait for the end of each job. The job that was watched last comes last."""
         self.next_calls: dict[JobId, deque[RecordStep]] = {}
         """The calls to begin for each waiting caller. After a takeover, its handler begins them instead."""
-        self.next_calls_bytes = 0
-        """At least the size of `next_calls`."""
         self.policies = KnownPolicies()
         self.warned: set[tuple[str, str]] = set()
         """The option and the wire name of each warning since the takeover."""

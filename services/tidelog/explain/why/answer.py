@@ -26,7 +26,7 @@ class ReasonCode(StrEnum):
     """No engine serves the job's partition, or a handler in `tidelog up` blocks the process. `partition`."""
     OPEN_TRANSACTION = "open_transaction"
     """On Kafka, a transaction stays open and holds back the records of the job's queue. Of the oldest one:
-    `topic`, `partition`, its least age in `seconds`; `producer_id` and `transactional_id`, or null."""
+    `topic`, `partition`, and its least age in `seconds`."""
     QUEUE_PAUSED = "queue_paused"
     """The queue is paused. `queue`, `paused_by`, `paused_at`, and `paused_until` for a timed pause."""
     JOB_PAUSED = "job_paused"

@@ -299,12 +299,7 @@ def _held(snapshot: Evidence) -> Iterator[Reason]:
         yield Reason(
             ReasonCode.OPEN_TRANSACTION,
             f"Jobs of this queue may wait, because {describe_open(snapshot.held)}. {TRANSACTION_ADVICE}",
-            {
-                **oldest.tp._asdict(),
-                "seconds": oldest.seconds,
-                "producer_id": oldest.producer_id,
-                "transactional_id": oldest.transactional_id,
-            },
+            {**oldest.tp._asdict(), "seconds": oldest.seconds},
         )
 
 

@@ -10,6 +10,8 @@ from typing import Final
 from tidelog.log.traffic import Traffic
 
 _QUIET_SECONDS: Final = 60.0
+_SHORTEST_SECONDS: Final = 0.1
+"""A shorter pause is honoured, but is worth neither a warning nor smaller transactions."""
 _NOTICEABLE_SECONDS: Final = 1.0
 """A shorter pause does not explain a timeout."""
 
@@ -31,6 +33,8 @@ class Throttling:
 
     def note(self, client_id: str, broker: int, request: str, seconds: float) -> None:
         """Record the throttle time of a response."""
+        if seconds < _SHORTEST_SECONDS:
+            return
         if seconds >= self._traffic.throttle_seconds:
             self._longest = (
                 f"A quota throttles the client.id {client_id!r}: broker {broker} demanded a pause of"
