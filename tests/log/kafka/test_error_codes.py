@@ -14,6 +14,7 @@ from aiokafka.errors import KafkaConnectionError
 from tests.log.conformance.cluster import SECONDS, append, next_values, read_to_end, record, values
 
 from tidelog.log.port import (
+    TRANSACTION_SECONDS,
     Committed,
     Fenced,
     LogUnavailable,
@@ -223,6 +224,23 @@ async def test_a_writer_retries_ever_more_slowly(cluster, log, refuser):
     with pytest.raises(OutcomeUnknown, match="NOT_ENOUGH_REPLICAS"):
         await writer.append([record(topic, "refused")], timeout=1)
     assert refuser.sent.count(Api.PRODUCE) < 60
+
+
+async def test_a_writer_repeats_records_whose_leader_waits_for_a_failed_disk(cluster, log, monkeypatch):
+    writer, send = await log.writer(topic := await cluster.new_topic()), AIOKafkaConnection.send
+
+    async def sending(connection, request):
+        if request.API_KEY != Api.PRODUCE:
+            return await send(connection, request)
+        monkeypatch.undo()
+        await send(connection, request)
+        struct = request.prepare({Api.PRODUCE: (3, 7)})
+        await asyncio.sleep(struct.timeout / 1_000)
+        return refusal(struct, Code.REQUEST_TIMED_OUT)
+
+    monkeypatch.setattr(AIOKafkaConnection, "send", sending)
+    await writer.append([record(topic, "once")], timeout=TRANSACTION_SECONDS)
+    assert values(await read_to_end(log, topic)) == ["once"]
 
 
 async def test_a_reader_names_a_refusal_that_lasts(cluster, log, refuser, monkeypatch):

@@ -85,6 +85,9 @@ _WATCH_SECONDS: Final = 1.0
 """How often to look for silent brokers. It is longer than a short fetch waits for records."""
 _LONG_FETCH_MS: Final = 4_500
 """The wait of an idle fetch. A silent broker is noticed within 6 s; Kafka needs 7 s to replace a leader."""
+_REPLICATION_MS: Final = 4_000
+"""How long a leader waits for its replicas before the producer repeats a request. A leader stops waiting for
+a replica on a failed disk only at the next append, and a partition may have no other writer."""
 _KNOWN_SECONDS: Final = 10.0
 _LONGEST_REQUEST_MS: Final = 3_600_000
 """For aiokafka's own timeout of a request, which ignores progress."""
@@ -197,6 +200,8 @@ class BrokerClient(AIOKafkaClient):  # type: ignore[misc] # aiokafka ships no ty
             if self.mends_headers:
                 mend_header_names(response)
             return response
+        if request.API_KEY == PRODUCE:
+            request._timeout = _REPLICATION_MS  # noqa: SLF001 - aiokafka takes its request timeout
         if (node_id, group) in self._long_fetches:
             group = ConnectionGroup.COORDINATION
         while True:
