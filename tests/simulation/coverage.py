@@ -14,6 +14,8 @@ from tidelog_events.states import LEGAL_TRANSITIONS
 from tidelog_events.steps import StepKind
 from tidelog_events.transitions import TRANSITION_CLASSES
 
+SIZE_FEATURES = ("cold job", "cut cascade", "takeover during a cascade")
+
 _DAY = 86_400
 _POSSIBLE = {
     "events": [cls.TYPE for cls in TRANSITION_CLASSES],
@@ -22,7 +24,7 @@ _POSSIBLE = {
     "steps": list(StepKind),
     "strict handlers": FEATURES,
     "sagas": list(SAGA_FEATURES),
-    "size": ["cold job", "cut cascade", "takeover during a cascade"],
+    "size": SIZE_FEATURES,
     "faults": list(Fault),
 }
 

@@ -162,7 +162,7 @@ def takeover_forgets_lease_timers(real, state):
         state.lease_timers.set(job.timer_key, None)
 
 
-@_sabotage(dependencies, "_notify_remote_dependents", {Invariant.LIVENESS})
+@_sabotage(dependencies, "_notify_remote_dependent", {Invariant.LIVENESS})
 def end_of_a_parent_is_not_sent(_real, *_):
     pass
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from tests.simulation.conditions import Fault
-from tests.simulation.coverage import Coverage
+from tests.simulation.coverage import SIZE_FEATURES, Coverage
 from tests.simulation.ledger import Invariant
 from tests.simulation.plan import Action, Injection, Plan, Setup, plan_of
 from tests.simulation.replays import FEATURES
@@ -23,7 +23,7 @@ from tests.simulation.search import PLANS, command_for, find_sabotage, read_plan
 
 from tidelog_events.commands import COMMANDS_BY_TYPE
 
-SEEDS = range(70, 110)
+SEEDS = range(72, 112)
 ROOT = Path(__file__).parents[2]
 FIXED = sorted(PLANS.glob("*.json"))
 """Shrunk runs that once found a defect of the product or of a check, each named after it."""
@@ -81,7 +81,7 @@ def test_fixed_seeds_pass_send_every_command_and_give_the_same_log_in_another_pr
     assert sum(result.from_copies for result in results.values()) >= 20
     assert set(FEATURES).isdisjoint(coverage.missing)
     assert {"undone work", "failed undo", "undos behind open children"}.isdisjoint(coverage.missing)
-    assert len(coverage.missing - SAGA_FEATURES.keys()) <= 6, (
+    assert len(coverage.missing - SAGA_FEATURES.keys() - set(SIZE_FEATURES)) <= 6, (
         "so few seeds may lack only some rare events, changes of state and faults"
     )
 
@@ -102,6 +102,19 @@ def test_strict_jobs_repeat_their_first_run_during_a_fault(call, fault):
     assert result.violation is None, command_for(plan)
     assert fault in result.occurred["faults"]
     assert {"replay", "race"} <= set(result.occurred["strict handlers"])
+
+
+def test_cascades_are_cut_and_continue_after_a_takeover(call):
+    actions = [Action(1.0, name, n) for n, name in enumerate(["family", "failing_family"] * 3)]
+    occurred = set()
+    for seed in range(7, 100):
+        fault = Injection(1.0, Fault.UNKNOWN_OUTCOME, None, 30.0, 20)
+        plan = Plan(seed, Setup(decision_bytes=1_000, max_bytes=1_000, dirty_bytes=0), [fault, *actions])
+        result = call(simulate, plan)
+        assert result.violation is None, command_for(plan)
+        if (occurred := occurred | set(result.occurred["size"])) == set(SIZE_FEATURES):
+            break
+    assert occurred == set(SIZE_FEATURES)
 
 
 @pytest.mark.parametrize("prefetch", [0, 100])
