@@ -11,7 +11,7 @@ from tidelog.inspection.shortage import Shortage
 from tidelog.log.tail import newest_records
 from tidelog.util.formatting import listed
 
-TITLE: Final = "an engine is short of memory or disk space"
+_TITLE: Final = "An engine is short of memory or disk space"
 
 
 async def find_shortages(context: CheckContext, check: str) -> list[Finding]:
@@ -26,5 +26,5 @@ async def find_shortages(context: CheckContext, check: str) -> list[Finding]:
     for runbook, found in partitions.items():
         partition, newest = next(reversed(found.items()))
         message = f"the {newest.what} (reported by {listed([partition])})"
-        findings.append(Finding(check, Health.WARNING, message, newest.advice, title=TITLE, runbook=runbook))
+        findings.append(Finding(check, Health.WARNING, message, newest.advice, title=_TITLE, runbook=runbook))
     return findings

@@ -33,7 +33,8 @@ _CAUSE_SHARE: Final = 0.25
 _COUNTED_SAMPLE: Final = 10_000
 _READ_SAMPLE: Final = 100
 """A backlog is estimated from samples of these sizes, because a check holds up the event loop."""
-_RUNBOOK: Final = "docs/runbooks/engine-is-down.md#an-engine-is-short-of-"
+_MEMORY_RUNBOOK: Final = "docs/runbooks/engine-is-down.md#an-engine-is-short-of-memory"
+_DISK_RUNBOOK: Final = "docs/runbooks/engine-is-down.md#an-engine-is-short-of-disk-space"
 
 
 class Capacity:
@@ -80,7 +81,7 @@ def _short_of_memory(states: list[PartitionState]) -> Shortage | None:
     return Shortage(
         f"engine uses {byte_size(used)} of its {byte_size(limit)} of memory, with {_backlog(states)}",
         "Stop what enqueues them, let them run or cancel them, or give the engines more memory.",
-        f"{_RUNBOOK}memory",
+        _MEMORY_RUNBOOK,
     )
 
 
@@ -105,7 +106,7 @@ def _short_of_disk(states: list[PartitionState], folder: Path, prefix: str) -> S
         return None
     if 2 * limit < room.total:
         what += f". Other files take {byte_size(room.total - limit)} of that disk"
-    return Shortage(what, f"Enlarge the disk of TIDELOG_STORE. Or {advice}.", f"{_RUNBOOK}disk-space")
+    return Shortage(what, f"Enlarge the disk of TIDELOG_STORE. Or {advice}.", _DISK_RUNBOOK)
 
 
 def _backlog(states: list[PartitionState]) -> str:
