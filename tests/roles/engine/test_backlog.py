@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.core.playing import cancel, claim, enqueue, pause, report, success
@@ -15,6 +16,7 @@ from tests.roles.engine.house import FAST_PROCESSOR, eventually, on_every_log
 from tidelog.admin.doctor.engines import check_owners
 from tidelog.admin.doctor.findings import CheckContext, Health
 from tidelog.core.state.cold import ColdJob
+from tidelog.log.port import LogUnavailable
 from tidelog.roles.engine import capacity, disk
 from tidelog.util.memory import memory_limit
 
@@ -121,6 +123,14 @@ async def test_a_backlog_that_fills_the_memory_is_named_until_it_is_cancelled(ho
         await house.send(*map(cancel, IDS))
         await warnings_of_doctor(house, 0)
     assert logging.WARNING in [each.levelno for each in caplog.records if "unfinished jobs" in each.message]
+
+
+async def test_doctor_names_the_owners_although_it_cannot_read_the_state(house, monkeypatch):
+    async with house.running():
+        await house.ask(pause("q", command_id="pause"))
+        monkeypatch.setattr(house.log, "reader", AsyncMock(side_effect=LogUnavailable("not authorized")))
+        engines, _ = await check_owners(CheckContext(house.log, house.topics, partitions=1))
+    assert (engines.health, house.log.reader.called) == (Health.OK, True)
 
 
 @pytest.mark.parametrize(("ends", "cause"), [(False, "60 of them in the queue q"), (True, "for ended jobs")])

@@ -8,6 +8,7 @@ from tidelog.admin.doctor.findings import CheckContext, Finding, Health
 from tidelog.core.changelog import POSITION_KEY
 from tidelog.inspection.lag import LOG_TIMEOUT
 from tidelog.inspection.shortage import Shortage
+from tidelog.log.port import LogError
 from tidelog.log.tail import newest_records
 from tidelog.util.formatting import listed
 
@@ -16,8 +17,11 @@ _TITLE: Final = "An engine is short of memory or disk space"
 
 async def find_shortages(context: CheckContext, check: str) -> list[Finding]:
     """Report what engines have noted with their positions. A note outlasts an engine that was killed."""
-    states = await context.partitions_of(context.topics.state)
-    positions = await newest_records(context.log, states, timeout=LOG_TIMEOUT, key=POSITION_KEY.encode())
+    try:
+        states = await context.partitions_of(context.topics.state)
+        positions = await newest_records(context.log, states, timeout=LOG_TIMEOUT, key=POSITION_KEY.encode())
+    except LogError:  # the rest of the check needs no right on `state`, and other checks name the error
+        return []
     partitions: dict[str, dict[int, Shortage]] = {}
     for state, position in sorted(positions.items(), key=lambda item: item[1].written_at or 0):
         for shortage in Shortage.all_in(position):

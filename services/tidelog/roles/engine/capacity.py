@@ -68,8 +68,8 @@ class Capacity:
         found = _short_of_memory(states), None if folder is None else _short_of_disk(states, folder, prefix)
         self.shortages = tuple(filter(None, found))
         if self.shortages:
-            text = " ".join(f"{each.what}. {each.advice} See {each.runbook}." for each in self.shortages)
-            logger.log(self._reminder.log_level, "This %s", text)
+            text = " ".join(f"This {one.what}. {one.advice} See {one.runbook}." for one in self.shortages)
+            logger.log(self._reminder.log_level, "%s", text)
 
 
 def _short_of_memory(states: list[PartitionState]) -> Shortage | None:
