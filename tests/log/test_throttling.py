@@ -25,3 +25,11 @@ def test_a_pause_of_milliseconds_is_not_reported(caplog):
     seen = traffic.Traffic()
     Throttling(seen).note("shop", 1, "Fetch request", 0.003)
     assert (caplog.text, seen.throttle_seconds) == ("", 0)
+
+
+def test_short_pauses_that_add_up_are_reported_once(caplog):
+    seen = traffic.Traffic()
+    throttling = Throttling(seen)
+    for _ in range(1_000):
+        throttling.note("shop", 1, "Produce request", 0.02)
+    assert (caplog.text.count("A quota throttles the client.id 'shop'"), seen.throttle_seconds) == (1, 0)
