@@ -7,6 +7,7 @@ import sqlite3
 import tracemalloc
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from tests.core.playing import claim, dead, report, success
@@ -309,6 +310,22 @@ async def test_a_handler_that_times_out_does_not_stop_the_loading(
     async with stage.observing(find_late, share=1, timeout=0.2):
         await eventually(lambda: len(found) == 1)
     assert len(loads) == 1
+
+
+async def test_a_disk_that_fills_between_two_tries_is_named(house: House, monkeypatch, caplog) -> None:
+    monkeypatch.setattr("tidelog.roles.observer.known_jobs._MEMORY_BYTES", 0)
+    monkeypatch.setattr(sqlite3, "connect", Mock(side_effect=sqlite3.OperationalError("disk is full")))
+    for key in "ba":
+        await house.ask({"type": "enqueue", "command_id": key, "wire_name": "w", "job_id": f"q/{key}"})
+    [_, entry] = await read_to_end(house.log, house.topics.transitions)
+    jobs, event = PartitionJobs(house.log, house.topics, 0, None), decode_transition(entry.value)
+    jobs.apply(event, entry.offset)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await jobs.find(event, entry.offset)
+    await eventually(lambda: "Set TMPDIR" in caplog.text)
+    assert (await jobs.find(event, entry.offset)).job_id == "q/a"
+    await jobs.close()
 
 
 @pytest.mark.parametrize("wire_name", [None, "w"])

@@ -159,7 +159,10 @@ class PartitionJobs:
         return self._wire_name in (None, job.wire_name)
 
     async def _keep_loaded(self) -> None:
-        self._jobs = await self._load()
+        try:
+            self._jobs = await self._load()
+        except sqlite3.Error as error:  # between two tries of a handler, nobody awaits this task
+            self._give_up_file(error)
 
     async def _load(self) -> KnownJobs:
         jobs = KnownJobs(may_use_file=self._may_use_file)
