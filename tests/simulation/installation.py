@@ -182,6 +182,7 @@ class Installation:
                 max_bytes=setup.max_bytes,
                 idle_seconds=_IDLE_SECONDS,
                 decision_bytes=setup.decision_bytes,
+                atomic_bytes=0,
                 dirty_bytes=setup.dirty_bytes,
             ),
         )

@@ -178,9 +178,14 @@ class Decision:
         self.rest: Callable[[Decision], None] | None = None
 
     @property
+    def max_bytes(self) -> int:
+        """The size at which even a cascade or a signal stops, so that its transaction can commit."""
+        return max(self.state.decision_bytes, self.state.atomic_bytes)
+
+    @property
     def is_full(self) -> bool:
-        """Whether it must not grow further, so that its transaction can commit."""
-        return self.size >= self.state.decision_bytes
+        """Whether it must not grow further."""
+        return self.size >= self.max_bytes
 
     @property
     def part_bytes(self) -> int:

@@ -7,6 +7,7 @@ import gc
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryFile
 
@@ -76,12 +77,13 @@ async def open_engine(
     async with open_log(settings) as log, AsyncExitStack() as stack:
         await require_topics(log, settings)
         logger.info("Engine started. Log: %s.", log.address)
+        limits = ProcessorSettings(exempt_jobs=exempt_jobs)
         engine = Engine(
             log,
             settings.topics,
             retention=settings.retention,
             store=Path(settings.store),
-            processor_settings=ProcessorSettings(exempt_jobs=exempt_jobs),
+            processor_settings=replace(limits, atomic_bytes=0) if settings.small_transactions else limits,
             keeps_copies=settings.standby_copies,
         )
         if on_ready is not None:

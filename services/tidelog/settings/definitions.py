@@ -108,6 +108,8 @@ class Settings(BaseSettings):
             only the latest changes. Give all engines the same value.
         ready_needs_copies: whether `/readyz` of a starting engine also waits for these copies, so that a
             rollout stops the next engine only then. By default, it waits for the engine's own partitions.
+        small_transactions: whether engines split every cascade and signal of more than 32 MB, so that a
+            transaction stays below 64 MB. By default, they first try to commit it as a whole.
         history: how much of each job's history Postgres keeps.
         archive: whether purged jobs stay readable in Postgres.
         large_values: where values go that are too large for the log: `postgres`, an absolute path, or a URL
@@ -192,6 +194,7 @@ class Settings(BaseSettings):
     store: AbsolutePath = ".tidelog/store"
     standby_copies: Switch = True
     ready_needs_copies: Switch = False
+    small_transactions: Switch = False
     history: History = History.DETAIL
     archive: Switch = False
     large_values: Annotated[str | None, BeforeValidator(read_value_store), Field(repr=False)] = None

@@ -220,6 +220,15 @@ async def test_a_limit_costs_a_gather_of_calls_no_further_attempt(shop, limit):
     assert (job.output_value, job.attempt, len(shop.effects)) == (30, 2, 30)
 
 
+async def test_an_engine_forgets_next_calls_that_take_too_much_memory(shop, monkeypatch):
+    monkeypatch.setattr("tidelog.core.rules.calls._MAX_KEPT_CALLS_BYTES", 1_000)
+    h = await shop.start(limited_calls(shop, [str(n) * 500 for n in range(5)], 1))
+    await h.enqueue("work", key="b")
+    first, second = await shop.finish(), h.job("default/b")
+    assert (first.output_value, second.output_value, len(shop.effects)) == (5, 5, 10)
+    assert first.attempt > 2
+
+
 async def test_calls_whose_payloads_do_not_fit_into_one_report_all_run(shop):
     job = await shop.run(limited_calls(shop, [str(n) * 20_000 for n in range(10)], 2))
     assert (job.output_value, len(shop.effects)) == (10, 10)

@@ -21,7 +21,7 @@ from tidelog.roles.engine import capacity, disk
 from tidelog.util.memory import memory_limit
 
 PAYLOAD = os.urandom(10_000).hex()
-SMALL = replace(FAST_PROCESSOR, decision_bytes=400_000, max_bytes=50_000)
+SMALL = replace(FAST_PROCESSOR, decision_bytes=400_000, atomic_bytes=0, max_bytes=50_000)
 IDS = [f"q/{number}" for number in range(60)]
 
 
@@ -61,6 +61,31 @@ async def test_a_large_cascade_outlasts_a_takeover_and_lets_other_queues_pass(ho
     assert steps.index("enqueued other/49") < steps.index("cancelled q/30")
     assert engine.counters.outcome_unknown == 1
     assert max(appends.sizes) < 2 * SMALL.decision_bytes < len(IDS) * len(PAYLOAD)
+
+
+@pytest.mark.parametrize("obstacle", [None, "the log", "the memory"])
+async def test_by_default_a_cascade_is_cut_only_if_it_cannot_commit_whole(
+    house, cluster, monkeypatch, caplog, obstacle
+):
+    async with house.running():
+        await house.ask(enqueue("q/parent", command_id="parent"))
+        await add_large_jobs(house, IDS, parents=["q/parent"])
+    if obstacle == "the memory":
+        monkeypatch.setattr(capacity, "memory_limit", lambda: capacity.resident_bytes() + 1_000_000)
+    sizes = []
+
+    def refuse_large(records):
+        sizes.append(sum(len(record.value or b"") for record in records))
+        return Fault.LOST if obstacle == "the log" and sizes[-1] > 1_000_000 else None
+
+    settings = replace(SMALL, atomic_bytes=FAST_PROCESSOR.atomic_bytes)
+    async with house.running(FaultyLog(await cluster.connect(), refuse_large), processor_settings=settings):
+        await house.send(cancel("q/parent"))
+        await house.until_step("cancelled q/59")
+    parts = sum(size > 20_000 for size in sizes)
+    assert parts == 1 if obstacle is None else parts > 3
+    assert sum(size > 1_000_000 for size in sizes) == (obstacle != "the memory")
+    assert ("TIDELOG_SMALL_TRANSACTIONS" in caplog.text) == (obstacle == "the log")
 
 
 @pytest.mark.parametrize("lost_at", [None, 30])

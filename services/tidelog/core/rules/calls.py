@@ -21,6 +21,7 @@ from tidelog.core.rules.followups import parse_entry
 from tidelog.core.rules.steps import StepRefusal, ends_wait, new_step, record_value, step_fields
 from tidelog.core.state.entities import Job
 from tidelog.core.state.journal import SHORTEST_FAILURE, Journal, StoredStep
+from tidelog.core.state.partition import PartitionState
 from tidelog_events.bounds import (
     MAX_CALL_CAUSE_BYTES,
     MAX_CALL_DEPTH,
@@ -41,6 +42,8 @@ from tidelog_events.wire import decode, derive, encode
 
 _MAX_CALL_STEP_BYTES: Final = 4_096
 """No step of a call is larger, apart from an output or a cause."""
+_MAX_KEPT_CALLS_BYTES: Final = 16 * 1024 * 1024
+"""The `next_calls` of all callers of a partition."""
 
 # The caller's side
 
@@ -93,10 +96,20 @@ def next_calls_of(report: Report, row: ReturnedOutcome, job: Job) -> dict[str, R
 def keep_next_calls(decision: Decision, job: Job, calls: dict[str, RecordStep]) -> None:
     """The job has begun its wait. Outputs that its worker had not seen free their places at once."""
     if job.wait is not None and job.journal is not None:
+        _make_room_for_calls(decision.state, sum(len(each.value) for each in calls.values()))
         decision.state.next_calls[job.job_id] = deque(calls.values())
         for each in job.wait.named:
             if job.journal.has_output(each.name) and (command := _next_call(decision, job, each.name, 0)):
                 _begin_call(decision, command, job)
+
+
+def _make_room_for_calls(state: PartitionState, size: int) -> None:
+    """Forget all next calls if they take too much memory. The handlers begin them, as after a takeover."""
+    if state.next_calls_bytes > _MAX_KEPT_CALLS_BYTES:
+        state.next_calls_bytes = sum(len(one.value) for each in state.next_calls.values() for one in each)
+        if state.next_calls_bytes > _MAX_KEPT_CALLS_BYTES // 2:
+            state.next_calls, state.next_calls_bytes = {}, 0
+    state.next_calls_bytes += size
 
 
 def _next_call(decision: Decision, job: Job, ended: str, output_bytes: int) -> RecordStep | None:

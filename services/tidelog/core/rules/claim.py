@@ -11,7 +11,7 @@ from tidelog.core.decision import Decision
 from tidelog.core.rules.deadlines import is_too_late
 from tidelog.core.rules.lease import renew
 from tidelog.core.state.cold import AnyJob
-from tidelog.core.state.entities import Job
+from tidelog.core.state.entities import JOB_FIELD_BYTES, Job
 from tidelog.core.state.queue import ParkedClaim, Queue
 from tidelog_events.bounds import MAX_CLAIMED_JOBS
 from tidelog_events.commands import Claim
@@ -28,8 +28,6 @@ _new_grant: Final = constructor(Grant)
 _MAX_STEP_BYTES: Final = 8 * 1024 * 1024
 """A claim gets no more jobs once their steps are this large, so that its transaction stays short."""
 
-_GRANT_BYTES: Final = 1_024
-"""About what a grant and its event take, besides the payload and the steps."""
 
 _MAX_OVERDUE: Final = 1_000
 """How many overdue jobs a claim may skip for each job that it gets."""
@@ -161,7 +159,7 @@ def _grant(decision: Decision, queue: Queue, command: Claim) -> list[Grant]:
             event.retry = command.policies[job.wire_name]
         decision.emit(event)
         grants.append(_grant_of(job))
-        decision.size += _GRANT_BYTES + len(job.payload)
+        decision.size += JOB_FIELD_BYTES + len(job.payload)
         if job.journal is not None:
             decision.size += job.journal.size
             step_bytes += job.journal.size

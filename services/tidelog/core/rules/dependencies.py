@@ -66,7 +66,7 @@ def resolve_dependents(decision: Decision, ended: Job) -> None:
     is_parent = ended.job_id in state.waiting_by_parent or ended.job_id in state.remote_by_parent
     if not is_parent and ended.member_of is None:
         return
-    cascade = _Cascade(decision, state.decision_bytes)
+    cascade = _Cascade(decision, decision.max_bytes)
     cascade.add(ended)
     cascade.run()
 

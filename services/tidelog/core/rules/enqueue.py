@@ -23,7 +23,7 @@ from tidelog.core.rules.dependencies import (
     set_deadline,
 )
 from tidelog.core.rules.unique import replace_waiting
-from tidelog.core.state.entities import UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
+from tidelog.core.state.entities import JOB_FIELD_BYTES, UNKNOWN_PARENT, Job, ParentState, PendingEnqueue
 from tidelog.core.state.gates import GATES, PARENTS, SIGNAL, ParentStates
 from tidelog_events.bounds import MAX_PARENTS, MAX_PAYLOAD_BYTES, MAX_WIRE_NAME_CHARS
 from tidelog_events.calls import Caller
@@ -42,9 +42,6 @@ Parents: TypeAlias = Mapping[JobId, ParentState | None]
 """The parents of a new job, in the order of its command. None if the state of a parent is not known yet."""
 
 _new_enqueued: Final = constructor(Enqueued)
-
-_PENDING_BYTES: Final = 1_024
-"""About what the end of a pending enqueue writes, besides its payload."""
 
 
 class EnqueueRefusal(NamedTuple):
@@ -401,7 +398,7 @@ def _parent_found(
         pending.parents[parent_id] = parent
         state.pending.changed[pending.job_id] = None
         payload = pending.command.payload if isinstance(pending.command, Enqueue) else b""
-        decision.size += _PENDING_BYTES + 2 * len(payload)
+        decision.size += JOB_FIELD_BYTES + 2 * len(payload)
         if None not in pending.parents.values():
             dependents = state.pending_by_parent.pop(pending.job_id, {})
             _complete(decision, pending)

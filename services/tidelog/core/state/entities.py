@@ -49,7 +49,7 @@ HeapEntry: TypeAlias = tuple[Instant, Sequence, JobId]
 HeldCommand: TypeAlias = Enqueue | GuardedCommand | CloseBatch | SignalJob
 """A command that may have to wait for a pending enqueue."""
 
-_FIELD_BYTES: Final = 1_024
+JOB_FIELD_BYTES: Final = 1_024
 """About what the small fields of a job take in its entry and in one event."""
 _PARENT_BYTES: Final = 200
 _STEP_BYTES: Final = 64
@@ -143,7 +143,7 @@ class Job(JobRecord, tag_field="version", tag=2, omit_defaults=True):
     @property
     def size(self) -> int:
         """About how many bytes a transaction takes for the job's entry and one of its events."""
-        size = _FIELD_BYTES + len(self.payload) + len(self.output)
+        size = JOB_FIELD_BYTES + len(self.payload) + len(self.output)
         if self.parents:
             size += _PARENT_BYTES * len(self.parents)
         if self.tags is not NO_TAGS:

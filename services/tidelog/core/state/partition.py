@@ -67,6 +67,8 @@ class PartitionState:
         self.retention = retention or Retention()
         self.decision_bytes = NO_LIMIT
         """A decision that has grown this large leaves the rest of its work to later ones."""
+        self.atomic_bytes = 0
+        """A cascade or a signal may grow further, up to this size, because a client could notice its cut."""
 
         # The position
         self.now = now
@@ -117,6 +119,8 @@ class PartitionState:
         """The clients that wait for the end of each job. The job that was watched last comes last."""
         self.next_calls: dict[JobId, deque[RecordStep]] = {}
         """The calls to begin for each waiting caller. After a takeover, its handler begins them instead."""
+        self.next_calls_bytes = 0
+        """At least the size of `next_calls`."""
         self.policies = KnownPolicies()
         self.warned: set[tuple[str, str]] = set()
         """The option and the wire name of each warning since the takeover."""

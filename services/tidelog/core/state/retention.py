@@ -95,7 +95,8 @@ class RetainedJobs:
             self.references[job.job_id] = references
         else:
             del self.references[job.job_id]
-            self.purge_if_due(self._jobs.peek(job), now)
+            if job.state.is_terminal:
+                self.purge_if_due(self._jobs.peek(job), now)
 
     def is_needed(self, job: AnyJob) -> bool:
         """Whether a job that has not ended names this one as a parent, or this one stops its order key."""

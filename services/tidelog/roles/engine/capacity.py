@@ -30,6 +30,8 @@ _COLD_JOB_BYTES: Final = 400
 """The least memory that a waiting job takes."""
 _CAUSE_SHARE: Final = 0.25
 """With less of the memory than this, jobs are not to blame. The process may run handlers, too."""
+_COPIES_OF_A_DECISION: Final = 4
+"""A decision needs about this many times its size in memory: for its jobs, their records and the request."""
 _COUNTED_SAMPLE: Final = 10_000
 _READ_SAMPLE: Final = 100
 """A backlog is estimated from samples of these sizes, because a check holds up the event loop."""
@@ -45,10 +47,14 @@ class Capacity:
 
     Attributes:
         shortages: what the last check has found.
+        decision_room: the size of the largest decision that the memory had room for at the last check. It is
+            0 once a large transaction has failed.
     """
 
     def __init__(self, states: Callable[[], list[PartitionState]] = list) -> None:
         self.shortages: tuple[Shortage, ...] = ()
+        self.decision_room = 0
+        self._has_large_failed = False
         self._states = states
         self._checked_at = -inf
         self._reminder = Reminder()
@@ -60,11 +66,25 @@ class Capacity:
             return False
         return size + sum(other.dirty.size for other in self._states() if other is not state) >= budget
 
+    def note_large_failure(self, partition: int, size: int) -> None:
+        """Make all further decisions small. Otherwise the same command would fail after each takeover."""
+        if self._has_large_failed:
+            return
+        self._has_large_failed, self.decision_room = True, 0
+        logger.warning(
+            "Partition %d could not complete a transaction of %s. Until this engine restarts, it splits large"
+            " cascades and signals. Set TIDELOG_SMALL_TRANSACTIONS=on to split them from the start.",
+            partition,
+            byte_size(size),
+        )
+
     def check(self, folder: Path | None, prefix: str) -> None:
         """Look for shortages every few seconds, and log them from time to time."""
         if time.monotonic() < self._checked_at + _CHECK_SECONDS:
             return
         self._checked_at, states = time.monotonic(), self._states()
+        if not self._has_large_failed:
+            self.decision_room = (memory_limit() - resident_bytes()) // _COPIES_OF_A_DECISION
         found = _short_of_memory(states), None if folder is None else _short_of_disk(states, folder, prefix)
         self.shortages = tuple(filter(None, found))
         if self.shortages:

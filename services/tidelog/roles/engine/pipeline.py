@@ -45,6 +45,7 @@ class Pipeline:
         self._new_batch = new_batch
         self._commit_seconds = commit_seconds
         self._commit: asyncio.Task[None] | None = None
+        self._commit_bytes = 0
 
     @property
     def state(self) -> PartitionState:
@@ -55,6 +56,11 @@ class Pipeline:
     def positions(self) -> InputPositions:
         """What the partition reads next."""
         return self._term.positions
+
+    @property
+    def uncommitted_bytes(self) -> int:
+        """The size of the transaction in flight, or of the batch if that is larger."""
+        return max(0 if self._commit is None else self._commit_bytes, self.batch.size)
 
     def flush_if_idle(self) -> None:
         """Start to commit the batch, unless a transaction is in flight or the batch can wait."""
@@ -69,7 +75,7 @@ class Pipeline:
             records[-1] = self._clock.stamp(records[-1])
             self._term.store.begin(batch.changes, batch.size)
             self._term.state.dirty.traffic += batch.size
-            self.commit_began = time.monotonic()
+            self.commit_began, self._commit_bytes = time.monotonic(), batch.size
             append = self._term.writer.append(records, timeout=self._commit_seconds)
             self._commit = asyncio.create_task(append)
             if batch.tally is not None:

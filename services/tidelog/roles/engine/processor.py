@@ -60,6 +60,8 @@ class ProcessorSettings:
             count, so a series of large invalid commands is interrupted too.
         decision_bytes: a cascade, a signal or a claim stops when its jobs have this size. A transaction has
             at most one such decision, and a few smaller parts, so it stays below twice this size.
+        atomic_bytes: a cascade or a signal may exceed `decision_bytes` up to this size, if the memory has
+            room and no such transaction has failed. Not much more can commit within `commit_seconds`.
         dirty_bytes: when the engine has read and written this much for all partitions since their dirty jobs
             became dirty, it writes them. Their payloads are at most half of it.
         commit_seconds: the longest wait for a commit. After that its outcome is unknown.
@@ -75,6 +77,7 @@ class ProcessorSettings:
     idle_seconds: float = 5.0
     exempt_jobs: bool = False
     decision_bytes: int = 32 * 1024 * 1024
+    atomic_bytes: int = 512 * 1024 * 1024
     dirty_bytes: int = 128 * 1024 * 1024
 
 
@@ -194,6 +197,8 @@ class Processor:
             await self._save_changes(term)
             await self._end_save()
         finally:
+            if min(pipeline.uncommitted_bytes, self._settings.atomic_bytes) > self._settings.decision_bytes:
+                self._capacity.note_large_failure(self._partition, pipeline.uncommitted_bytes)
             await pipeline.abort()
             if self._save is not None:  # its thread writes to the store, which is closed next
                 await asyncio.gather(self._save, return_exceptions=True)
@@ -217,6 +222,7 @@ class Processor:
                 self._work_began = time.monotonic()
                 pipeline.batch.has_changes |= term.store.needs_commit
                 self._pass_on_shortages(pipeline)
+                term.state.atomic_bytes = min(self._settings.atomic_bytes, self._capacity.decision_room)
                 await self._process_next(term, pipeline, intake, reader)
                 if term.store.is_due(term.state):
                     await self._save_changes(term)
