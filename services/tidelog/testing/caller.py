@@ -14,19 +14,25 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from tidelog.testing.virtual_time import VirtualAttempt, current_attempt
-from tidelog.util.threads import LoopThread, Work, fulfil
+from tidelog.util.threads import DaemonThreads, LoopThread, Work, fulfil
 
 T = TypeVar("T")
 
 
 class CallerThread(Executor):
-    """Belongs to the thread that creates it. As an executor, it runs calls when that thread next waits."""
+    """Belongs to the thread that creates it. As an executor, it runs calls when that thread next waits.
+
+    Attributes:
+        guests: the coroutines for which other event loops wait, such as the loop of a test client.
+    """
 
     def __init__(self) -> None:
         self._ident = threading.get_ident()
         self._work: SimpleQueue[Work] = SimpleQueue()
         self._is_waiting = False
         self._attempt: VirtualAttempt | None = None
+        self.guests: set[object] = set()
+        self._spare = DaemonThreads("tidelog-harness-spare")
         self._loop_thread: LoopThread[None] = LoopThread("tidelog-harness-loop")
         started: Future[asyncio.AbstractEventLoop] = Future()
 
@@ -50,17 +56,9 @@ class CallerThread(Executor):
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop, and do the work that comes meanwhile."""
-        outcome: Future[T] = Future()
-
-        async def run() -> None:
-            try:
-                outcome.set_result(await coroutine)
-            except BaseException as error:  # noqa: BLE001  a handler's `SystemExit` would end the loop
-                outcome.set_exception(error)
-            self._work.put(lambda: None)
-
         self._is_waiting = True
-        running = asyncio.run_coroutine_threadsafe(run(), self.loop)
+        running, outcome = self._start(coroutine)
+        outcome.add_done_callback(lambda _: self._work.put(lambda: None))
         try:
             while not outcome.done():
                 self._work.get()()
@@ -68,6 +66,29 @@ class CallerThread(Executor):
             self._is_waiting = False
             running.cancel()  # after Ctrl-C
         return outcome.result()
+
+    async def host(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the event loop, and await it on another loop."""
+        self.guests.add(coroutine)
+        running, outcome = self._start(coroutine)
+        try:
+            return await asyncio.wrap_future(outcome)
+        finally:
+            running.cancel()
+            self.guests.remove(coroutine)
+
+    def _start(self, coroutine: Coroutine[Any, Any, T]) -> tuple[Future[None], Future[T]]:
+        """Returns a future that cancels the coroutine, and a future for its outcome."""
+        outcome: Future[T] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        async def run() -> None:
+            try:
+                outcome.set_result(await coroutine)
+            except BaseException as error:  # noqa: BLE001  a handler's `SystemExit` would end the loop
+                outcome.set_exception(error)
+
+        return asyncio.run_coroutine_threadsafe(run(), self.loop), outcome
 
     def take(self, attempt: VirtualAttempt, work: Work) -> bool:
         """Run a plain handler. False if the thread does not wait for the harness, or is occupied."""
@@ -84,10 +105,13 @@ class CallerThread(Executor):
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
-        self._work.put(lambda: fulfil(future, lambda: fn(*args, **kwargs)))
+        # While the test waits for another loop, its thread cannot take work.
+        put = self._spare.submit if self.guests and not self._is_waiting else self._work.put
+        put(lambda: fulfil(future, lambda: fn(*args, **kwargs)))
         return future
 
     def close(self, seconds: float) -> None:
         """End the event loop, and wait at most this long for its thread."""
         self._loop_thread.cancel()
+        self._spare.close()
         wait([self._loop_thread.ended], seconds)
