@@ -80,6 +80,7 @@ nav:
           - how-to/resources.md
           - how-to/middleware.md
           - how-to/cpu-bound-jobs.md
+          - how-to/chunks.md
           - how-to/testing.md
           - how-to/recipes.md
       - Decide when jobs run:
@@ -147,6 +148,8 @@ nav:
       - For Python:
           - contract/client.md
           - contract/handlers.md
+          - contract/chunks.md
+          - contract/in-process.md
           - contract/strict.md
           - contract/undo.md
           - contract/lenient.md

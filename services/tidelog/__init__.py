@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from tidelog.handler.signature import DefinitionError, InvalidArguments
     from tidelog.handler.strict_context import StrictContext
     from tidelog.handler.topics import Sink, Source
+    from tidelog.in_process import running
     from tidelog.observer.context import ObserverContext
     from tidelog.observer.errors import BadObserver
     from tidelog.retry import Retry
@@ -186,6 +187,7 @@ __all__ = [
     "every",
     "monthly",
     "returning",
+    "running",
     "weekly",
 ]
 
@@ -230,6 +232,7 @@ _PUBLIC_MODULES = (
     "tidelog_events.steps",
     "tidelog_events.transitions",
     "tidelog_events.workflow_record",
+    "tidelog.in_process",
 )
 
 

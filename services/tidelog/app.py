@@ -21,7 +21,8 @@ from tidelog.client.sending.exchange import Exchange
 from tidelog.client.sync import SyncClient
 from tidelog.editions import edition_problem
 from tidelog.encryption import Encryption
-from tidelog.handler.definitions import JobDecorator, declare
+from tidelog.handler.chunks import Chunking
+from tidelog.handler.definitions import ChunkDecorator, JobDecorator, declare
 from tidelog.handler.hooks import ThreadHook, check_hooks
 from tidelog.handler.schedules import ScheduleRegistry, check_app_name
 from tidelog.handler.signature import DefinitionError
@@ -127,8 +128,7 @@ class App:
         _check_settings(settings)
         if problem := edition_problem(edition):
             raise DefinitionError(f"edition {problem}")
-        if not callable(lifespan or _without_lifespan):
-            raise DefinitionError("lifespan must be a function with @contextlib.asynccontextmanager.")
+        _check_lifespan(lifespan or _without_lifespan)
         if not isinstance(encryption, Encryption | None):
             raise DefinitionError(f"encryption is a {type(encryption).__name__}; pass Encryption(Keys(...)).")
         if redact is not None and not callable(redact):
@@ -227,6 +227,56 @@ class App:
             register=self.registry.add,
         )
 
+    def chunk(
+        self,
+        wire_name: str,
+        *,
+        size: int,
+        wait: float | timedelta,
+        queue: str = DEFAULT_QUEUE,
+        retry: Retry | None = None,
+        timeout: float | timedelta | None = None,
+        source: Source | str | None = None,
+        sink: Sink | str | None = None,
+    ) -> ChunkDecorator:
+        """Declare a function as the handler of a job type, so that one call serves many jobs.
+
+        The function takes a list with the argument of each job. A `list[JobContext]` may come before it.
+        The function returns a list with an output or an exception for each job, or None if all have
+        succeeded. `handler.job(...)` takes the argument of one job. `job` explains the other options.
+
+        Example:
+            ```python
+            @app.chunk("square", size=100, wait=0.5)
+            def square(numbers: list[int]) -> list[int]:
+                return [number**2 for number in numbers]
+
+            with SyncHarness(app) as h:
+                assert h.call(square.job(3)) == 9
+            ```
+
+        Args:
+            size: the most jobs in one call. Each job takes a slot, so give workers twice as many slots.
+            wait: the most seconds that a job waits for further jobs. The job's timeout includes them.
+
+        Raises:
+            DefinitionError: as for `job`; or the function takes no list, or the job has only one attempt.
+        """
+        decorator = declare(
+            wire_name,
+            queue=queue,
+            retry=retry,
+            timeout=in_seconds(timeout),
+            source=topic_option(Source, source),
+            sink=topic_option(Sink, sink),
+            encryption=self.encryption,
+            store_settings=lambda: store_settings(self),
+            enqueue_hooks=self.registry.enqueue_hooks,
+            chunking=Chunking(size, in_seconds(wait)),
+            register=self.registry.add,
+        )
+        return cast("ChunkDecorator", decorator)
+
     def on_enqueue(self, hook: HookT) -> HookT:
         """Declare a function that adds tags to the jobs that the application enqueues: `@app.on_enqueue`.
 
@@ -260,6 +310,7 @@ class App:
         start: Start = "now",
         timeout: float | timedelta = DEFAULT_TIMEOUT,
         retry: Retry | None = None,
+        shared_loop: bool = False,
     ) -> Callable[[HandlerT], HandlerT]:
         """Declare a function as an observer, which is called for events of jobs.
 
@@ -295,6 +346,8 @@ class App:
             timeout: seconds for one delivery.
             retry: the retry policy. Without it, ten attempts with increasing delays. After the last one the
                 event becomes a dead letter.
+            shared_loop: run an async function on the event loop of the async handlers, with `ctx.state`.
+                Set it if the function uses a pool or a client that handlers or other observers use too.
 
         Raises:
             BadObserver: an argument is wrong, or the id is taken.
@@ -319,6 +372,7 @@ class App:
             start=start,
             timeout=timeout,
             retry=policy,
+            shared_loop=shared_loop,
             thread_hooks=self.registry.thread_hooks,
             redact=self.registry.redact,
             encryption=self.encryption,
@@ -483,6 +537,11 @@ def known_settings(app: App) -> Settings | None:
     return app._settings  # noqa: SLF001
 
 
+def overriding_client(app: App) -> Client | None:
+    """The client of `App.override_client`."""
+    return app._client_override  # noqa: SLF001
+
+
 def store_settings(app: App) -> Settings | None:
     """The settings of an application if they name a store of large values. See `settings_with_store`."""
     settings = settings_with_store(known_settings(app))
@@ -496,6 +555,21 @@ def _check_settings(settings: object) -> None:
             'The first argument of App is a Settings object. Write App(name="shop") to name the '
             "application, or App(Settings(postgres=...)) to configure it."
         )
+
+
+def _check_lifespan(lifespan: Any) -> None:
+    """Look only through contextlib's decorator, because other decorators may supply arguments."""
+    if not callable(lifespan):
+        raise DefinitionError("lifespan must be a function with @contextlib.asynccontextmanager.")
+    if getattr(lifespan, "__code__", None) is asynccontextmanager(lifespan).__code__:
+        lifespan = vars(lifespan).get("__wrapped__") if inspect.isfunction(lifespan) else None
+    if inspect.isfunction(lifespan):
+        try:
+            signature_of(lifespan, follow_wrapped=False).bind(None)
+        except TypeError:
+            raise DefinitionError(
+                f"The lifespan must take the application: `async def {lifespan.__name__}(app)`."
+            ) from None
 
 
 def _check_middleware(given: object) -> tuple[Middleware, ...]:

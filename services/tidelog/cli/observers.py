@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -55,20 +56,22 @@ async def observe(
     log_format: LogFormatOption = LogFormat.TEXT,
 ) -> None:
     """Run the observers, sources and sinks of an application."""
-    from tidelog.runtime.observer_role import open_observers, select_observers
+    from tidelog.roles.observer.handlers import SharedLoop
+    from tidelog.runtime.observer_role import open_in_lifespan, select_observers
 
     set_up_logging(log_level or LogLevel.INFO, log_format)
     guard_logging()
     application = load_app(target)
     refuse_gevent()
+    shared = SharedLoop(asyncio.get_running_loop())
     selected = select_observers(
-        application, observer or (), grace_seconds, metrics_enabled=metrics is not None
+        application, observer or (), grace_seconds, metrics_enabled=metrics is not None, shared=shared
     )
     if not selected:
         raise UsageError(f"{target} has no observers. Declare one with @app.observer(…).")
     serve_metrics(metrics, "observe")
     async with stop_on_signals(lifeline) as stop:
-        await run_when_available(lambda: open_observers(selected), stop)
+        await run_when_available(lambda: open_in_lifespan(application, selected, shared), stop)
 
 
 @app.callback()

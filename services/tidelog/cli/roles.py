@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -39,7 +38,7 @@ from tidelog.cli.options import (
     parse_weights,
 )
 from tidelog.runtime.exiting import end_process
-from tidelog.runtime.roles import beside, on_own_loop, run_roles, run_when_available
+from tidelog.runtime.roles import run_when_available
 from tidelog.runtime.stopping import stop_on_signals
 from tidelog.runtime.supervisor import keep_running
 from tidelog.util.clock import pause, unless_stopped
@@ -52,9 +51,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("tidelog.cli")
 
-_MAX_HANGING_IN_UP: Final = 1_000
-"""`tidelog up` often has no supervisor to restart it, and the engine stops when it exits. So it tolerates
-many more hanging handlers than a worker."""
 _READY_SECONDS: Final = 10.0
 """How long `tidelog up` waits for its engine. One slow partition must not hold up the jobs of all others."""
 
@@ -287,10 +283,8 @@ async def up(
     if reload:
         await _run_and_reload("up", options, lifeline)
         return
-    from tidelog.runtime.engine_role import open_engine
-    from tidelog.runtime.observer_role import open_observers, select_observers
-    from tidelog.runtime.projector_role import open_projector
-    from tidelog.runtime.worker_role import open_worker
+    from tidelog.cli.monitor import monitor_beside
+    from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
 
     worker_settings = _worker_settings(
         queues,
@@ -300,46 +294,33 @@ async def up(
         grace_seconds,
         quarantine_after,
         prefetch,
-        max_hanging=_MAX_HANGING_IN_UP,
+        max_hanging=MAX_HANGING,
     )
     app = _load(target, prune=prune_schedules)
     settings = app.settings
     metrics_enabled = serve_metrics_of_up(metrics)
-    observers = select_observers(app, (), grace_seconds, metrics_enabled=metrics_enabled)
-    loop, is_ready, is_up = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
-    on_ready = partial(loop.call_soon_threadsafe, is_ready.set)
-    # Handlers may block this event loop; the other roles have their own.
+    is_up = asyncio.Event()
+
+    async def announce(is_ready: asyncio.Event) -> None:
+        await _announce(settings, is_ready)
+        is_up.set()
+
     async with (
         _initialised(settings, lifeline) as first_connection,
         stop_on_signals(lifeline) as stop,
-        open_observers(observers) as observe,
-        on_own_loop(
-            "tidelog-projector", lambda: open_projector(settings, metrics_enabled=metrics_enabled)
-        ) as project,
-        on_own_loop(
-            "tidelog-engine",
-            lambda: open_engine(settings, metrics_enabled=metrics_enabled, on_ready=on_ready),
-        ) as decide,
-        open_worker(
+        open_all_roles(
             app,
             worker_settings,
             stop,
             prune=prune_schedules,
-            give_up=_exit_at_once,
             metrics_enabled=metrics_enabled,
-        ) as work,
+            give_up=_exit_at_once,
+            before_work=announce,
+        ) as run,
     ):
         await first_connection.aclose()
-
-        async def announce_and_work(stopped: asyncio.Event) -> None:
-            await unless_stopped(stopped, _announce(settings, is_ready))
-            if not stopped.is_set():
-                is_up.set()
-            await work(stopped)
-
-        async with nullcontext() if no_monitor else _monitor(app, port, is_up):
-            # The worker stops first, so that the engine and the projector still process its last outcomes.
-            await run_roles([announce_and_work, decide, project, observe], stop)
+        async with nullcontext() if no_monitor else monitor_beside(app, port, after=is_up):
+            await run(stop)
 
 
 async def _announce(settings: Settings, is_ready: asyncio.Event) -> None:
@@ -404,44 +385,6 @@ async def _initialised(settings: Settings, lifeline: int | None) -> AsyncIterato
         if stop.is_set():
             raise typer.Exit
         yield stack
-
-
-@asynccontextmanager
-async def _monitor(app: App, port: int | None, is_up: asyncio.Event) -> AsyncIterator[None]:
-    """Run the monitor while the block runs. Jobs run without it, so its errors are only logged."""
-    from tidelog.cli.monitor import DEFAULT_PORT, open_monitor
-
-    opening = partial(
-        open_monitor,
-        app.settings,
-        port=DEFAULT_PORT if port is None else port,
-        any_port=port is None,
-        application=app,
-    )
-
-    async def serve(stop: asyncio.Event) -> None:
-        if await unless_stopped(stop, is_up.wait()):
-            async with AsyncExitStack() as stack:
-                with _frequent_thread_switches():
-                    role = await stack.enter_async_context(on_own_loop("tidelog-monitor", opening))
-                await role(stop)
-
-    async with beside(serve, "The dashboard is not available. Jobs run as usual."):
-        yield
-
-
-@contextmanager
-def _frequent_thread_switches() -> Iterator[None]:
-    """Keep a thread that imports from slowing down the first jobs.
-
-    By default, each other thread would wait 5 ms for the interpreter lock after each of its system calls.
-    """
-    usual = sys.getswitchinterval()
-    sys.setswitchinterval(0.0002)
-    try:
-        yield
-    finally:
-        sys.setswitchinterval(usual)
 
 
 def _exit_at_once(error: TidelogError) -> None:

@@ -16,6 +16,7 @@ from tidelog.client.building.job_request import (
     settings_of_process,
 )
 from tidelog.encryption import Encryption
+from tidelog.handler.chunks import ChunkContext, Chunking, for_one_job
 from tidelog.handler.context import JobContext
 from tidelog.handler.secrets import WithSecrets
 from tidelog.handler.signature import DefinitionError, HandlerSignature
@@ -49,6 +50,9 @@ class JobDefinition(Generic[CallP, P, R_co]):
         source, sink: the Kafka topics that it reads and writes, if any.
         function: the handler function.
         signature: converts arguments and result to JSON.
+        chunking: set if one call of the handler serves many jobs. `signature` is then that of one job.
+        contexts_name: the parameter of such a handler that gets the contexts, if it has one.
+        context_class: the class of each attempt's context.
         task_signature: for a task of Django, the parameters that get the `args` and `kwargs` of the payload.
     """
 
@@ -68,6 +72,7 @@ class JobDefinition(Generic[CallP, P, R_co]):
         version: int | None = None,
         removed_steps: Iterable[str] = (),
         enqueue_hooks: Sequence[EnqueueHook] = (),
+        chunking: Chunking | None = None,
     ) -> None:
         self.wire_name = wire_name
         self.queue = queue
@@ -77,8 +82,12 @@ class JobDefinition(Generic[CallP, P, R_co]):
         self.record_failures = record_failures
         self.function = function
         what, is_encrypted = f"job {wire_name!r}", encryption is not None
-        self.signature = HandlerSignature(
-            function, what, is_encrypted=is_encrypted, by_alias=sink is not None
+        self.chunking = chunking
+        self.contexts_name: str | None
+        for_one, self.contexts_name = (function, None) if chunking is None else for_one_job(function, what)
+        self.signature = HandlerSignature(for_one, what, is_encrypted=is_encrypted, by_alias=sink is not None)
+        self.context_class: type[JobContext[Any]] = (
+            ChunkContext if chunking else StrictContext if self.signature.is_strict else JobContext
         )
         self.version = _version(what, version, is_strict=self.signature.is_strict)
         if self.version is not None and not record_failures:
@@ -166,6 +175,18 @@ class JobDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> JobDefinition[P, P, R]: ...
 
 
+class ChunkDecorator(Protocol):
+    """Turns the handler of chunks into a `JobDefinition` whose `job` takes one item of the list."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[JobContext[StateT]], list[R]], object], /
+    ) -> JobDefinition[..., [R], Any]: ...
+
+    @overload
+    def __call__(self, function: Callable[[list[R]], object], /) -> JobDefinition[..., [R], Any]: ...
+
+
 def declare(
     wire_name: str,
     *,
@@ -180,6 +201,7 @@ def declare(
     version: int | None = None,
     removed_steps: Iterable[str] = (),
     enqueue_hooks: Sequence[EnqueueHook] = (),
+    chunking: Chunking | None = None,
     register: Callable[[AnyJobDefinition], None],
 ) -> JobDecorator:
     """The decorator of `App.job`, which documents the arguments.
@@ -205,6 +227,8 @@ def declare(
         rules = None if retry is None else check_retry(retry)
     except TypeError as error:
         raise DefinitionError(f"The retry policy of {what}: {error}.") from None
+    if chunking is not None:
+        chunking.check(what, rules or Retry(), timeout)
 
     def decorate(function: Callable[..., Any], /) -> JobDefinition[Any, Any, Any]:
         if isinstance(function, JobDefinition):
@@ -223,6 +247,7 @@ def declare(
             version=version,
             removed_steps=removed_steps,
             enqueue_hooks=enqueue_hooks,
+            chunking=chunking,
         )
         register(definition)
         return definition

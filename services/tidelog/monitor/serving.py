@@ -51,6 +51,7 @@ async def serve_monitor(
     user: str,
     any_port: bool = False,
     application: Application | None = None,
+    owns_logging: bool = True,
 ) -> AsyncIterator[Served]:
     """Listen on an address.
 
@@ -60,6 +61,7 @@ async def serve_monitor(
         user: whom the link signs in.
         any_port: whether to use another port if this one is taken.
         application: as for `monitor_app`.
+        owns_logging: whether it may silence uvicorn's loggers. An application's own server uses them too.
 
     Raises:
         MonitorError: the address is in use, or open to others without sign-in; or the access file is
@@ -78,13 +80,13 @@ async def serve_monitor(
     with _listen(host, port, any_port=any_port) as listener:
         config = uvicorn.Config(
             app,
-            access_log=False,
+            access_log=not owns_logging,
             # The server drops a request whose head is larger. Up to this size, the gate names the limit.
             h11_max_incomplete_event_size=_MAX_HEAD_BYTES,
             http="h11",  # httptools has no such limit
             lifespan="off",
             log_config=None,
-            log_level="warning",
+            log_level="warning" if owns_logging else None,
             proxy_headers=False,  # the gate reads them, from trusted proxies only
             server_header=False,
             timeout_graceful_shutdown=_STOP_SECONDS,
@@ -100,8 +102,8 @@ async def serve_monitor(
             finally:
                 stopped.cancel()
                 app.state.streams.closed.set()
-                # It logs a traceback for each request that it cancels now, for example of a slow client.
-                logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
+                if owns_logging:  # it logs a traceback for each request that it cancels now
+                    logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
                 server.should_exit = True
                 await serving
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from hashlib import blake2b
-from typing import Final, TypeAlias
+from typing import Final, Generic, TypeAlias
+
+from typing_extensions import TypeVar
 
 from tidelog.values.codec import ValueCodec
 from tidelog.values.rows import is_guarded
@@ -16,6 +18,8 @@ from tidelog_events.wire import plain
 
 FindJob: TypeAlias = Callable[[], Coroutine[None, None, JobRecord | None]]
 """Finds the job of the event. It must run on the event loop of the observer's connection to the log."""
+
+StateT_co = TypeVar("StateT_co", covariant=True, default=object)
 
 _FIND_SECONDS: Final = 600.0
 """The timeout of `job_sync`. The handler's own timeout is normally shorter."""
@@ -35,7 +39,7 @@ def decrypting(find_job: FindJob, codec: ValueCodec, observer_id: str | None = N
     return find_and_decrypt
 
 
-class ObserverContext:
+class ObserverContext(Generic[StateT_co]):
     """One delivery of a transition to an observer.
 
     Handlers that declare a parameter of this type get it. Tests may create one.
@@ -48,7 +52,10 @@ class ObserverContext:
         observer_id: the observer's id.
         try_number: counts from 1. It starts at 1 again when another process takes over the partition.
         is_redrive: whether this delivers a dead letter again.
+        state: what `App(lifespan=...)` yields. Only an observer with `shared_loop=True` has this attribute.
     """
+
+    state: StateT_co
 
     def __init__(
         self,

@@ -131,6 +131,7 @@ class ObserverDefinition:
         redact: removes secrets from its errors.
         thread_hooks: surround a plain handler, in its thread.
         encryption: decrypts the events and jobs that the handler gets.
+        shared_loop: whether the handler runs on the event loop of the application's lifespan.
     """
 
     observer_id: ObserverId
@@ -144,6 +145,7 @@ class ObserverDefinition:
     redact: Redact = DEFAULT_REDACTOR
     thread_hooks: tuple[ThreadHook, ...] = ()
     encryption: Encryption | None = None
+    shared_loop: bool = False
 
     async def call(self, context: ObserverContext) -> None:
         """Run the handler on the current event loop. Raises what it raises."""
@@ -213,6 +215,7 @@ def declare_observer(
     thread_hooks: tuple[ThreadHook, ...] = (),
     redact: Redact = DEFAULT_REDACTOR,
     encryption: Encryption | None = None,
+    shared_loop: bool = False,
     register: Callable[[ObserverDefinition], None],
 ) -> Callable[[HandlerT], HandlerT]:
     """Create the decorator that `App.observer` returns.
@@ -234,6 +237,8 @@ def declare_observer(
     def decorate(function: HandlerT) -> HandlerT:
         if _is_generator(function):
             raise BadObserver(f"{_name_of(function)}, the handler of {subject}, contains `yield`. Remove it.")
+        if shared_loop and not _is_async(function):
+            raise BadObserver(f"{subject} has shared_loop, so {_name_of(function)} must be an `async def`.")
         register(
             ObserverDefinition(
                 observer_id=ObserverId(observer_id),
@@ -245,6 +250,7 @@ def declare_observer(
                 redact=redact if encryption is None else WithoutMessages(redact),
                 encryption=encryption,
                 thread_hooks=thread_hooks,
+                shared_loop=shared_loop,
                 is_async=_is_async(function),
                 parameters=_parameters_of(function, subject),
             )

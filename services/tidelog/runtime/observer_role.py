@@ -12,10 +12,12 @@ from tidelog.app import App
 from tidelog.client.sending.encoding import open_codec
 from tidelog.metrics.probes import log_responds, probed
 from tidelog.observer.definition import ObserverDefinition
+from tidelog.roles.observer.handlers import SharedLoop
 from tidelog.roles.observer.observer import Observer, ObserverSettings, run_observer
 from tidelog.roles.observer.offsets import start_offsets
+from tidelog.roles.worker.lifespan import Lifespan
 from tidelog.runtime.connections import open_log
-from tidelog.runtime.roles import OpenRole, Role, on_own_loop, require_topics
+from tidelog.runtime.roles import OpenRole, Role, on_own_loop, require_topics, run_roles
 from tidelog.runtime.topic_role import check_can_run, open_source_or_sink, sources_and_sinks
 from tidelog.settings import Settings
 
@@ -23,9 +25,16 @@ logger = logging.getLogger("tidelog.cli")
 
 
 def select_observers(
-    app: App, ids: Collection[str], grace_seconds: float, *, metrics_enabled: bool
+    app: App,
+    ids: Collection[str],
+    grace_seconds: float,
+    *,
+    metrics_enabled: bool,
+    shared: SharedLoop | None = None,
 ) -> dict[str, OpenRole]:
     """How to open the observers, sinks and sources with these ids, or all if there are no ids.
+
+    Observers with `shared_loop` run on `shared`.
 
     Raises:
         UnknownObserver: the application does not declare one of them.
@@ -34,7 +43,12 @@ def select_observers(
     ends = sources_and_sinks(app)
     selected: dict[str, OpenRole] = {
         each.observer_id: partial(
-            _open_observer, app.settings, each, grace_seconds, metrics_enabled=metrics_enabled
+            _open_observer,
+            app.settings,
+            each,
+            grace_seconds,
+            shared if each.shared_loop else None,
+            metrics_enabled=metrics_enabled,
         )
         for each in app.observers.select(ids, others=ends)
     }
@@ -62,8 +76,27 @@ async def open_observers(selected: Mapping[str, OpenRole]) -> AsyncIterator[Role
 
 
 @asynccontextmanager
+async def open_in_lifespan(
+    app: App, selected: Mapping[str, OpenRole], shared: SharedLoop
+) -> AsyncIterator[Role]:
+    """As `open_observers`, but within the application's lifespan if one of them has `shared_loop`."""
+    async with open_observers(selected) as observe:
+        if not any(each.shared_loop and each.observer_id in selected for each in app.observers):
+            yield observe
+            return
+        async with Lifespan(app.lifespan(app), app.registry.redact) as lifespan:
+            shared.state = lifespan.state
+            yield partial(run_roles, [observe, lifespan.run])
+
+
+@asynccontextmanager
 async def _open_observer(
-    settings: Settings, definition: ObserverDefinition, grace_seconds: float, *, metrics_enabled: bool
+    settings: Settings,
+    definition: ObserverDefinition,
+    grace_seconds: float,
+    shared: SharedLoop | None,
+    *,
+    metrics_enabled: bool,
 ) -> AsyncIterator[Role]:
     async with open_log(settings) as log, open_codec(definition.encryption, settings) as codec:
         await require_topics(log, settings)
@@ -75,7 +108,9 @@ async def _open_observer(
 
         def make() -> Observer:
             nonlocal observer
-            observer = Observer(log, settings.topics, definition, settings=chosen, starts=starts, codec=codec)
+            observer = Observer(
+                log, settings.topics, definition, settings=chosen, starts=starts, codec=codec, shared=shared
+            )
             return observer
 
         run = partial(run_observer, definition.observer_id, make)

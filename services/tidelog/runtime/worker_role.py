@@ -40,9 +40,10 @@ async def open_worker(
     *,
     prune: bool,
     metrics_enabled: bool,
-    give_up: Callable[[WorkerHangs], object],
+    give_up: Callable[[WorkerHangs], object] | None,
     lifeline: int | None = None,
     limits: WorkerLimits = NO_LIMITS,
+    entered: Lifespan | None = None,
 ) -> AsyncIterator[Role]:
     """Open a worker on this event loop, with the application's lifespan and its declared schedules.
 
@@ -53,8 +54,10 @@ async def open_worker(
         prune: whether to delete schedules that the application no longer declares.
         metrics_enabled: whether anybody reads its metrics.
         give_up: ends the process. It is called on another thread if a hanging handler blocks this loop.
+            None if the process is the application's. Its garbage collection is then left alone, too.
         lifeline: the socket on which the parent process learns that the worker is ready.
         limits: when the worker retires.
+        entered: the lifespan, if the caller enters and leaves it.
     """
 
     metrics = probe = None
@@ -72,7 +75,7 @@ async def open_worker(
         Client.using(
             exchange, partitions, projection=projection, encryption=app.encryption, large_values=app_settings
         ) as client,
-        Lifespan(app.lifespan(app), app.registry.redact) as lifespan,
+        nullcontext(entered) if entered else Lifespan(app.lifespan(app), app.registry.redact) as lifespan,
     ):
         client.enqueue_hooks = app.registry.enqueue_hooks
         worker = Worker(
@@ -92,10 +95,12 @@ async def open_worker(
         if limits.hard_timeout and lifeline is not None:
             worker.ended.add_done_callback(partial(exit_if_hanging, lifeline))
             scoreboard = share_scoreboard(lifeline, worker.ended)
-        worker.ended.add_done_callback(partial(give_up_if_blocked, asyncio.get_running_loop(), give_up))
+        if give_up is not None:
+            worker.ended.add_done_callback(partial(give_up_if_blocked, asyncio.get_running_loop(), give_up))
 
         async def work(stopped: asyncio.Event) -> None:
-            gc.freeze()  # so that collections skip everything that was imported
+            if give_up is not None:
+                gc.freeze()  # so that collections skip everything that was imported
             report_ready(lifeline)
             async with _declared_schedules(app, prune=prune):
                 watching = asyncio.create_task(watch_pool(worker.report_hanging_threads))
@@ -103,7 +108,8 @@ async def open_worker(
                     await worker.run(stopped, scoreboard)
                 finally:
                     watching.cancel()
-            await lifespan.leave()  # here, because `tidelog up` now stops the engine
+            if entered is None:
+                await lifespan.leave()
 
         with nullcontext() if probe is None else expected(probe), watch_for_stop(lambda: stop.was_signalled):
             yield work

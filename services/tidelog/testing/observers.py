@@ -61,7 +61,9 @@ class VirtualObservers:
         executor: VirtualExecutor,
         loop: asyncio.AbstractEventLoop,
         codec: ValueCodec,
+        state: object,
     ) -> None:
+        self._state = state
         self._codec = codec
         self._definitions = list(definitions)
         self._ledger = ledger
@@ -108,6 +110,8 @@ class VirtualObservers:
             find_job=decrypting(find_job, self._codec, definition.observer_id),
             loop=self._loop,
         )
+        if definition.shared_loop:
+            context.state = self._state
         attempt = self._executor.begin(
             f"observer {definition.observer_id!r} for event {context.idempotency_key}"
         )

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
+from functools import partial, wraps
 
 import pytest
 
+from tidelog import App, DefinitionError
 from tidelog.roles.worker.lifespan import Lifespan, LifespanFailed
 
 
@@ -16,6 +18,27 @@ async def failing(when):
         raise OSError("password=hunter2")
     yield
     raise OSError("password=hunter2")
+
+
+async def without_app():
+    yield
+
+
+async def with_settings(app, settings):
+    yield app, settings
+
+
+@pytest.mark.parametrize("function", [without_app, with_settings])
+@pytest.mark.parametrize("decorate", [asynccontextmanager, lambda function: function])
+def test_a_wrong_signature_is_refused_where_it_is_declared(function, decorate):
+    with pytest.raises(DefinitionError, match=f"async def {function.__name__}.app."):
+        App(lifespan=decorate(function))
+
+
+def test_a_decorator_may_supply_further_arguments():
+    opening = asynccontextmanager(with_settings)
+    for lifespan in (wraps(opening)(lambda *given: opening(*given, 1)), partial(opening, settings=1)):
+        assert App(lifespan=lifespan).lifespan is lifespan
 
 
 @pytest.mark.parametrize("when", ["start", "end"])

@@ -2,13 +2,16 @@
 
 Async handlers share an event loop, and plain functions have a thread each. A handler that still runs after
 its timeout is abandoned: it keeps its loop or thread, and the next handler gets another.
+Only the application's loop, which an observer may ask to share, is never replaced.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, TypeAlias
@@ -37,20 +40,32 @@ class Refusal(FailureText):
     retry_after: float
 
 
+@dataclass(slots=True)
+class SharedLoop:
+    """The event loop of the application's lifespan. `state` is set before any observer runs."""
+
+    loop: asyncio.AbstractEventLoop
+    state: object = None
+
+
 class Handlers:
     """Calls the handler of one observer. Several partitions may call it at the same time.
 
     Args:
         definition: the observer.
         cancel_seconds: how long a cancelled handler may take to end before it is abandoned.
+        shared: where the handler runs, if not on a loop of its own.
     """
 
-    def __init__(self, definition: ObserverDefinition, *, cancel_seconds: float) -> None:
+    def __init__(
+        self, definition: ObserverDefinition, *, cancel_seconds: float, shared: SharedLoop | None = None
+    ) -> None:
+        self._shared = shared
         self._definition = definition
         self._cancel_seconds = cancel_seconds
         self._name = f"tidelog-observer-{definition.observer_id}"
         self._threads = DaemonThreads(self._name)
-        self._loop: _HandlerLoop | None = None
+        self._loop: _HandlerTasks | None = None
         self._hanging: set[Outcome] = set()
 
     async def run(self, context: ObserverContext) -> FailureText | None:
@@ -62,7 +77,10 @@ class Handlers:
         await self._wait_for_hanging()
         outcome: Outcome = Future()
         outcome.set_running_or_notify_cancel()  # else a cancellation of this call would mark it as done
-        loop: _HandlerLoop | None = None
+        loop: _HandlerTasks | None = None
+        if self._shared is not None:
+            context.state = self._shared.state
+            self._loop = self._loop or _HandlerTasks(self._definition, self._shared.loop)
         if self._definition.is_async:
             loop = self._loop = self._loop or _HandlerLoop(self._name, self._definition)
             loop.call(outcome, context)
@@ -89,7 +107,7 @@ class Handlers:
             self._loop = None
         self._threads.close()
 
-    def _abandon(self, outcome: Outcome, loop: _HandlerLoop | None) -> None:
+    def _abandon(self, outcome: Outcome, loop: _HandlerTasks | None) -> None:
         self._hanging.add(outcome)
         if loop is not None:
             loop.cancel_call(outcome)
@@ -114,38 +132,55 @@ class Handlers:
             self._hanging = {outcome for outcome in self._hanging if not outcome.done()}
 
 
-class _HandlerLoop(LoopThread[object]):
-    """The event loop of async handlers. After `retire` it ends with its last handler."""
+class _HandlerTasks:
+    """The tasks of async handlers on an event loop. Other threads call the public methods."""
 
-    def __init__(self, name: str, definition: ObserverDefinition) -> None:
-        super().__init__(name)
-        self._definition = definition
+    def __init__(self, definition: ObserverDefinition, loop: asyncio.AbstractEventLoop) -> None:
+        self._definition, self._loop = definition, loop
         self._tasks: dict[Outcome, asyncio.Task[FailureText | None]] = {}
-        self._is_retired = False
-        self.start(asyncio.Event().wait)
 
     def call(self, outcome: Outcome, context: ObserverContext) -> None:
-        self.call_soon(lambda: self._call(outcome, context))
+        self._soon(lambda: self._call(outcome, context))
 
     def cancel_call(self, outcome: Outcome) -> None:
-        self.call_soon(lambda: outcome in self._tasks and self._tasks[outcome].cancel())
+        self._soon(lambda: outcome in self._tasks and self._tasks[outcome].cancel())
 
     def retire(self) -> None:
-        self.call_soon(self._retire)
+        """No further handler will be called."""
+
+    def _soon(self, call: Callable[[], object]) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(call)
 
     def _call(self, outcome: Outcome, context: ObserverContext) -> None:
         task = self._loop.create_task(_await(self._definition, context), context=Context())
         self._tasks[outcome] = task
         task.add_done_callback(lambda _: self._end(outcome))
 
+    def _end(self, outcome: Outcome) -> None:
+        task = self._tasks.pop(outcome)
+        never_ran = FailureText("CancelledError", "CancelledError: before the handler started")
+        outcome.set_result(never_ran if task.cancelled() else task.result())
+
+
+class _HandlerLoop(LoopThread[object], _HandlerTasks):
+    """An event loop for one observer's handlers. After `retire` it ends with its last handler."""
+
+    def __init__(self, name: str, definition: ObserverDefinition) -> None:
+        super().__init__(name)
+        self._is_retired = False
+        self.start(asyncio.Event().wait)
+        _HandlerTasks.__init__(self, definition, self._loop)
+
+    def retire(self) -> None:
+        self.call_soon(self._retire)
+
     def _retire(self) -> None:
         self._is_retired = True
         self._stop_if_idle()
 
     def _end(self, outcome: Outcome) -> None:
-        task = self._tasks.pop(outcome)
-        never_ran = FailureText("CancelledError", "CancelledError: before the handler started")
-        outcome.set_result(never_ran if task.cancelled() else task.result())
+        super()._end(outcome)
         self._stop_if_idle()
 
     def _stop_if_idle(self) -> None:

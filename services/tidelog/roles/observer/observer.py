@@ -20,7 +20,7 @@ from tidelog.observer.definition import ObserverDefinition
 from tidelog.observer.errors import OffsetNotInLog
 from tidelog.roles.observer.delivery import Deliveries, ObserverCounters
 from tidelog.roles.observer.expiry import ExpiryWatch
-from tidelog.roles.observer.handlers import Handlers
+from tidelog.roles.observer.handlers import Handlers, SharedLoop
 from tidelog.roles.observer.offsets import followed_topic
 from tidelog.roles.observer.partition import PartitionConsumer
 from tidelog.roles.observer.redrive import Redriver
@@ -93,6 +93,7 @@ class Observer:
         topics: the names of the installation's topics.
         definition: the declared observer.
         starts: by partition, the offset at which it starts if none is committed.
+        shared: see `Handlers`.
     """
 
     def __init__(
@@ -105,13 +106,14 @@ class Observer:
         settings: ObserverSettings | None = None,
         clock: Clock = wall_clock,
         codec: ValueCodec = PLAIN,
+        shared: SharedLoop | None = None,
     ) -> None:
         self._log = log
         self._topics = topics
         self._starts = starts
         self._observer_id = definition.observer_id
         self._settings = settings or ObserverSettings()
-        self._handlers = Handlers(definition, cancel_seconds=self._settings.cancel_seconds)
+        self._handlers = Handlers(definition, cancel_seconds=self._settings.cancel_seconds, shared=shared)
         self._deliveries = Deliveries(log, topics, definition, self._handlers, clock, codec)
         self._consumers: dict[int, PartitionConsumer] = {}
         self._revoked: dict[int, PartitionConsumer] = {}

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from tidelog.handler.attempt_log import AttemptLog
 from tidelog.handler.context import CancelSignal, JobContext
@@ -25,6 +26,8 @@ from tidelog_events.jsontext import JsonBytes
 from tidelog_events.replies import Grant
 
 T = TypeVar("T")
+
+_NO_IDLING: Final = nullcontext(lambda: None)
 
 
 class HandlerExecutor:
@@ -54,6 +57,10 @@ class HandlerExecutor:
     def cancel_signal(self, grant: Grant) -> CancelSignal:  # noqa: ARG002  the harness needs it
         """The `ctx.cancelled` of an attempt."""
         return CancelSignal()
+
+    def idle(self, grant: Grant) -> AbstractContextManager[Callable[[], None]]:  # noqa: ARG002
+        """Tells a harness that an attempt waits for others, until the block ends or its value is called."""
+        return _NO_IDLING
 
     def now(self) -> Instant:
         """The current time."""

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final, Self
 
 from tidelog.handler.failure import failure_text
+from tidelog.util.clock import unless_stopped
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.errors import TidelogError
 
@@ -70,6 +71,11 @@ class Lifespan:
         """Leave the lifespan before the end of the block, with a time limit. Raises `LifespanFailed`."""
         if (failure := await self._end(self._leave_seconds)) is not None:
             raise failure
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Act as a role: leave the lifespan when `stop` is set. Raises `LifespanFailed` if it ends before."""
+        await unless_stopped(stop, asyncio.wait([self.task]))
+        await self.leave()
 
     async def _run(self) -> None:
         async with self._context as self.state:

@@ -38,6 +38,7 @@ from tidelog.handler.topics import RecordNotStored, RecordUndecodable, arguments
 from tidelog.log.port import LogUnavailable
 from tidelog.roles.worker import outcomes
 from tidelog.roles.worker.attempt_codec import AttemptCodec, StoreWaits, has_references, refuse_envelopes
+from tidelog.roles.worker.chunks import Chunks
 from tidelog.roles.worker.driver_port import (
     Action,
     Began,
@@ -152,6 +153,7 @@ class Runner:
         self._may_linger = may_linger
         self._warned: dict[Hashable, None] = {}
         self._runs: dict[LeaseKey, HandlerRun] = {}
+        self._chunks = Chunks(self._executor, self._calls, registry.thread_hooks, slots, self.stop)
 
     def perform(self, action: Action) -> None:
         """Do what the driver decided."""
@@ -163,6 +165,7 @@ class Runner:
             case StopUnstarted():
                 for key in list(self._runs):
                     self.stop(key, StopReason.SHUT_DOWN, unless_begun=True)
+                self._calls.call_soon(self._chunks.stop_filling)
             case Extend(key, lease_expiry):
                 self.extend(key, lease_expiry)
             case _:
@@ -187,7 +190,7 @@ class Runner:
         cancelled, is_encrypted = self._executor.cancel_signal(grant), self._is_encrypted
         must_ask = definition.version and self.engines and not self.engines.has_offered(STRICT_STEPS, grant)
         codec = self._new_codec(grant, cancelled.is_set) if is_large or is_encrypted or must_ask else None
-        context = (JobContext if definition.version is None else StrictContext)(
+        context = definition.context_class(
             grant,
             client=self._client,
             new_follow_up=lambda *arguments: self._new_follow_up(key, codec)(*arguments),
@@ -405,7 +408,11 @@ class Runner:
         try:
             arguments = _arguments(run)
             try:
-                if self._middleware or run.codec is not None or run.definition.version:
+                if (
+                    self._middleware
+                    or run.codec is not None
+                    or run.definition.context_class is not JobContext
+                ):
                     value = await self._call_through_middleware(run, arguments)
                 else:
                     value = await run.definition.function(**arguments)
@@ -447,7 +454,9 @@ class Runner:
         async def call_handler() -> object:
             nonlocal result
             result = None
-            if run.definition.signature.is_async:
+            if run.definition.chunking is not None:
+                result = await self._chunks.call(run, arguments)
+            elif run.definition.signature.is_async:
                 with _around_handler(run):
                     result = await run.definition.function(**arguments)
             else:

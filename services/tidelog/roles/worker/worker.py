@@ -147,6 +147,7 @@ class Worker:
             ", ".join(self._policy.queues),
             self._settings.concurrency,
         )
+        self._warn_of_small_chunks()
         self._pump.start(runner)
         finished = asyncio.wrap_future(self._pump.finished)
         stopping = asyncio.create_task(stop.wait(), name="tidelog worker stop")
@@ -169,6 +170,19 @@ class Worker:
         finally:
             stopping.cancel()
             runner.close()
+
+    def _warn_of_small_chunks(self) -> None:
+        slots = self._settings.concurrency
+        for job in self._registry:
+            if job.chunking is not None and job.chunking.size > slots and job.queue in self._policy.queues:
+                _logger.warning(
+                    "The chunks of %s get at most %d of their %d jobs, because each job takes a slot. Set "
+                    "--concurrency to %d, so that the next chunk fills while one runs.",
+                    job.wire_name,
+                    slots,
+                    job.chunking.size,
+                    2 * job.chunking.size,
+                )
 
     async def _wait_for_end(self, finished: asyncio.Future[list[JobId]], grace_seconds: float) -> None:
         timeout = grace_seconds + SHUTDOWN_CANCEL_SECONDS + CLOSE_SECONDS + _DISCONNECT_SECONDS

@@ -1,0 +1,97 @@
+"""Declares a handler that serves many jobs in one call (docs/contract/chunks.md).
+
+Only the worker's call differs. Everything else sees the signature that the handler would have for one job.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from types import NoneType, UnionType
+from typing import Any, NoReturn, Union, get_args, get_origin
+
+from tidelog.handler.context import JobContext
+from tidelog.handler.durable.errors import InvalidStep
+from tidelog.handler.signature import DefinitionError
+from tidelog.retry import Retry
+from tidelog.util.annotations import HINT_ERRORS, handler_hints, signature_of
+
+
+@dataclass(frozen=True, slots=True)
+class Chunking:
+    """A worker calls the handler when it has `size` jobs, or when the first has waited for `wait` seconds."""
+
+    size: int
+    wait: float
+
+    def check(self, what: str, retry: Retry, timeout: float | None) -> None:
+        """Raise `DefinitionError` if a value is wrong, or conflicts with the job's other options."""
+        if type(self.size) is not int or self.size < 1:
+            raise DefinitionError(f"The size of {what} is {self.size!r}; it must be 1 job or more.")
+        if type(self.wait) not in (int, float) or not 0 <= self.wait < (timeout or float("inf")):
+            raise DefinitionError(
+                f"The wait of {what} is {self.wait!r}; it must be 0 s or more, and less than the timeout."
+            )
+        if retry.policy.max_attempts == 1:
+            raise DefinitionError(
+                f"{what} would never share a call, because a last attempt runs alone. Allow two attempts."
+            )
+
+
+class ChunkContext(JobContext[Any]):
+    """The context of one job of a chunk. A step or a wait of one job would suspend or replay all of them."""
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise InvalidStep(
+            "The handler of a chunk cannot use steps, waits or calls. Use ctx.follow_up to start a job that "
+            "has them."
+        )
+
+    step = step_blocking = sleep = sleep_blocking = _refuse
+    wait_for = wait_for_blocking = call = call_blocking = _refuse
+
+
+def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..., object], str | None]:
+    """A stand-in with the signature for one job, and the name of the parameter for the contexts, if any.
+
+    Raises:
+        DefinitionError: the handler does not take or return lists.
+    """
+    parameters = list(signature_of(function).parameters.values())
+    try:
+        hints = handler_hints(function, [*(each.name for each in parameters), "return"])
+    except HINT_ERRORS as error:
+        raise DefinitionError(f"The type hints of {what} cannot be read: {error}.") from None
+    items = [_item_of(hints.get(each.name, Any)) for each in parameters]
+    are_contexts = [(get_origin(each) or each) is JobContext for each in items]
+    if are_contexts not in ([False], [True, False]) or items[-1] is None:
+        raise DefinitionError(
+            f"The handler of {what} must take one list, such as `rows: list[Row]`. Only `contexts: "
+            "list[JobContext]` may come before it. Put several values of a job into one model."
+        )
+    returned = hints.get("return", Any)
+    if (result := NoneType if returned is NoneType else _item_of(returned)) is None:
+        raise DefinitionError(f"The handler of {what} must return None, or a list with an item for each job.")
+    choices = get_args(result) if get_origin(result) in (Union, UnionType) else (result,)
+    outputs = [each for each in choices if not (isinstance(each, type) and issubclass(each, BaseException))]
+
+    async def stand_in() -> None:
+        """It is async, because each job waits for its chunk on the event loop."""
+
+    argument = parameters[-1].replace(annotation=items[-1], default=inspect.Parameter.empty)
+    vars(stand_in)["__signature__"] = inspect.Signature([argument])
+    stand_in.__annotations__ = {argument.name: items[-1], "return": Union[*outputs or [None]]}
+    return stand_in, parameters[0].name if are_contexts[0] else None
+
+
+def _item_of(hint: Any) -> Any:
+    """The type of the items of a list. None if the hint is no list."""
+    hint = _without_alias(hint)
+    if hint is not Any and (get_origin(hint) or hint) not in (list, Sequence):
+        return None
+    return _without_alias(next(iter(get_args(hint)), Any)) or NoneType
+
+
+def _without_alias(hint: Any) -> Any:
+    return hint if get_args(hint) else getattr(hint, "__value__", hint)

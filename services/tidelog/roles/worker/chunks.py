@@ -1,0 +1,204 @@
+"""Gathers attempts into chunks, and calls their handler once for each chunk (docs/contract/chunks.md).
+
+Each attempt has its own task, in which it joins a chunk in place of calling the handler. An attempt leaves a
+chunk only before the call or after it. So no job is retried, and no slot is free, while the call still works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from types import TracebackType
+from typing import Any, TypeAlias, cast
+
+from tidelog.client.building.ids import handler_clock
+from tidelog.handler.chunks import Chunking
+from tidelog.handler.definitions import AnyJobDefinition
+from tidelog.handler.django_connections import around_async_handler, uses_django
+from tidelog.handler.failure import TryAgain, failure_text
+from tidelog.handler.hooks import ThreadHook, call_with_hooks
+from tidelog.roles.worker.driver_port import LeaseKey, StopReason
+from tidelog.roles.worker.endings import Forecast, forecast
+from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
+from tidelog.util.formatting import plural
+from tidelog.util.threads import CallQueue
+from tidelog_events.instants import SECOND
+
+_Kind: TypeAlias = tuple[AnyJobDefinition, int]
+"""The handler and the size of a chunk."""
+
+
+@dataclass(slots=True, eq=False)
+class _Chunk:
+    """`members` has the argument of each attempt, and the function that ends the attempt's idle wait."""
+
+    kind: _Kind
+    members: dict[HandlerRun, tuple[object, Callable[[], None]]] = field(default_factory=dict)
+    timer: asyncio.TimerHandle | None = None
+    task: asyncio.Task[None] | None = None
+    stopped: dict[HandlerRun, StopReason | None] = field(default_factory=dict)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    results: dict[HandlerRun, object] = field(default_factory=dict)
+    error: BaseException | None = None
+    traceback: TracebackType | None = None
+
+
+class Chunks:
+    """The chunks of one worker. All methods run on the application's event loop.
+
+    Args:
+        executor: runs each call, as if for the chunk's first job.
+        calls: gets back to the event loop from a thread.
+        hooks: surround a plain handler.
+        slots: how many attempts the worker runs at once.
+        stop: asks an attempt to stop.
+    """
+
+    def __init__(
+        self,
+        executor: HandlerExecutor,
+        calls: CallQueue,
+        hooks: tuple[ThreadHook, ...],
+        slots: int,
+        stop: Callable[[LeaseKey, StopReason], None],
+    ) -> None:
+        self._executor, self._calls, self._hooks, self._stop = executor, calls, hooks, stop
+        self._filling: dict[_Kind, _Chunk] = {}
+        self._room: float = slots
+        """How many more attempts may wait for their chunk to fill. When all slots wait, no job can come."""
+
+    def stop_filling(self) -> None:
+        """Call the handlers now, and from now on without waiting."""
+        self._room = -inf
+        for chunk in list(self._filling.values()):
+            self._begin(chunk)
+
+    async def call(self, run: HandlerRun, arguments: dict[str, object]) -> object:
+        """Return the output for one job, or raise its error."""
+        chunking = cast("Chunking", run.definition.chunking)
+        # Retries get ever smaller chunks, so a job that fails each call soon has no neighbours.
+        size = 1 if run.context.is_last_attempt else max(chunking.size >> (run.grant.charged - 1), 1)
+        kind = run.definition, size
+        if (chunk := self._filling.get(kind)) is None:
+            chunk = self._filling[kind] = _Chunk(kind)
+            chunk.timer = asyncio.get_running_loop().call_later(chunking.wait, self._begin, chunk)
+        with self._executor.idle(run.grant) as end_idling:
+            [argument] = arguments.values()
+            chunk.members[run] = argument, end_idling
+            self._room -= 1
+            if len(chunk.members) >= size:
+                self._begin(chunk)
+            elif self._room <= 0:
+                self._begin(max(self._filling.values(), key=lambda each: len(each.members)))
+            while not chunk.ended.is_set():
+                try:
+                    await chunk.ended.wait()
+                except asyncio.CancelledError:
+                    if self._filling.get(kind) is chunk:
+                        self._leave(chunk, run)
+                        raise
+                    self._stop_member(chunk, run)
+        if chunk.error is not None:
+            raise _error_for(run, chunk.error.with_traceback(chunk.traceback), len(chunk.members) - 1)
+        if isinstance(result := chunk.results[run], BaseException):
+            raise result
+        return result
+
+    def _leave(self, chunk: _Chunk, run: HandlerRun) -> None:
+        del chunk.members[run]
+        self._room += 1
+        if not chunk.members:
+            self._close(chunk)
+
+    def _close(self, chunk: _Chunk) -> None:
+        del self._filling[chunk.kind]
+        self._room += len(chunk.members)
+        if chunk.timer is not None:
+            chunk.timer.cancel()
+
+    def _stop_member(self, chunk: _Chunk, run: HandlerRun) -> None:
+        """Cancel the call once no job wants it any more. A timeout counts for all of its jobs."""
+        run.context.cancelled.set()
+        if run in chunk.stopped and chunk.stopped[run] is run.stop:
+            return
+        chunk.stopped[run] = run.stop
+        if run.stop is StopReason.TIMED_OUT:
+            for other in chunk.members:
+                if other.stop is None:
+                    self._stop(other.key, StopReason.TIMED_OUT)
+        if chunk.task is not None and len(chunk.stopped) == len(chunk.members):
+            chunk.task.cancel()
+
+    def _begin(self, chunk: _Chunk) -> None:
+        self._close(chunk)
+        first, (_, end_idling) = next(iter(chunk.members.items()))
+        end_idling()
+        try:
+            if inspect.iscoroutinefunction(first.definition.function):
+                loop = asyncio.get_running_loop()
+                chunk.task = self._executor.create_task(first.grant, loop, _await_handler(chunk))
+                chunk.task.add_done_callback(lambda _: _end(chunk))
+            else:
+                self._executor.submit(first.grant, partial(self._call_in_thread, chunk))
+        except Exception as error:  # noqa: BLE001  no thread can start; the other jobs must not wait forever
+            chunk.error = error
+            _end(chunk)
+
+    def _call_in_thread(self, chunk: _Chunk) -> None:
+        try:
+            _take(chunk, call_with_hooks(self._hooks, partial(_call_handler, chunk)))
+        except BaseException as error:  # noqa: BLE001  each job gets it
+            chunk.error = error
+        self._calls.call_soon(partial(_end, chunk))
+
+
+def _call_handler(chunk: _Chunk) -> Any:
+    definition, runs = chunk.kind[0], list(chunk.members)
+    handler_clock.set(runs[0].context._now)  # noqa: SLF001
+    lists = {definition.signature.parameters[0].name: [argument for argument, _ in chunk.members.values()]}
+    if definition.contexts_name is not None:
+        lists[definition.contexts_name] = [run.context for run in runs]
+    return definition.function(**lists)
+
+
+async def _await_handler(chunk: _Chunk) -> None:
+    try:
+        with around_async_handler if uses_django() else nullcontext():
+            _take(chunk, await _call_handler(chunk))
+    except BaseException as error:  # noqa: BLE001  each job gets it
+        chunk.error = error
+
+
+def _take(chunk: _Chunk, returned: object) -> None:
+    """Raises `TypeError` unless it is certain which result belongs to which job."""
+    results = [None] * len(chunk.members) if returned is None else returned
+    if not isinstance(results, list | tuple) or len(results) != len(chunk.members):
+        found = plural(len(results), "item") if isinstance(results, list | tuple) else type(results).__name__
+        raise TypeError(
+            f"the handler got {plural(len(chunk.members), 'job')} and returned {found}; it must return None,"
+            " or a list with an output or an exception for each job"
+        )
+    chunk.results = dict(zip(chunk.members, results, strict=True))
+
+
+def _end(chunk: _Chunk) -> None:
+    if not chunk.results:  # without an error, the task was cancelled before it began
+        chunk.error = asyncio.CancelledError() if chunk.error is None else chunk.error
+        chunk.traceback = chunk.error.__traceback__
+    chunk.task = None
+    chunk.ended.set()
+
+
+def _error_for(run: HandlerRun, error: BaseException, others: int) -> BaseException:
+    """An error of a shared call must not end a job, because another job may have caused it."""
+    if not others or run.stop or forecast(run.context, error, run.definition.rules) is not Forecast.FAILS:
+        return error
+    message = f"the call with {plural(others, 'other job')} raised {failure_text(error, run.redact).error}"
+    retry = TryAgain(message, delay=run.grant.retry.delay_after(run.grant.charged) / SECOND)
+    retry.__cause__ = error
+    return retry

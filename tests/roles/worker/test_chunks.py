@@ -1,0 +1,105 @@
+"""Chunks in a real worker: stops, lost leases, crashes and too few slots."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+
+import pytest
+from msgspec.structs import replace
+from tests.cli.running import SECONDS, Installation
+
+from tidelog import App, JobContext, NewJob, Retry, Settings
+from tidelog.cli.admin import initialise
+from tidelog.handler.chunks import Chunking
+from tidelog.roles.worker.leases import Heartbeats
+from tidelog_events.transitions import Succeeded
+
+
+async def test_a_stopping_worker_runs_a_chunk_that_is_not_full(installation, caplog):
+    calls, have_begun = [], asyncio.Semaphore(0)
+
+    async def note_start(_, call_next):
+        have_begun.release()
+        await call_next()
+
+    async def work(number: list[int]) -> None:
+        calls.append(sorted(number))
+
+    installation.registry.middleware = (note_start,)
+    installation.job(work, chunking=Chunking(100, 3_600))
+    async with installation.running_worker(concurrency=10):
+        ids = await installation.client.enqueue_many([NewJob("work", {"number": n}) for n in range(3)])
+        for _ in ids:
+            await have_begun.acquire()
+    assert [(await installation.until(each, Succeeded)).attempt for each in ids] == [1, 1, 1]
+    assert calls == [[0, 1, 2]]
+    assert "The chunks of work get at most 10 of their 100 jobs" in caplog.text
+
+
+async def test_a_job_that_loses_its_lease_does_not_stop_the_call(installation, monkeypatch):
+    contexts, has_begun, may_end = [], threading.Event(), threading.Event()
+
+    async def work(each: list[JobContext], number: list[int]) -> list[int]:
+        contexts.extend(each)
+        has_begun.set()
+        await asyncio.to_thread(may_end.wait, SECONDS)
+        return number
+
+    def refuse_first(self, reply):
+        found = complete(self, reply)
+        for lease, answer, sent_at in found:
+            is_first = has_begun.is_set() and lease.grant.job_id == contexts[0].job_id
+            yield lease, replace(answer, renewed=answer.renewed and not is_first), sent_at
+
+    complete = Heartbeats.complete
+    monkeypatch.setattr(Heartbeats, "complete", refuse_first)
+    installation.job(work, chunking=Chunking(2, 3_600))
+    async with installation.running_worker(concurrency=2, lease_seconds=3):
+        await installation.client.enqueue_many([NewJob("work", {"number": n}) for n in range(2)])
+        assert await asyncio.to_thread(has_begun.wait, SECONDS)
+        lost, kept = contexts
+        await lost.cancelled.wait()
+        may_end.set()
+        assert (await installation.until(kept.job_id, Succeeded)).attempt == 1
+
+
+DEADLY = """\
+import os
+import signal
+
+from tidelog import App, GiveUp
+
+app = App()
+
+
+@app.chunk("work", size=8, wait=0.05)
+def work(kind: list[str]) -> list[str | Exception]:
+    if "kills" in kind:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if "raises" in kind:
+        raise ValueError
+    return [GiveUp() if each == "gives up" else each for each in kind]
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2))
+async def test_generated_jobs_end_as_alone_although_one_kills_the_process(tmp_path, postgres_dsn, seed):
+    kinds = ["kills", "raises", "gives up", "cancelled", *["fine"] * 8]
+    random.Random(seed).shuffle(kinds)  # noqa: S311
+    (tmp_path / "deadly.py").write_text(DEADLY, encoding="utf-8")
+    installation = Installation.at(tmp_path).having(log=postgres_dsn, postgres=postgres_dsn)
+    app, retry = App(Settings(log=postgres_dsn, postgres=postgres_dsn)), Retry(6, delays=[0])
+    await initialise(app.settings)
+    with installation.start("engine"), installation.start("projector"):
+        async with app.client() as client:
+            jobs = [NewJob("work", {"kind": each}, retry=retry) for each in kinds]
+            ids = await client.enqueue_many(jobs, timeout=SECONDS)
+            await client.cancel(ids[kinds.index("cancelled")])
+            options = "--supervise", "--concurrency=16", "--lease-seconds=2"
+            with installation.start("worker", "deadly:app", *options):
+                states = [(await client.wait(each, timeout=4 * SECONDS)).state for each in ids]
+    expected = {"fine": "Succeeded", "cancelled": "Cancelled"}
+    assert states == [expected.get(each, "DeadLettered") for each in kinds]

@@ -1,0 +1,291 @@
+"""One call of a handler serves many jobs, and each job ends as it would have alone."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from contextlib import contextmanager, nullcontext
+from datetime import timedelta
+
+import pytest
+from pydantic import BaseModel
+
+from tidelog import App, CancelJob, DefinitionError, GiveUp, JobContext, Retry, StrictContext, current_job
+from tidelog.testing import Harness, SyncHarness, WorkerSettings
+
+SLOTS = WorkerSettings(concurrency=20)
+
+
+class Row(BaseModel):
+    number: int
+
+
+@pytest.fixture(params=["async", "plain"])
+def declare(request):
+    """Declares a plain function as the handler of `work`, which is async or not."""
+
+    def declare(function, app=None, **options):
+        async def waiting(numbers: list[int]) -> list[int | Exception]:
+            await asyncio.sleep(0)
+            return function(numbers)
+
+        def plain(numbers: list[int]) -> list[int | Exception]:
+            return function(numbers)
+
+        app = app or App()
+        handler = waiting if request.param == "async" else plain
+        return app, app.chunk("work", **{"size": 4, "wait": 2, **options})(handler)
+
+    return declare
+
+
+def ends(h):
+    return [(job.state, job.attempt, job.output_value) for job in sorted(h.jobs(), key=lambda j: j.job_id)]
+
+
+async def add(h, work, values, **options):
+    return [await h.enqueue(work.job(one), key=f"{at:03}", **options) for at, one in enumerate(values)]
+
+
+async def test_full_chunks_run_at_once_and_the_rest_after_the_wait(declare):
+    calls = []
+    app, work = declare(lambda numbers: calls.append(numbers) or [2 * each for each in numbers])
+    async with Harness(app, worker=SLOTS, patience=60) as h:
+        await add(h, work, range(10))
+        await h.advance(1.9)
+        assert calls == [[0, 1, 2, 3], [4, 5, 6, 7]]
+        await h.advance(0.1)
+        assert (calls[2:], ends(h)) == ([[8, 9]], [("Succeeded", 1, 2 * each) for each in range(10)])
+
+
+def test_producers_send_one_typed_item_and_each_job_has_its_context_and_middleware():
+    around, hooks = [], []
+
+    async def middleware(ctx, call_next):
+        around.append((ctx.job_id, await call_next()))
+
+    @contextmanager
+    def hook():
+        hooks.append(current_job())
+        yield
+
+    app = App(lifespan=lambda _: nullcontext("pool"), middleware=[middleware], thread_hooks=[hook])
+
+    @app.chunk("insert", size=2, wait=timedelta(seconds=1))
+    def insert(contexts: list[JobContext[str]], row: list[Row]) -> list[Row]:
+        for ctx in contexts:
+            ctx.add_tag(f"{ctx.state} {ctx.job_id}")
+        return row
+
+    with SyncHarness(app) as h:
+        h.enqueue("insert", {"row": {"number": 1}}, key="a")
+        assert h.call(insert.job(Row(number=2)), key="b") == Row(number=2)
+        assert list(h.job("default/a").tags) == ["pool default/a"]
+    assert (around, hooks) == ([("default/a", Row(number=1)), ("default/b", Row(number=2))], [None])
+
+
+async def test_errors_wrong_outputs_and_wrong_payloads_concern_only_their_jobs(declare):
+    results = {1: 1, 2: GiveUp("no such account"), 3: object(), 4: CancelJob("not needed")}
+    app, work = declare(lambda numbers: [results[each] for each in numbers])
+    async with Harness(app, worker=SLOTS) as h:
+        await h.enqueue("work", {"numbers": "one"}, key="wrong")
+        await add(h, work, results)
+        await h.run_due()
+        states = ["Succeeded", "DeadLettered", "DeadLettered", "Cancelled", "Quarantined"]
+        assert [end[:2] for end in ends(h)] == [(state, 1) for state in states]
+
+
+@pytest.mark.parametrize(
+    ("error", "retry"),
+    [
+        (ValueError(), Retry(2)),
+        (ValueError(), Retry(10)),
+        (ValueError(), Retry(10, give_up_on=ValueError)),
+        (ValueError(), Retry(10, retry_on=OSError)),
+        (GiveUp(), Retry(10)),
+    ],
+)
+async def test_a_job_that_fails_every_call_is_the_only_dead_letter(declare, error, retry):
+    def poisoned(numbers):
+        if 5 in numbers:
+            raise error
+
+    app, work = declare(poisoned, size=8, retry=retry)
+    async with Harness(app, worker=SLOTS) as h:
+        await add(h, work, range(8))
+        await h.run_until_idle()
+        assert [state for state, _, _ in ends(h)] == [*["Succeeded"] * 5, "DeadLettered", *["Succeeded"] * 2]
+        assert {attempt for state, attempt, _ in ends(h) if state == "Succeeded"} <= {2, 3, 4}
+
+
+async def test_retries_neither_join_new_jobs_nor_exceed_the_size(declare):
+    calls = []
+
+    def down_at_first(numbers):
+        calls.append(numbers)
+        return [OSError() if len(calls) <= 2 else 0] * len(numbers)
+
+    app, work = declare(down_at_first, retry=Retry(5, delays=[10]))
+    async with Harness(app, worker=SLOTS) as h:
+        await add(h, work, range(8))
+        await h.enqueue(work.job(100), delay=10)
+        await h.run_until_idle()
+    assert calls[2:] == [[0, 1], [2, 3], [4, 5], [6, 7], [100]]
+
+
+@pytest.mark.parametrize("returned", [[1], {1, 2}, "ab", 7])
+async def test_results_that_do_not_match_the_jobs_are_given_to_none_of_them(declare, returned, caplog):
+    app, work = declare(lambda _: returned)
+    async with Harness(app) as h:
+        await add(h, work, range(2))
+        await h.advance(2)
+        assert ends(h) == [("Scheduled", 1, None)] * 2
+    assert caplog.text.count("Error: TypeError: the handler got 2 jobs and returned") == 2
+
+
+async def test_when_all_slots_wait_the_fullest_chunk_runs(declare):
+    calls = []
+    app, work = declare(calls.append, size=100, wait=60)
+    other = app.chunk("other", size=100, wait=60)(lambda texts: calls.append(texts))
+    async with Harness(app, worker=WorkerSettings(concurrency=3)) as h:
+        await h.enqueue_many([other.job("a"), work.job(1), work.job(2)])
+        await h.run_due()
+    assert calls == [[1, 2]]
+
+
+def slow(app, seconds, **options):
+    noted = []
+
+    @app.chunk("work", size=3, wait=20, **options)
+    async def work(numbers: list[int]) -> list[int]:
+        noted.append(numbers)
+        try:
+            await asyncio.sleep(seconds)
+        except asyncio.CancelledError:
+            noted.append("interrupted")
+            raise
+        return numbers
+
+    return work, noted
+
+
+@pytest.mark.parametrize(
+    ("after", "count", "states", "noted"),
+    [
+        (1, 1, ["Cancelled", "Succeeded"], [[1]]),
+        (1, 2, ["Cancelled", "Cancelled"], []),
+        (21, 1, ["Succeeded", "Succeeded"], [[0, 1]]),
+        (21, 2, ["Cancelled", "Cancelled"], [[0, 1], "interrupted"]),
+    ],
+)
+async def test_a_call_is_cancelled_only_with_all_of_its_jobs(after, count, states, noted):
+    work, found = slow(app := App(), 10)
+    async with Harness(app) as h:
+        ids = await add(h, work, range(2))
+        await h.advance(after)
+        for job_id in ids[:count]:
+            await h.cancel(job_id)
+        await h.run_until_idle()
+        assert ([state for state, _, _ in ends(h)], found) == (states, noted)
+
+
+async def test_the_first_timeout_ends_the_call_and_no_job_counts_as_hanging(caplog):
+    work, noted = slow(app := App(), 1_000, timeout=30, retry=Retry(2, delays=[100]))
+    async with Harness(app) as h:
+        ids = [await h.enqueue(work.job(0)), await h.enqueue(work.job(1), delay=15)]
+        await h.advance(30)
+        assert noted == [[0, 1], "interrupted"]
+        assert [h.job(each).state for each in ids] == ["Scheduled"] * 2
+    assert caplog.text.count("will be retried. Error: TimedOut") == 2
+    assert "does not stop" not in caplog.text
+
+
+async def test_steps_are_refused_and_follow_ups_belong_to_their_job():
+    app = App()
+
+    @app.chunk("work", size=2, wait=1, retry=Retry(2))
+    async def work(contexts: list[JobContext], number: list[int]) -> None:
+        for ctx, each in zip(contexts, number, strict=True):
+            ctx.follow_up("next", queue="later", key=str(each))
+            if each:
+                await ctx.sleep("nap", 1)
+
+    async with Harness(app) as h:
+        _, stepping = await add(h, work, range(2))
+        await h.advance(60)
+        assert "cannot use steps" in h.job(stepping).terminal_cause
+        assert [job.job_id for job in h.jobs(queue="later")] == ["later/0"]
+
+
+def no_list(number: int) -> None: ...
+def two_lists(numbers: list[int], texts: list[str]) -> None: ...
+def one_context(ctx: JobContext, numbers: list[int]) -> None: ...
+def strict(contexts: list[StrictContext], numbers: list[int]) -> None: ...
+def one_output(numbers: list[int]) -> int: ...
+def nothing() -> None: ...
+def correct(numbers: list[int]) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("handler", "options", "message"),
+    [
+        *[(each, {}, "must take one list") for each in (no_list, two_lists, one_context, strict, nothing)],
+        (one_output, {}, "must return None, or a list"),
+        (correct, {"size": 0}, "size"),
+        (correct, {"wait": -1}, "wait"),
+        (correct, {"wait": float("nan")}, "wait"),
+        (correct, {"timeout": 1}, "less than the timeout"),
+        (correct, {"retry": Retry(1)}, "runs alone"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(handler, options, message):
+    with pytest.raises(DefinitionError, match=message):
+        App().chunk("work", **{"size": 5, "wait": 1, **options})(handler)
+
+
+KINDS = ["fine"] * 8 + ["flaky", "broken", "gives up", "poison", "hangs", "wrong output", "cancelled"]
+
+
+async def outcomes(seed, *, is_chunked):
+    """Run generated jobs. Returns how each has ended, and the sizes of the calls."""
+    rng, app, tries, sizes = random.Random(seed), App(), Counter(), []  # noqa: S311
+
+    async def one(item):
+        number, kind = item
+        tries[number] += 1
+        if kind == "poison":
+            raise GiveUp
+        await asyncio.sleep(100 if kind == "hangs" else 0.1)
+        if kind == "broken" or (kind == "flaky" and tries[number] == 1):
+            return OSError()
+        return {"gives up": GiveUp(), "wrong output": object()}.get(kind, number)
+
+    async def many(item: list[tuple[int, str]]) -> list[int | Exception]:
+        sizes.append(len(item))
+        return [await one(each) for each in item]
+
+    async def alone(item: tuple[int, str]) -> int:
+        if isinstance(result := await one(item), Exception):
+            raise result
+        return result
+
+    options, size = {"retry": Retry(rng.randint(3, 6), delays=[3]), "timeout": 20}, rng.randint(2, 16)
+    if is_chunked:
+        work = app.chunk("work", size=size, wait=1, **options)(many)
+    else:
+        work = app.job("work", **options)(alone)
+    async with Harness(app, worker=WorkerSettings(concurrency=rng.randint(4, 32))) as h:
+        for number in range(30):
+            kind = rng.choice(KINDS)
+            job_id = await h.enqueue(work.job((number, kind)), key=f"{number:02}", delay=rng.randint(0, 3))
+            if kind == "cancelled":
+                await h.cancel(job_id)
+        await h.run_until_idle()
+        return [(state, output) for state, _, output in ends(h)], sizes
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_each_generated_job_ends_as_it_would_have_alone(seed):
+    (chunked, sizes), (alone, _) = [await outcomes(seed, is_chunked=each) for each in (True, False)]
+    assert (chunked, max(sizes) > 1) == (alone, True)
