@@ -20,18 +20,14 @@ T = TypeVar("T")
 
 
 class CallerThread(Executor):
-    """Belongs to the thread that creates it. As an executor, it runs calls when that thread next waits.
-
-    Attributes:
-        guests: the coroutines for which other event loops wait, such as the loop of a test client.
-    """
+    """Belongs to the thread that creates it. As an executor, it runs calls when that thread next waits."""
 
     def __init__(self) -> None:
         self._ident = threading.get_ident()
         self._work: SimpleQueue[Work] = SimpleQueue()
         self._is_waiting = False
         self._attempt: VirtualAttempt | None = None
-        self.guests: set[object] = set()
+        self.guests: set[object] = set()  # the coroutines for which other event loops wait
         self._spare = DaemonThreads("tidelog-harness-spare")
         self._loop_thread: LoopThread[None] = LoopThread("tidelog-harness-loop")
         started: Future[asyncio.AbstractEventLoop] = Future()

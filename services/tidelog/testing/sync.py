@@ -31,8 +31,6 @@ class SyncHarness(Blocking):
         * A call does not return while a plain handler waits in that thread, for `ctx.cancelled` or another
           job. Virtual time passes until the handler ends, for up to an hour. Meanwhile, other plain handlers
           run in other threads.
-        * The async client works on any event loop, such as that of FastAPI's `TestClient`. The plain handlers
-          that run while such a client waits use other threads.
         * `outbox` is True by default.
     """
 
