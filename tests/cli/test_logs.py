@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import re
+import sys
 
 import pytest
 
@@ -106,3 +107,61 @@ def test_json_on_a_terminal_has_the_same_value_without_control_characters(capsys
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     print_json({"wire_name": "é \u202e \x9b2J"})
     assert capsys.readouterr().out == '{"wire_name":"é \\u202e \\u009b2J"}\n'
+
+
+@pytest.fixture
+def add_console():
+    """Adds a handler to the root logger, as an application does when Tidelog imports it."""
+    added = []
+
+    def add(stream, level=logging.NOTSET):
+        added.append(handler := logging.StreamHandler(getattr(sys, stream)))
+        handler.setLevel(level)
+        handler.setFormatter(logging.Formatter("theirs: %(levelname)s %(message)s"))
+        logging.root.addHandler(handler)
+        return handler
+
+    yield add
+    for handler in added:
+        logging.root.removeHandler(handler)
+
+
+@pytest.mark.parametrize("stream", ["stdout", "stderr"])
+def test_a_console_handler_of_the_application_doubles_no_line(stream, add_console, capsys):
+    set_up_logging(LogLevel.INFO)
+    console = add_console(stream, logging.WARNING)
+    logger = logging.getLogger("shop")
+    logger.warning("once")
+    logging.getLogger("aiokafka").error("retried")
+    assert "".join(capsys.readouterr()) == "theirs: WARNING once\ntheirs: WARNING retried\n"
+    logger.info("below its level")
+    logging.root.removeHandler(console)
+    logger.warning("after its removal")
+    lines = "".join(capsys.readouterr()).splitlines()
+    assert [line.partition(" shop: ")[2] for line in lines] == ["below its level", "after its removal"]
+
+
+def test_a_filter_of_that_handler_sees_each_record_once(add_console, capsys):
+    """A filter that drops repetitions would otherwise drop everything."""
+    set_up_logging(LogLevel.INFO)
+    seen = []
+    add_console("stdout").addFilter(lambda record: seen.append(record) or len(seen) == 1)
+    logging.getLogger("shop").error("lost?")
+    assert capsys.readouterr().out == "theirs: ERROR lost?\n"
+
+
+def test_that_handler_does_not_replace_json(add_console, capsys):
+    set_up_logging(LogLevel.INFO, LogFormat.JSON)
+    add_console("stdout")
+    logging.getLogger("shop").warning("once")
+    assert json.loads(capsys.readouterr().err)["message"] == "once"
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_basic_config_needs_force(force, monkeypatch, capsys):
+    monkeypatch.setattr(logging.root, "handlers", [])
+    set_up_logging(LogLevel.INFO)
+    logging.basicConfig(stream=sys.stdout, force=force)
+    logging.getLogger("shop").warning("once")
+    out, err = capsys.readouterr()
+    assert (out.count("once"), err.count("once")) == ((1, 0) if force else (0, 1))

@@ -153,6 +153,10 @@ def json_handler() -> logging.Handler | None:
     return next((each for each in logging.root.handlers if isinstance(each.formatter, _JsonFormatter)), None)
 
 
+def _consoles() -> list[logging.Handler]:
+    return [e for e in logging.root.handlers if getattr(e, "stream", None) in (sys.stderr, sys.stdout)]
+
+
 def _prints(handler: logging.Handler, record: logging.LogRecord) -> bool:
     return (
         handler in logging.root.handlers and record.levelno >= handler.level and bool(handler.filter(record))
@@ -177,8 +181,7 @@ def set_up_logging(
         if isinstance(earlier.formatter, _TextFormatter):
             root.removeHandler(earlier)
     # Under manage.py, Django's LOGGING comes first. Its text is no substitute for JSON.
-    consoles = [each for each in root.handlers if getattr(each, "stream", None) in (sys.stderr, sys.stdout)]
-    if consoles and log_format is LogFormat.TEXT:
+    if (consoles := _consoles()) and log_format is LogFormat.TEXT:
         handler.addFilter(lambda record: not any(_prints(each, record) for each in consoles))
     root.addHandler(handler)
     root.setLevel(level.upper())
@@ -192,3 +195,6 @@ def set_up_logging(
     if level is not LogLevel.DEBUG:
         handler.addFilter(_KafkaClientFilter())
         handler.addFilter(_OutageFilter())
+    if log_format is LogFormat.TEXT:
+        # Consoles may be added later. Skip those with filters, ours too: a filter may count the records.
+        handler.addFilter(lambda record: all(e.filters or record.levelno < e.level for e in _consoles()))
