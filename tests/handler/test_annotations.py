@@ -4,6 +4,7 @@ import sys
 from decimal import Decimal
 
 import pytest
+from pydantic import PydanticUserError
 
 from tidelog import DefinitionError
 from tidelog.testing import SyncHarness
@@ -142,7 +143,94 @@ def work(sender: "from"):
     assert (job.output_value, seen) == ("Ann", [job.job_id])
 
 
+def alias(name, value, *, is_generic=False):
+    """A `type` statement, or its backport."""
+    if sys.version_info >= (3, 12):
+        return f"\ntype {name}{'[T]' * is_generic} = {value}"
+    return (
+        "\nfrom typing_extensions import TypeAliasType\nT = typing.TypeVar('T')"
+        f"\n{name} = TypeAliasType({name!r}, {value}, type_params={'(T,)' if is_generic else '()'})"
+    )
+
+
+@pytest.mark.parametrize("context", ["JobContext", "StrictContext"])
+@pytest.mark.parametrize("hint", ["Own", "Generic", "Generic[int]", "Generic[Bank]", "Annotated[Again, 1]"])
+def test_the_hint_of_a_context_may_be_an_alias(run, context, hint):
+    source = f"""
+from tidelog import JobContext
+{alias("Own", f"{context}[dict]")}
+{alias("Generic", f"{context}[T]", is_generic=True)}
+{alias("Again", "Annotated[Generic[int], 1]")}
+{alias("Audit", "Seen")}
+{alias("Amount", "Decimal")}
+
+@app.observer("audit", types=["succeeded"])
+async def audit(event, ctx: Audit):
+    seen.append(type(ctx).__name__)
+
+@app.job("other")
+async def other(amount: Amount): ...
+
+other.job(Decimal(1))
+
+@app.job("work")
+async def work(ctx: {hint}):
+    return type(ctx).__name__
+"""
+    job, seen = run(source)
+    assert (job.output_value, seen) == (context, ["ObserverContext"])
+
+
+def test_an_alias_of_a_context_must_come_first_too(run):
+    with pytest.raises(DefinitionError, match="must come first"):
+        run(alias("Own", "StrictContext") + "\n@app.job('work')\ndef work(n: int, ctx: Own): ...")
+
+
+@pytest.mark.parametrize("context", ["JobContext", "StrictContext"])
+def test_a_step_that_returns_self_returns_the_class_that_it_was_called_on(run, context):
+    source = f"""
+from typing import Self
+from pydantic import BaseModel
+
+class Order(BaseModel):
+    @classmethod
+    def load(cls) -> Self:
+        return cls()
+
+    @classmethod
+    @traced
+    def find(cls) -> Self | None:
+        return cls()
+
+    async def split(self) -> Annotated[list[Self], 1]:
+        return [self]
+
+class Rush(Order):
+    fee: int = 5
+
+@app.job("work")
+async def work(ctx: {context}):
+    found = []
+    for cls in (Order, Rush):
+        found.append(await ctx.step(f"load-{{cls.__name__}}", cls.load))
+        found.append(await ctx.step(f"find-{{cls.__name__}}", functools.partial(cls.find)))
+        found += await ctx.step(f"split-{{cls.__name__}}", cls().split)
+    await ctx.sleep("replay", 3_000)
+    return [type(each).__name__ for each in found]
+"""
+    assert run(source)[0].output_value == ["Order"] * 3 + ["Rush"] * 3
+
+
 if sys.version_info >= (3, 12):
+
+    def test_an_alias_of_itself_is_refused(run):
+        with pytest.raises(DefinitionError, match="'ctx'"):
+            run("type Own = Own\n@app.job('work')\ndef work(ctx: Own): ...")
+
+    def test_an_alias_with_an_unknown_name_fails_at_the_first_enqueue(run):
+        """The name may be defined further down, so the declaration cannot refuse it."""
+        with pytest.raises(PydanticUserError, match="define `Bank`"):
+            run("type Own = StrictContext[Bank]\n@app.job('work')\ndef work(ctx: Own): ...\nwork.job()")
 
     def test_a_hint_may_name_a_type_parameter(run):
         source = """

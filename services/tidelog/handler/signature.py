@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from difflib import get_close_matches
 from functools import cached_property
-from typing import Annotated, Any, Final, get_origin
+from typing import Annotated, Any, Final
 
 from pydantic import (
     BaseModel,
@@ -29,7 +29,7 @@ from tidelog.handler.context import JobContext
 from tidelog.handler.hints import UNKNOWN, Check, Schema, check_of, required_object, required_secret
 from tidelog.handler.secrets import BASE64_PATHS, MASK, WithSecrets, revealed, with_bytes
 from tidelog.handler.strict_context import StrictContext
-from tidelog.util.annotations import HINT_ERRORS, handler_hints, hinted_class, signature_of
+from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, hinted_class, signature_of
 from tidelog.values.typed.decoding import decodes_base64, misread, with_lists
 from tidelog.values.typed.hints import UnfitValue, value_type
 from tidelog.values.typed.roundtrip import (
@@ -88,6 +88,10 @@ _MASKED: Final = (
     "is a secret that would not arrive as one. Only arguments may be secrets, and their type hint must say so"
 )
 """Takes the place of `NOT_ENCRYPTED` in an application with encryption."""
+_DEPENDENCY: Final = (
+    "The default of the argument %r of %s is a dependency of FastAPI or taskiq. Tidelog does not resolve it, "
+    "so the handler would get the object itself. Open the resource in the handler or in the App's lifespan."
+)
 
 
 class HandlerSignature:
@@ -122,6 +126,9 @@ class HandlerSignature:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise DefinitionError(f"The handler of {what} yields. Handlers must return their result.")
         arguments = parameters[1:] if context else parameters
+        for each in () if hasattr(function, "__wrapped__") else arguments:  # a decorator may resolve them
+            if type(each.default).__name__.startswith("Depend") and hasattr(each.default, "use_cache"):
+                _logger.warning(_DEPENDENCY, each.name, what)
         hints = _hints(function, arguments, what)
         self._signature = inspect.Signature(arguments)
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
@@ -277,7 +284,11 @@ class HandlerSignature:
         known = list(self._signature.parameters)
         unknown = next((name for name in kwargs if name not in known), None)
         if unknown is None:
-            return self._signature.bind(*args, **kwargs).arguments
+            try:
+                return self._signature.bind(*args, **kwargs).arguments
+            except TypeError as error:
+                advice = ". 'ctx' is an argument unless you write `ctx: JobContext`" if "ctx" in known else ""
+                raise TypeError(f"{error}{advice}") from None
         similar = get_close_matches(unknown, known, n=1)
         hint = f"Did you mean {similar[0]!r}?" if similar else f"Its arguments: {', '.join(known) or 'none'}."
         raise TypeError(f"{self._what} has no argument {unknown!r}. {hint}")
@@ -374,11 +385,6 @@ def _has_set(schema: object) -> bool:
     return isinstance(schema, list | tuple) and any(map(_has_set, schema))
 
 
-def _is_context(hint: Any) -> bool:
-    """Whether a type hint is `JobContext` or `StrictContext`, with or without a type argument."""
-    return any(hint is cls or get_origin(hint) is cls for cls in (JobContext, StrictContext))
-
-
 def _model(
     parameters: list[inspect.Parameter], hints: Mapping[str, Any], what: str, *, is_encrypted: bool
 ) -> type[BaseModel]:
@@ -392,7 +398,7 @@ def _model(
                 "Payloads have named arguments: declare each of them."
             )
         hint = hints.get(parameter.name, Any)
-        if _is_context(hint):
+        if class_of(hint) in (JobContext, StrictContext):
             raise DefinitionError(
                 f"The JobContext of {what} must come first; it is the parameter {parameter.name!r}."
             )

@@ -60,9 +60,16 @@ def hinted_class(function: Callable[..., object], parameter: inspect.Parameter, 
             hint = eval(written[1], _globals_of(function))  # noqa: S307  a dotted name in the function's source
         except (SyntaxError, *HINT_ERRORS):
             return next((each for each in known if each.__name__ == written[2]), None)
-    if get_origin(hint) is Annotated:
-        hint = get_args(hint)[0]
-    return next((each for each in known if each is (get_origin(hint) or hint)), None)
+    return next((each for each in known if each is class_of(hint)), None)
+
+
+def class_of(hint: Any) -> Any:
+    """A hint without its type arguments, `Annotated` and `type` aliases."""
+    origin = get_origin(hint) or hint
+    with suppress(Exception):  # the value of an alias is computed now, and may be any expression
+        if origin is Annotated or type(origin).__name__ == "TypeAliasType":
+            return class_of(get_args(hint)[0] if origin is Annotated else origin.__value__)
+    return origin
 
 
 def _globals_of(function: Callable[..., object]) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, 
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import UnionType
-from typing import Annotated, Any, Final, ParamSpec, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, ParamSpec, Self, TypeVar, Union, get_args, get_origin
 from weakref import WeakKeyDictionary
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
@@ -218,10 +218,11 @@ def return_hint(function: Callable[..., object]) -> Any:
 
     The hints of its parameters are not read, since they may be imported only for type checkers.
     """
-    while isinstance(function := inspect.unwrap(function), partial):
+    outer = function
+    while isinstance(function := inspect.unwrap(outer), partial):
         if isinstance(function, _Returning):
             return function.hint
-        function = function.func
+        outer = function.func
     if inspect.isclass(function):
         return function
     routine = function if inspect.isroutine(function) else type(function).__call__
@@ -231,7 +232,18 @@ def return_hint(function: Callable[..., object]) -> Any:
         raise UnfitValue(
             f"has a type hint that cannot be read: {error}. Import the type at the top of the module"
         ) from None
+    if inspect.ismethod(method := inspect.unwrap(outer, stop=inspect.ismethod)):
+        hint = _with_self(hint, owner if isinstance(owner := method.__self__, type) else type(owner))
     return get_args(hint)[-1] if get_origin(hint) in (Awaitable, Coroutine) else hint
+
+
+def _with_self(hint: Any, owner: type) -> Any:
+    """A hint with this class in place of `Self`. The same object if it has no `Self`."""
+    parts = tuple(_with_self(part, owner) for part in get_args(hint))
+    if parts == get_args(hint):
+        return owner if hint is Self else hint
+    generic: Any = Union if get_origin(hint) is UnionType else get_origin(hint)
+    return generic[parts]
 
 
 def return_type(function: Callable[..., Any]) -> ValueType:
@@ -240,5 +252,7 @@ def return_type(function: Callable[..., Any]) -> ValueType:
     if not inspect.isfunction(key):
         return value_type(return_hint(function))
     if (returns := _return_types.get(key)) is None:
-        returns = _return_types[key] = value_type(return_hint(function))
+        returns = value_type(return_hint(function))
+        if _with_self(hint := return_hint(key), object) is hint:  # `Self` differs for each subclass
+            _return_types[key] = returns
     return returns
