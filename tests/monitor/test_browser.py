@@ -182,6 +182,18 @@ def test_exact_times_are_one_key_or_tap_away(page: Page) -> None:
     )
 
 
+def test_exact_times_leave_room_for_the_reason_of_a_failure(page: Page) -> None:
+    page.set_viewport_size({"width": 1280, "height": 800})
+    page.goto("/failures")
+    switch = page.get_by_role("button", name="Exact times")
+    switch.click()
+    expect(page.locator("tbody time").first).to_have_text(re.compile(r"20\d\d"))
+    reason = page.locator("tbody .error").first.bounding_box()
+    switch.click()  # the choice outlasts the tab
+    assert reason is not None
+    assert reason["width"] >= 200
+
+
 def test_live_updates_begin_even_if_a_script_comes_late(page: Page) -> None:
     def delay(route: Route) -> None:
         time.sleep(0.2)  # a slow network
