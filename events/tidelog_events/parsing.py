@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tidelog_events.bounds import cut_text
+from tidelog_events.codec import MAX_ARRAY
 from tidelog_events.commands import COMMANDS_BY_TYPE, Command
 from tidelog_events.fields import InvalidValue, declared_fields, read_fields
 from tidelog_events.identity import ClientId, CommandId
@@ -42,7 +43,9 @@ def read_object(raw: bytes | None) -> dict[str, Json]:
     except NotJson as error:
         raise NotACommand(str(error)) from None
     if not isinstance(value, dict):
-        raise NotACommand("a command must be a JSON object")
+        raise NotACommand(
+            f"a command must be a JSON object, and an array must hold 1 to {MAX_ARRAY:,} of them"
+        )
     return value
 
 

@@ -119,6 +119,7 @@ async def test_a_record_with_many_commands(wide_house: House) -> None:
     assert [reply["result"] for reply in replies] == ["Ok"] * 6
     assert len({reply["job_id"] for reply in replies}) == 6
     assert [record.value for record in rejected] == [b"7", values[1]]
+    assert "an array must hold 1 to 1,000" in str(rejected[1].headers)
     steps = await wide_house.steps(HOME)
     assert steps == [f"enqueued {reply['job_id']}" for reply in replies[:5]], "in their order"
     counts = [len(values_in(record.value)) for record in await wide_house.reply_records()]
