@@ -30,8 +30,9 @@ _COLD_JOB_BYTES: Final = 400
 """The least memory that a waiting job takes."""
 _CAUSE_SHARE: Final = 0.25
 """With less of the memory than this, jobs are not to blame. The process may run handlers, too."""
-_COPIES_OF_A_DECISION: Final = 4
-"""A decision needs about this many times its size in memory: for its jobs, their records and the request."""
+_COPIES_OF_A_DECISION: Final = 8
+"""A decision takes about five times its size in memory. The rest is for other partitions, since an engine
+that is killed cannot note the failure."""
 _COUNTED_SAMPLE: Final = 10_000
 _READ_SAMPLE: Final = 100
 """A backlog is estimated from samples of these sizes, because a check holds up the event loop."""
