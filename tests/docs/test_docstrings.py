@@ -18,6 +18,7 @@ from tidelog.testing import Harness, SyncHarness
 
 MOST_USED = [
     "App",
+    "App.chunk",
     "App.client",
     "App.job",
     "App.observer",
@@ -39,6 +40,7 @@ MOST_USED = [
     "StrictContext.on_cancel",
     "StrictContext.step",
     "TryAgain",
+    "running",
     "testing.Harness",
     "testing.Harness.job",
     "testing.Harness.run_due",

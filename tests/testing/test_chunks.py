@@ -11,7 +11,18 @@ from datetime import timedelta
 import pytest
 from pydantic import BaseModel
 
-from tidelog import App, CancelJob, DefinitionError, GiveUp, JobContext, Retry, StrictContext, current_job
+from tidelog import (
+    App,
+    CancelJob,
+    DefinitionError,
+    GiveUp,
+    JobContext,
+    Retry,
+    Settings,
+    StrictContext,
+    current_job,
+)
+from tidelog.encryption import Encryption, Keys
 from tidelog.testing import Harness, SyncHarness, WorkerSettings
 
 SLOTS = WorkerSettings(concurrency=20)
@@ -152,6 +163,32 @@ async def test_when_all_slots_wait_the_fullest_chunk_runs(declare):
         await h.enqueue_many([other.job("a"), work.job(1), work.job(2)])
         await h.run_due()
     assert calls == [[1, 2]]
+
+
+def test_an_eager_harness_runs_a_chunk_before_the_enqueue_returns():
+    app = App()
+
+    @app.chunk("work", size=100, wait=60)
+    def work(*, number: list[int]) -> list[int]:
+        return [len(number)] * len(number)
+
+    with SyncHarness(app, eager=True) as h:
+        h.enqueue_many([work.job(1), work.job(2)])
+        assert ends(h) == [("Succeeded", 1, 2)] * 2
+
+
+async def test_encrypted_and_large_values_belong_to_their_jobs(tmp_path):
+    settings = Settings(large_values=tmp_path.as_uri())
+    app = App(settings, encryption=Encryption(Keys({"first": bytes(32)})))
+
+    @app.chunk("double", size=2, wait=1)
+    async def double(text: list[str]) -> list[str]:
+        return [each * len(text) for each in text]
+
+    async with Harness(app) as h:
+        texts = "small", "large" * 30_000
+        ids = await h.enqueue_many([double.job(each) for each in texts])
+        assert [(await h.wait(each)).output_value for each in ids] == [2 * each for each in texts]
 
 
 def slow(app, seconds, **options):

@@ -15,7 +15,7 @@ from tidelog.handler.context import JobContext
 from tidelog.handler.durable.errors import InvalidStep
 from tidelog.handler.signature import DefinitionError
 from tidelog.retry import Retry
-from tidelog.util.annotations import HINT_ERRORS, handler_hints, signature_of
+from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, signature_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..
     except HINT_ERRORS as error:
         raise DefinitionError(f"The type hints of {what} cannot be read: {error}.") from None
     items = [_item_of(hints.get(each.name, Any)) for each in parameters]
-    are_contexts = [(get_origin(each) or each) is JobContext for each in items]
+    are_contexts = [class_of(each) is JobContext for each in items]
     if are_contexts not in ([False], [True, False]) or items[-1] is None:
         raise DefinitionError(
             f"The handler of {what} must take one list, such as `rows: list[Row]`. Only `contexts: "
@@ -80,6 +80,8 @@ def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..
         """It is async, because each job waits for its chunk on the event loop."""
 
     argument = parameters[-1].replace(annotation=items[-1], default=inspect.Parameter.empty)
+    if argument.kind is argument.KEYWORD_ONLY:  # type checkers know `job` only with a positional argument
+        argument = argument.replace(kind=argument.POSITIONAL_OR_KEYWORD)
     vars(stand_in)["__signature__"] = inspect.Signature([argument])
     stand_in.__annotations__ = {argument.name: items[-1], "return": Union[*outputs or [None]]}
     return stand_in, parameters[0].name if are_contexts[0] else None

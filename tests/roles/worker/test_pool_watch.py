@@ -11,8 +11,10 @@ from unittest.mock import Mock
 import pytest
 from tests.roles.engine.house import eventually
 
+from tidelog.handler.chunks import Chunking
 from tidelog.handler.context import running_job
 from tidelog.roles.worker import pool_watch
+from tidelog_events.transitions import Succeeded
 
 SIZE = 20
 """More threads than a worker lets hang."""
@@ -139,3 +141,16 @@ async def test_a_full_pool_stays_while_its_threads_change(pool, caplog, monkeypa
     pool.answers.release(2 * SIZE)
     await asyncio.gather(*busy, last)
     assert not caplog.text
+
+
+async def test_threads_that_chunks_have_given_up_are_noticed_too(pool, installation, caplog):
+    async def work(number: list[int]) -> None:
+        calls = [asyncio.create_task(asyncio.to_thread(pool.ask)) for _ in range(SIZE * len(number))]
+        await eventually(lambda: len(pool.began) == SIZE)
+        for call in calls:
+            call.cancel()
+
+    installation.job(work, chunking=Chunking(1, 0))
+    async with installation.running_worker():
+        await installation.until(await installation.client.enqueue("work", {"number": 1}), Succeeded)
+        await eventually(lambda: "have filled asyncio's pool" in caplog.text)

@@ -24,7 +24,7 @@ from tidelog.handler.failure import TryAgain, failure_text
 from tidelog.handler.hooks import ThreadHook, call_with_hooks
 from tidelog.roles.worker.driver_port import LeaseKey, StopReason
 from tidelog.roles.worker.endings import Forecast, forecast
-from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun
+from tidelog.roles.worker.execution import HandlerExecutor, HandlerRun, first_of_chunk
 from tidelog.util.formatting import plural
 from tidelog.util.threads import CallQueue
 from tidelog_events.instants import SECOND
@@ -86,7 +86,8 @@ class Chunks:
         kind = run.definition, size
         if (chunk := self._filling.get(kind)) is None:
             chunk = self._filling[kind] = _Chunk(kind)
-            chunk.timer = asyncio.get_running_loop().call_later(chunking.wait, self._begin, chunk)
+            wait = chunking.wait if self._executor.lets_chunks_wait else 0
+            chunk.timer = asyncio.get_running_loop().call_later(wait, self._begin, chunk)
         with self._executor.idle(run.grant) as end_idling:
             [argument] = arguments.values()
             chunk.members[run] = argument, end_idling
@@ -159,6 +160,7 @@ class Chunks:
 
 def _call_handler(chunk: _Chunk) -> Any:
     definition, runs = chunk.kind[0], list(chunk.members)
+    first_of_chunk.set(runs[0].context)
     handler_clock.set(runs[0].context._now)  # noqa: SLF001
     lists = {definition.signature.parameters[0].name: [argument for argument, _ in chunk.members.values()]}
     if definition.contexts_name is not None:

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
-from contextvars import Context
+from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
@@ -27,6 +27,9 @@ from tidelog_events.replies import Grant
 
 T = TypeVar("T")
 
+first_of_chunk: Final[ContextVar[JobContext[Any] | None]] = ContextVar("tidelog_chunk", default=None)
+"""In the call for a chunk, which has no `running_job`, the job that the worker holds responsible."""
+
 _NO_IDLING: Final = nullcontext(lambda: None)
 
 
@@ -35,6 +38,8 @@ class HandlerExecutor:
 
     Each attempt has a new `contextvars` context, so nothing leaks from one job into another.
     """
+
+    lets_chunks_wait = True
 
     def __init__(self) -> None:
         self._threads = DaemonThreads("tidelog-job")

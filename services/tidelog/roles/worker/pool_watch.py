@@ -16,6 +16,7 @@ from math import inf
 from typing import Any, Final
 
 from tidelog.handler.context import JobContext, running_job
+from tidelog.roles.worker.execution import first_of_chunk
 from tidelog.roles.worker.outcomes import logger
 from tidelog.util.formatting import first_few
 
@@ -54,7 +55,7 @@ class _Pools:
         self.spare: Executor | None = None
 
     def run_in_executor(self, executor: Executor | None, func: Callable[..., object], *args: object) -> Any:
-        if executor is not None or (job := running_job.get(None)) is None:
+        if executor is not None or (job := running_job.get(None) or first_of_chunk.get()) is None:
             return self._submit(self.spare if executor is None else executor, func, *args)
         call = _PoolCall(job, partial(func, *args))
         call.awaited, self._queued[call] = asyncio.wrap_future(call.result, loop=self._loop), True
