@@ -33,3 +33,4 @@ def test_short_pauses_that_add_up_are_reported_once(caplog):
     for _ in range(1_000):
         throttling.note("shop", 1, "Produce request", 0.02)
     assert (caplog.text.count("A quota throttles the client.id 'shop'"), seen.throttle_seconds) == (1, 0)
+    assert "have taken 5 s within a minute" in caplog.text

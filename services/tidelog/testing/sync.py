@@ -27,7 +27,8 @@ class SyncHarness(Blocking):
 
     How it differs from Harness:
         * Plain handlers and observers run in the thread that opened it, and so do the functions that async
-          ones pass to Django's `sync_to_async`. They use the test's database connection.
+          ones pass to Django's `sync_to_async`. They use the test's database connection, unless a client
+          waits for their job on another event loop.
         * A call does not return while a plain handler waits in that thread, for `ctx.cancelled` or another
           job. Virtual time passes until the handler ends, for up to an hour. Meanwhile, other plain handlers
           run in other threads.

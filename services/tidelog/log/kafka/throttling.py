@@ -39,6 +39,7 @@ class Throttling:
         is_short = seconds < _SHORTEST_SECONDS
         if is_short and self._add_short(seconds) < _SUM_SECONDS:
             return
+        total = f" Such pauses have taken {self._short_seconds:.0f} s within a minute." if is_short else ""
         if seconds >= self._traffic.throttle_seconds:
             self._longest = (
                 f"A quota throttles the client.id {client_id!r}: broker {broker} demanded a pause of"
@@ -46,7 +47,7 @@ class Throttling:
             )
         if not is_short:
             self._traffic.note_throttle(seconds)
-        _logger.log(self._reminder.log_level, "%s", self._longest)
+        _logger.log(self._reminder.log_level, "%s%s", self._longest, total)
 
     def _add_short(self, seconds: float) -> float:
         """Returns the sum of the short pauses in this period."""
