@@ -162,6 +162,19 @@ async def test_a_harness_takes_the_place_of_all_roles_and_has_the_state_for_obse
     assert seen == [("shared", "pool"), ("own", None)]
 
 
+def test_a_source_without_kafka_is_refused_before_a_log_is_created(tmp_path):
+    installation, folder = Installation.at(tmp_path), tmp_path / ".tidelog"
+    source = 'from tidelog import App\napp = App()\napp.job("ship", source="orders")(lambda order: None)'
+    (tmp_path / "orders.py").write_text(source, encoding="utf-8")
+    with installation.start("up", "orders:app") as up:
+        up.expect("needs the log in Kafka")
+    app = App(Settings(postgres=f"embedded:{folder}"))
+    app.job("ship", source="orders")(lambda _: None)
+    with pytest.raises(DefinitionError, match="needs the log in Kafka"):
+        asyncio.run(running(app).__aenter__())
+    assert not list(tmp_path.rglob("PG_VERSION"))
+
+
 def test_a_plain_observer_cannot_share_the_loop():
     with pytest.raises(BadObserver, match="async def"):
         App().observer("plain", shared_loop=True)(lambda _: None)

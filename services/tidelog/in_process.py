@@ -18,6 +18,7 @@ from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
 from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import OpenRole
 from tidelog.runtime.stopping import StopRequest
+from tidelog.runtime.topic_role import check_all_can_run
 from tidelog.runtime.worker_role import open_worker
 from tidelog.util.clock import Backoff, pause
 from tidelog_projections.postgres.embedded import embedded_folder
@@ -83,6 +84,7 @@ async def running(
         if not only_worker:
             from tidelog.cli.admin import initialise
 
+            check_all_can_run(app)
             if embedded_folder(app.settings.log) is not None:  # the server stops with its last user
                 await stack.enter_async_context(open_log(app.settings, create=True))
             await initialise(app.settings, is_implicit=True)

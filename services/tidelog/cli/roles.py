@@ -285,6 +285,7 @@ async def up(
         return
     from tidelog.cli.monitor import monitor_beside
     from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
+    from tidelog.runtime.topic_role import check_all_can_run
 
     worker_settings = _worker_settings(
         queues,
@@ -299,6 +300,7 @@ async def up(
     app = _load(target, prune=prune_schedules)
     settings = app.settings
     metrics_enabled = serve_metrics_of_up(metrics)
+    check_all_can_run(app)
     is_up = asyncio.Event()
 
     async def announce(is_ready: asyncio.Event) -> None:

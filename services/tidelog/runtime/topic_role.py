@@ -42,6 +42,12 @@ def _topics_of(job: AnyJobDefinition) -> dict[str, str]:
     return topics
 
 
+def check_all_can_run(app: App) -> None:
+    """Call this before creating an installation. A log in Postgres would have to be moved afterwards."""
+    for observer_id, job in sources_and_sinks(app).items():
+        check_can_run(app, observer_id, job)
+
+
 def check_can_run(app: App, observer_id: str, job: AnyJobDefinition) -> None:
     """Raise `DefinitionError` if a source or a sink does not fit the installation."""
     settings, topic = app.settings, _topics_of(job)[observer_id]
