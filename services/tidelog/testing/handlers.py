@@ -12,7 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from contextvars import Context
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -117,8 +117,8 @@ class VirtualExecutor(HandlerExecutor):
             self._caller.release(attempt)
         self._wake.set()
 
-    def idle(self, grant: Grant) -> AbstractContextManager[Callable[[], None]]:
-        return self._attempt(grant).waiting()
+    def idle(self, grant: Grant, *, is_idle: bool) -> None:
+        self._attempt(grant).is_idle = is_idle
 
     def on_path(self, grant: Grant) -> OnPath | None:
         return None if self._paths is None else self._paths.follow(grant)

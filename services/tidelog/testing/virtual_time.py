@@ -36,6 +36,7 @@ class VirtualAttempt:
         task: runs the handler, if that is async.
         sleeps: its pending `asyncio.sleep`s.
         is_over: whether it has ended.
+        is_idle: whether it waits for the other jobs of its chunk.
     """
 
     def __init__(self, number: int, what: str, timers: VirtualTimers) -> None:
@@ -44,14 +45,14 @@ class VirtualAttempt:
         self.timers = timers
         self.task: asyncio.Task[Any] | None = None
         self.sleeps: set[asyncio.TimerHandle] = set()
-        self.is_over = False
+        self.is_over = self.is_idle = False
         self._waits: set[object] = set()
         self._blocked: threading.Event | None = None
         self._parked_on: object = None
 
     @property
     def is_waiting(self) -> bool:
-        if self.is_over or self._waits or any(not sleep.cancelled() for sleep in self.sleeps):
+        if self.is_over or self.is_idle or self._waits or any(not sleep.cancelled() for sleep in self.sleeps):
             return True
         if self._blocked is not None and not self._blocked.is_set():
             return True

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from types import TracebackType
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 from tidelog.client.building.ids import handler_clock
 from tidelog.handler.chunks import Chunking
@@ -35,23 +35,24 @@ _Kind: TypeAlias = tuple[AnyJobDefinition, int]
 
 @dataclass(slots=True, eq=False)
 class _Chunk:
-    """`members` has the argument of each attempt, and the function that ends the attempt's idle wait."""
+    """`members` has the argument of each attempt. `waits` has what each awaits, until the call has ended."""
 
     kind: _Kind
-    members: dict[HandlerRun, tuple[object, Callable[[], None]]] = field(default_factory=dict)
+    members: dict[HandlerRun, object] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
     task: asyncio.Task[None] | None = None
     stopped: dict[HandlerRun, StopReason | None] = field(default_factory=dict)
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    waits: dict[HandlerRun, asyncio.Future[None]] = field(default_factory=dict)
     results: dict[HandlerRun, object] = field(default_factory=dict)
     error: BaseException | None = None
     traceback: TracebackType | None = None
 
 
 class Chunks:
-    """The chunks of one worker. All methods run on the application's event loop.
+    """The chunks of one worker. All methods run on `loop`.
 
     Args:
+        loop: the application's event loop.
         executor: runs each call, as if for the chunk's first job.
         calls: gets back to the event loop from a thread.
         hooks: surround a plain handler.
@@ -61,6 +62,7 @@ class Chunks:
 
     def __init__(
         self,
+        loop: asyncio.AbstractEventLoop,
         executor: HandlerExecutor,
         calls: CallQueue,
         hooks: tuple[ThreadHook, ...],
@@ -68,6 +70,7 @@ class Chunks:
         stop: Callable[[LeaseKey, StopReason], None],
     ) -> None:
         self._executor, self._calls, self._hooks, self._stop = executor, calls, hooks, stop
+        self._loop = loop
         self._filling: dict[_Kind, _Chunk] = {}
         self._room: float = slots
         """How many more attempts may wait for their chunk to fill. When all slots wait, no job can come."""
@@ -78,32 +81,36 @@ class Chunks:
         for chunk in list(self._filling.values()):
             self._begin(chunk)
 
-    async def call(self, run: HandlerRun, arguments: dict[str, object]) -> object:
-        """Return the output for one job, or raise its error."""
-        chunking = cast("Chunking", run.definition.chunking)
+    async def call(self, run: HandlerRun, chunking: Chunking, arguments: dict[str, object]) -> object:
+        """Return the output for one job, or raise its error. It runs for each job, so it makes few calls."""
+        grant, loop = run.grant, self._loop
+        may_be_last = grant.deadline or grant.charged >= grant.retry.max_attempts
         # Retries get ever smaller chunks, so a job that fails each call soon has no neighbours.
-        size = 1 if run.context.is_last_attempt else max(chunking.size >> (run.grant.charged - 1), 1)
+        size = 1 if may_be_last and run.context.is_last_attempt else chunking.size >> (grant.charged - 1) or 1
         kind = run.definition, size
         if (chunk := self._filling.get(kind)) is None:
             chunk = self._filling[kind] = _Chunk(kind)
             wait = chunking.wait if self._executor.lets_chunks_wait else 0
-            chunk.timer = asyncio.get_running_loop().call_later(wait, self._begin, chunk)
-        with self._executor.idle(run.grant) as end_idling:
-            [argument] = arguments.values()
-            chunk.members[run] = argument, end_idling
-            self._room -= 1
-            if len(chunk.members) >= size:
-                self._begin(chunk)
-            elif self._room <= 0:
-                self._begin(max(self._filling.values(), key=lambda each: len(each.members)))
-            while not chunk.ended.is_set():
-                try:
-                    await chunk.ended.wait()
-                except asyncio.CancelledError:
-                    if self._filling.get(kind) is chunk:
-                        self._leave(chunk, run)
-                        raise
+            chunk.timer = loop.call_later(wait, self._begin, chunk)
+        [chunk.members[run]] = arguments.values()
+        chunk.waits[run] = loop.create_future()
+        self._executor.idle(grant, is_idle=True)
+        self._room -= 1
+        if len(chunk.members) >= size:
+            self._begin(chunk)
+        elif self._room <= 0:
+            self._begin(max(self._filling.values(), key=lambda each: len(each.members)))
+        while chunk.waits:
+            try:
+                await chunk.waits[run]
+            except asyncio.CancelledError:
+                if self._filling.get(kind) is chunk:
+                    self._leave(chunk, run)
+                    raise
+                if chunk.waits:
+                    chunk.waits[run] = loop.create_future()
                     self._stop_member(chunk, run)
+        self._executor.idle(grant, is_idle=False)
         if chunk.error is not None:
             raise _error_for(run, chunk.error.with_traceback(chunk.traceback), len(chunk.members) - 1)
         if isinstance(result := chunk.results[run], BaseException):
@@ -111,7 +118,8 @@ class Chunks:
         return result
 
     def _leave(self, chunk: _Chunk, run: HandlerRun) -> None:
-        del chunk.members[run]
+        del chunk.members[run], chunk.waits[run]
+        self._executor.idle(run.grant, is_idle=False)
         self._room += 1
         if not chunk.members:
             self._close(chunk)
@@ -137,12 +145,11 @@ class Chunks:
 
     def _begin(self, chunk: _Chunk) -> None:
         self._close(chunk)
-        first, (_, end_idling) = next(iter(chunk.members.items()))
-        end_idling()
+        first = next(iter(chunk.members))
+        self._executor.idle(first.grant, is_idle=False)
         try:
             if inspect.iscoroutinefunction(first.definition.function):
-                loop = asyncio.get_running_loop()
-                chunk.task = self._executor.create_task(first.grant, loop, _await_handler(chunk))
+                chunk.task = self._executor.create_task(first.grant, self._loop, _await_handler(chunk))
                 chunk.task.add_done_callback(lambda _: _end(chunk))
             else:
                 self._executor.submit(first.grant, partial(self._call_in_thread, chunk))
@@ -162,7 +169,7 @@ def _call_handler(chunk: _Chunk) -> Any:
     definition, runs = chunk.kind[0], list(chunk.members)
     first_of_chunk.set(runs[0].context)
     handler_clock.set(runs[0].context._now)  # noqa: SLF001
-    lists = {definition.signature.parameters[0].name: [argument for argument, _ in chunk.members.values()]}
+    lists = {definition.signature.parameters[0].name: list(chunk.members.values())}
     if definition.contexts_name is not None:
         lists[definition.contexts_name] = [run.context for run in runs]
     return definition.function(**lists)
@@ -192,8 +199,10 @@ def _end(chunk: _Chunk) -> None:
     if not chunk.results:  # without an error, the task was cancelled before it began
         chunk.error = asyncio.CancelledError() if chunk.error is None else chunk.error
         chunk.traceback = chunk.error.__traceback__
-    chunk.task = None
-    chunk.ended.set()
+    waits, chunk.waits, chunk.task = chunk.waits, {}, None
+    for each in waits.values():
+        if not each.cancelled():
+            each.set_result(None)
 
 
 def _error_for(run: HandlerRun, error: BaseException, others: int) -> BaseException:

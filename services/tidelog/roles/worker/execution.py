@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
@@ -29,8 +28,6 @@ T = TypeVar("T")
 
 first_of_chunk: Final[ContextVar[JobContext[Any] | None]] = ContextVar("tidelog_chunk", default=None)
 """In the call for a chunk, which has no `running_job`, the job that the worker holds responsible."""
-
-_NO_IDLING: Final = nullcontext(lambda: None)
 
 
 class HandlerExecutor:
@@ -63,9 +60,8 @@ class HandlerExecutor:
         """The `ctx.cancelled` of an attempt."""
         return CancelSignal()
 
-    def idle(self, grant: Grant) -> AbstractContextManager[Callable[[], None]]:  # noqa: ARG002
-        """Tells a harness that an attempt waits for others, until the block ends or its value is called."""
-        return _NO_IDLING
+    def idle(self, grant: Grant, *, is_idle: bool) -> None:
+        """Tell a harness whether an attempt only waits for the other jobs of its chunk."""
 
     def now(self) -> Instant:
         """The current time."""

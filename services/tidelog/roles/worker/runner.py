@@ -22,7 +22,7 @@ from tidelog.client.building.newjob import new_follow_up
 from tidelog.client.client import Client
 from tidelog.client.errors import ClientClosed, ReplyTimeout
 from tidelog.handler.attempt_log import AttemptLog
-from tidelog.handler.context import JobContext, NewFollowUp, running_job
+from tidelog.handler.context import NewFollowUp, running_job
 from tidelog.handler.definitions import AnyJobDefinition, JobDefinition
 from tidelog.handler.django_connections import around_async_handler, uses_django
 from tidelog.handler.durable.errors import StepChanged
@@ -153,7 +153,7 @@ class Runner:
         self._may_linger = may_linger
         self._warned: dict[Hashable, None] = {}
         self._runs: dict[LeaseKey, HandlerRun] = {}
-        self._chunks = Chunks(self._executor, self._calls, registry.thread_hooks, slots, self.stop)
+        self._chunks = Chunks(loop, self._executor, self._calls, registry.thread_hooks, slots, self.stop)
 
     def perform(self, action: Action) -> None:
         """Do what the driver decided."""
@@ -408,12 +408,10 @@ class Runner:
         try:
             arguments = _arguments(run)
             try:
-                if (
-                    self._middleware
-                    or run.codec is not None
-                    or run.definition.context_class is not JobContext
-                ):
+                if self._middleware or run.codec is not None or run.definition.version:
                     value = await self._call_through_middleware(run, arguments)
+                elif run.definition.chunking is not None:
+                    value = await self._chunks.call(run, run.definition.chunking, arguments)
                 else:
                     value = await run.definition.function(**arguments)
             finally:
@@ -455,7 +453,7 @@ class Runner:
             nonlocal result
             result = None
             if run.definition.chunking is not None:
-                result = await self._chunks.call(run, arguments)
+                result = await self._chunks.call(run, run.definition.chunking, arguments)
             elif run.definition.signature.is_async:
                 with _around_handler(run):
                     result = await run.definition.function(**arguments)
