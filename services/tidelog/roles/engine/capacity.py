@@ -67,16 +67,15 @@ class Capacity:
             return False
         return size + sum(other.dirty.size for other in self._states() if other is not state) >= budget
 
-    def note_large_failure(self, partition: int, size: int) -> None:
+    def note_large_failure(self, partition: int) -> None:
         """Make all further decisions small. Otherwise the same command would fail after each takeover."""
         if self._has_large_failed:
             return
         self._has_large_failed, self.decision_room = True, 0
         logger.warning(
-            "Partition %d could not complete a transaction of %s. Until this engine restarts, it splits large"
+            "Partition %d could not complete a large transaction. Until this engine restarts, it splits large"
             " cascades and signals. Set TIDELOG_SMALL_TRANSACTIONS=on to split them from the start.",
             partition,
-            byte_size(size),
         )
 
     def check(self, folder: Path | None, prefix: str) -> None:

@@ -198,7 +198,7 @@ class Processor:
             await self._end_save()
         finally:
             if min(pipeline.uncommitted_bytes, self._settings.atomic_bytes) > self._settings.decision_bytes:
-                self._capacity.note_large_failure(self._partition, pipeline.uncommitted_bytes)
+                self._capacity.note_large_failure(self._partition)
             await pipeline.abort()
             if self._save is not None:  # its thread writes to the store, which is closed next
                 await asyncio.gather(self._save, return_exceptions=True)
