@@ -138,7 +138,7 @@ async def test_only_the_worker_runs_beside_another_process_and_serves_the_dashbo
 
 @pytest.mark.parametrize("name", ["processes", "hard_timeout", "max_memory", "reload"])
 async def test_options_that_need_a_supervisor_are_refused(name):
-    with pytest.raises(DefinitionError, match=f"tidelog worker --{name.replace('_', '-')}"):
+    with pytest.raises(DefinitionError, match=f"{name} needs a supervisor.*Run `tidelog worker`"):
         async with running(App(), **{name: 2}):
             pass
 

@@ -109,7 +109,7 @@ def _worker_settings(options: dict[str, Any]) -> WorkerSettings:
             raise TypeError(f"running() got an unexpected keyword argument {name!r}")
         raise DefinitionError(
             f"{name} needs a supervisor that may end the process, so it cannot be used inside an application."
-            f" Run `tidelog worker --{name.replace('_', '-')}` as a process of its own."
+            " Run `tidelog worker` with this option, as a process of its own."
         )
     return WorkerSettings(**options, max_hanging=MAX_HANGING)
 
