@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, TypedDict, Unpack
 
@@ -14,14 +15,8 @@ from tidelog.app import App, overriding_client
 from tidelog.client.client import Client
 from tidelog.handler.signature import DefinitionError
 from tidelog.roles.worker.settings import WorkerSettings
-from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
-from tidelog.runtime.connections import open_log
 from tidelog.runtime.roles import OpenRole
-from tidelog.runtime.stopping import StopRequest
-from tidelog.runtime.topic_role import check_all_can_run
-from tidelog.runtime.worker_role import open_worker
 from tidelog.util.clock import Backoff, pause
-from tidelog_projections.postgres.embedded import embedded_folder
 
 _logger: Final = logging.getLogger("tidelog")
 
@@ -79,6 +74,15 @@ async def running(
     if (client := overriding_client(app)) is not None:
         yield client
         return
+    # Only now, because clients and tests also work on systems on which the roles cannot be imported.
+    from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
+    from tidelog.runtime.connections import open_log
+    from tidelog.runtime.stopping import StopRequest
+    from tidelog.runtime.topic_role import check_all_can_run
+    from tidelog.runtime.worker_role import open_worker
+    from tidelog_projections.postgres.embedded import embedded_folder
+
+    settings = replace(settings, max_hanging=MAX_HANGING)
     opening = open_worker if only_worker else open_all_roles
     async with AsyncExitStack() as stack:
         if not only_worker:
@@ -111,7 +115,7 @@ def _worker_settings(options: dict[str, Any]) -> WorkerSettings:
             f"{name} needs a supervisor that may end the process, so it cannot be used inside an application."
             " Run `tidelog worker` with this option, as a process of its own."
         )
-    return WorkerSettings(**options, max_hanging=MAX_HANGING)
+    return WorkerSettings(**options)
 
 
 @asynccontextmanager
