@@ -21,6 +21,7 @@ from tidelog.admin.doctor.engines import partition_statuses
 from tidelog.admin.doctor.findings import CheckContext, Health
 from tidelog.inspection import transactions
 from tidelog.inspection.transactions import TransactionWatch, describe_open
+from tidelog.log.address import open_log
 from tidelog.log.kafka.client import BrokerClient
 from tidelog.log.port import NewRecord, TopicPartition
 from tidelog.metrics.definitions import COMMANDS_BEHIND
@@ -78,6 +79,16 @@ async def test_doctor_and_why_name_it_and_advise_no_worker(kafka, on_kafka: Loca
         assert f'the transactional id "{topics.prefix}-\'tidelog purge`"' in text
     assert (reason.code, reason.details["topic"]) == ("open_transaction", on_kafka.topics.commands)
     assert 0.3 <= reason.details["seconds"] < 1_800
+
+
+async def test_concurrent_lookups_on_a_new_connection_all_name_the_producer(kafka, on_kafka) -> None:
+    await on_kafka.initialise()
+    topic, name = on_kafka.topics.commands, on_kafka.topics.prefix
+    async with (
+        held(kafka.address, name, (topic, 0), (topic, 1)),
+        await open_log(f"kafka://{kafka.address}") as log,
+    ):
+        assert [each.transactional_id for each in await log.open_transactions([topic], 0)] == [name, name]
 
 
 @pytest.mark.usefixtures("impatient")

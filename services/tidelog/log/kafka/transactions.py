@@ -45,6 +45,8 @@ async def with_producer(client: BrokerClient, found: OpenTransaction) -> OpenTra
     with suppress(KafkaError, NotImplementedError, TimeoutError):
         async with asyncio.timeout(_DESCRIBE_SECONDS):
             await client.add_topic(found.tp.topic)
+            if client.cluster.leader_for_partition(found.tp) is None:  # only the first to add a topic waits
+                await client.force_metadata_update()
             leader = client.cluster.leader_for_partition(found.tp)
             request = DESCRIBE_PRODUCERS([(found.tp.topic, [found.tp.partition], {})])
             ((_, ((*_, producers, _),), _),) = (await client.send(leader, request)).topics
