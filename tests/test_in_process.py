@@ -7,6 +7,7 @@ import gc
 import logging
 import signal
 from contextlib import asynccontextmanager
+from uuid import uuid4
 
 import asyncpg
 import httpx
@@ -134,6 +135,30 @@ async def test_only_the_worker_runs_beside_another_process_and_serves_the_dashbo
         async with httpx.AsyncClient(timeout=SECONDS) as browser:
             assert (await browser.get(f"http://127.0.0.1:{free_port}/", follow_redirects=True)).is_success
     assert state_of_process() == before
+
+
+async def test_on_kafka_a_chunk_serves_the_members_of_a_batch_and_a_schedule(kafka, settings):
+    changes = {"log": f"kafka://{kafka.address}", "prefix": f"running-{uuid4().hex}"}
+    app, sizes, ticked = App(settings.model_copy(update=changes)), [], asyncio.Event()
+
+    @app.chunk("double", size=5, wait=1)
+    async def double(number: list[int]) -> list[int]:
+        sizes.append(len(number))
+        if -1 in number:
+            ticked.set()
+        return [2 * each for each in number]
+
+    @app.job("total")
+    async def total(ctx: JobContext) -> int:
+        return sum([member.output_value async for member in ctx.members()])
+
+    app.schedule("default/tick", "* * * * * *", double.job(-1))
+    async with asyncio.timeout(SECONDS), running(app, prefetch=20) as client:
+        async with client.batch(total.job()) as batch:
+            await batch.enqueue_many(map(double.job, range(50)))
+        assert await client.result(batch.job_id, timeout=SECONDS) == 2 * sum(range(50))
+        await ticked.wait()
+    assert max(sizes) == 5
 
 
 @pytest.mark.parametrize("name", ["processes", "hard_timeout", "max_memory", "reload"])

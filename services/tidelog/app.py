@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 from functools import cache, wraps
 from pathlib import PurePath
@@ -39,7 +39,8 @@ from tidelog.observer.definition import (
 )
 from tidelog.observer.errors import BadObserver
 from tidelog.retry import Retry, policy_of
-from tidelog.roles.worker.registry import JobRegistry, Middleware
+from tidelog.roles.worker.lifespan import check_lifespan
+from tidelog.roles.worker.registry import JobRegistry, Middleware, check_middleware
 from tidelog.settings import Settings, current_project, edition_in_force, settings_with_store, with_edition
 from tidelog.util.annotations import signature_of
 from tidelog.util.compat import warn_renamed
@@ -128,7 +129,7 @@ class App:
         _check_settings(settings)
         if problem := edition_problem(edition):
             raise DefinitionError(f"edition {problem}")
-        _check_lifespan(lifespan or _without_lifespan)
+        self.lifespan = check_lifespan(lifespan)
         if not isinstance(encryption, Encryption | None):
             raise DefinitionError(f"encryption is a {type(encryption).__name__}; pass Encryption(Keys(...)).")
         if redact is not None and not callable(redact):
@@ -144,11 +145,8 @@ class App:
         if encryption is not None:
             encryption.client = lambda timeout: self._client_override or self._key_thread.client(timeout)
         self.name = None if name is None else check_app_name(name)
-        if inspect.isasyncgenfunction(lifespan):
-            lifespan = asynccontextmanager(lifespan)
-        self.lifespan = lifespan or _without_lifespan
         self.registry = JobRegistry(
-            middleware=_check_middleware(middleware),
+            middleware=check_middleware(middleware),
             thread_hooks=check_hooks(thread_hooks),
             redact=str if redact is None else redact,
             stop_on_doubt=stop_on_doubt,
@@ -557,30 +555,5 @@ def _check_settings(settings: object) -> None:
         )
 
 
-def _check_lifespan(lifespan: Any) -> None:
-    """Look only through contextlib's decorator, because other decorators may supply arguments."""
-    if not callable(lifespan):
-        raise DefinitionError("lifespan must be a function with @contextlib.asynccontextmanager.")
-    if getattr(lifespan, "__code__", None) is asynccontextmanager(lifespan).__code__:
-        lifespan = vars(lifespan).get("__wrapped__") if inspect.isfunction(lifespan) else None
-    if inspect.isfunction(lifespan):
-        try:
-            signature_of(lifespan, follow_wrapped=False).bind(None)
-        except TypeError:
-            raise DefinitionError(
-                f"The lifespan must take the application: `async def {lifespan.__name__}(app)`."
-            ) from None
-
-
-def _check_middleware(given: object) -> tuple[Middleware, ...]:
-    if isinstance(given, Iterable) and all(map(callable, middleware := tuple(given))):
-        return middleware
-    raise DefinitionError("middleware must be a list of async functions: middleware=[function].")
-
-
 def _no_log() -> NoReturn:
     raise RuntimeError("this client sends no commands")
-
-
-def _without_lifespan(_: App) -> AbstractAsyncContextManager[None]:
-    return nullcontext()

@@ -75,12 +75,9 @@ async def running(
         yield client
         return
     # Only now, because clients and tests also work on systems on which the roles cannot be imported.
-    from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
-    from tidelog.runtime.connections import open_log
+    from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles, preparing
     from tidelog.runtime.stopping import StopRequest
-    from tidelog.runtime.topic_role import check_all_can_run
     from tidelog.runtime.worker_role import open_worker
-    from tidelog_projections.postgres.embedded import embedded_folder
 
     settings = replace(settings, max_hanging=MAX_HANGING)
     opening = open_worker if only_worker else open_all_roles
@@ -88,9 +85,7 @@ async def running(
         if not only_worker:
             from tidelog.cli.admin import initialise
 
-            check_all_can_run(app)
-            if embedded_folder(app.settings.log) is not None:  # the server stops with its last user
-                await stack.enter_async_context(open_log(app.settings, create=True))
+            await stack.enter_async_context(preparing(app))
             await initialise(app.settings, is_implicit=True)
         client = await stack.enter_async_context(app.client())
         await stack.enter_async_context(

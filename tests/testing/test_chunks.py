@@ -7,9 +7,11 @@ import random
 from collections import Counter
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
+from typing import TypeVar
 
 import pytest
 from pydantic import BaseModel
+from typing_extensions import TypeAliasType
 
 from tidelog import (
     App,
@@ -94,6 +96,33 @@ def test_producers_send_one_typed_item_and_each_job_has_its_context_and_middlewa
         assert h.call(insert.job(Row(number=2)), key="b") == Row(number=2)
         assert list(h.job("default/a").tags) == ["pool default/a"]
     assert (around, hooks) == ([("default/a", Row(number=1)), ("default/b", Row(number=2))], [None])
+
+
+async def test_middleware_may_call_the_handler_twice_at_once(declare):
+    outputs = []
+
+    async def twice(_, call_next):
+        outputs.extend(await asyncio.gather(call_next(), call_next()))
+
+    app, work = declare(lambda numbers: numbers, App(middleware=[twice]), timeout=30)
+    async with Harness(app) as h:
+        await add(h, work, [7])
+        await h.advance(2)
+        assert (outputs, ends(h)) == ([7, 7], [("Succeeded", 1, 7)])
+
+
+async def test_the_lists_and_their_items_may_have_aliases():
+    item = TypeVar("item")
+    many = TypeAliasType("many", list[item], type_params=(item,))
+    result = TypeAliasType("result", item | Exception, type_params=(item,))
+
+    def copy(contexts, row):
+        return [Row(number=row[0].number + contexts[0].attempt)]
+
+    copy.__annotations__ = {"contexts": many[JobContext], "row": many[Row], "return": many[result[Row]]}
+    work = (app := App()).chunk("copy", size=1, wait=1)(copy)
+    async with Harness(app) as h:
+        assert await h.call(work.job(Row(number=1))) == Row(number=2)
 
 
 async def test_errors_wrong_outputs_and_wrong_payloads_concern_only_their_jobs(declare):

@@ -21,11 +21,12 @@ from typing import Final, NoReturn
 
 from tidelog.admin.check.decoding import Misfit
 from tidelog.admin.check.replay import ReplayRunner
-from tidelog.app import App, _without_lifespan
+from tidelog.app import App
 from tidelog.cli.loading import load_app
 from tidelog.client.client import Client
 from tidelog.client.methods.base import ClientBase
 from tidelog.client.sending.exchange import Exchange
+from tidelog.roles.worker.lifespan import without_lifespan
 from tidelog_events.errors import TidelogError
 from tidelog_projections.projection import Projection
 from tidelog_projections.read.payloads_in_use import JobPast
@@ -92,7 +93,7 @@ def _close_stores(client: ClientBase, refuse: Callable[..., NoReturn]) -> None:
 async def _serve(pipe: Connection, app: App, seconds: float, with_lifespan: bool) -> None:
     """Replay jobs until the pipe is closed. The client can read, but it can write nowhere."""
     settings, refused = app.settings, list[object]()
-    lacks_state = not with_lifespan and app.lifespan is not _without_lifespan
+    lacks_state = not with_lifespan and app.lifespan is not without_lifespan
 
     def refuse(*_: object) -> NoReturn:
         refused.append(True)

@@ -285,7 +285,6 @@ async def up(
         return
     from tidelog.cli.monitor import monitor_beside
     from tidelog.runtime.all_roles import MAX_HANGING, open_all_roles
-    from tidelog.runtime.topic_role import check_all_can_run
 
     worker_settings = _worker_settings(
         queues,
@@ -300,7 +299,6 @@ async def up(
     app = _load(target, prune=prune_schedules)
     settings = app.settings
     metrics_enabled = serve_metrics_of_up(metrics)
-    check_all_can_run(app)
     is_up = asyncio.Event()
 
     async def announce(is_ready: asyncio.Event) -> None:
@@ -308,7 +306,7 @@ async def up(
         is_up.set()
 
     async with (
-        _initialised(settings, lifeline) as first_connection,
+        _initialised(app, lifeline) as first_connection,
         stop_on_signals(lifeline) as stop,
         open_all_roles(
             app,
@@ -358,25 +356,22 @@ async def _run_and_reload(role: str, options: Mapping[str, object], lifeline: in
 
 
 @asynccontextmanager
-async def _initialised(settings: Settings, lifeline: int | None) -> AsyncIterator[AsyncExitStack]:
+async def _initialised(app: App, lifeline: int | None) -> AsyncIterator[AsyncExitStack]:
     """Do what `tidelog init` does. If the log has to be moved first, wait for that.
 
-    An embedded Postgres stops with its last user. Close the yielded stack when the roles have connected, so
-    that it need not start twice.
+    Close the yielded stack when the roles have connected.
     """
     from tidelog.cli.admin import initialise
     from tidelog.log.port import LogNotMoved
-    from tidelog.runtime.connections import open_log
-    from tidelog_projections.postgres.embedded import embedded_folder
+    from tidelog.runtime.all_roles import preparing
 
     async with AsyncExitStack() as stack:
         async with stop_on_signals(lifeline) as stop:
-            if embedded_folder(settings.log) is not None:
-                await stack.enter_async_context(open_log(settings, create=True))
+            await stack.enter_async_context(preparing(app))
             for attempt in count():
                 try:
                     # An upgrade may wait for a backup.
-                    await unless_stopped(stop, initialise(settings, is_implicit=True))
+                    await unless_stopped(stop, initialise(app.settings, is_implicit=True))
                     break
                 except LogNotMoved as error:
                     if not attempt:

@@ -13,9 +13,9 @@ from typing import Any, NoReturn, Union, get_args, get_origin
 
 from tidelog.handler.context import JobContext
 from tidelog.handler.durable.errors import InvalidStep
-from tidelog.handler.signature import DefinitionError
+from tidelog.handler.signature import DefinitionError, read_hints
 from tidelog.retry import Retry
-from tidelog.util.annotations import HINT_ERRORS, class_of, handler_hints, signature_of
+from tidelog.util.annotations import class_of, signature_of, without_alias
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +59,7 @@ def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..
         DefinitionError: the handler does not take or return lists.
     """
     parameters = list(signature_of(function).parameters.values())
-    try:
-        hints = handler_hints(function, [*(each.name for each in parameters), "return"])
-    except HINT_ERRORS as error:
-        raise DefinitionError(f"The type hints of {what} cannot be read: {error}.") from None
+    hints = read_hints(function, parameters, what)
     items = [_item_of(hints.get(each.name, Any)) for each in parameters]
     are_contexts = [class_of(each) is JobContext for each in items]
     if are_contexts not in ([False], [True, False]) or items[-1] is None:
@@ -89,11 +86,7 @@ def for_one_job(function: Callable[..., object], what: str) -> tuple[Callable[..
 
 def _item_of(hint: Any) -> Any:
     """The type of the items of a list. None if the hint is no list."""
-    hint = _without_alias(hint)
+    hint = without_alias(hint)
     if hint is not Any and (get_origin(hint) or hint) not in (list, Sequence):
         return None
-    return _without_alias(next(iter(get_args(hint)), Any)) or NoneType
-
-
-def _without_alias(hint: Any) -> Any:
-    return hint if get_args(hint) else getattr(hint, "__value__", hint)
+    return without_alias(next(iter(get_args(hint)), Any)) or NoneType

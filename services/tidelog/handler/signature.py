@@ -129,7 +129,7 @@ class HandlerSignature:
         for each in () if hasattr(function, "__wrapped__") else arguments:  # a decorator may resolve them
             if type(each.default).__name__.startswith("Depend") and hasattr(each.default, "use_cache"):
                 _logger.warning(_DEPENDENCY, each.name, what)
-        hints = _hints(function, arguments, what)
+        hints = read_hints(function, arguments, what)
         self._signature = inspect.Signature(arguments)
         self._names = {f"a{number}": parameter.name for number, parameter in enumerate(arguments)}
         self._model = _model(arguments, hints, what, is_encrypted=is_encrypted)
@@ -369,7 +369,10 @@ class HandlerSignature:
             ) from None
 
 
-def _hints(function: Callable[..., object], arguments: list[inspect.Parameter], what: str) -> dict[str, Any]:
+def read_hints(
+    function: Callable[..., object], arguments: list[inspect.Parameter], what: str
+) -> dict[str, Any]:
+    """The hints of a handler's arguments and result. Raises `DefinitionError` if one cannot be read."""
     try:
         return handler_hints(function, [*(each.name for each in arguments), "return"])
     except HINT_ERRORS as error:

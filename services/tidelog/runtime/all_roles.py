@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Final
 
@@ -13,17 +13,30 @@ from tidelog.roles.observer.handlers import SharedLoop
 from tidelog.roles.worker.driver import WorkerHangs
 from tidelog.roles.worker.lifespan import Lifespan
 from tidelog.roles.worker.settings import WorkerSettings
+from tidelog.runtime.connections import open_log
 from tidelog.runtime.engine_role import open_engine
 from tidelog.runtime.observer_role import open_observers, select_observers
 from tidelog.runtime.projector_role import open_projector
 from tidelog.runtime.roles import OpenRole, Role, on_own_loop, run_roles
 from tidelog.runtime.stopping import StopRequest
+from tidelog.runtime.topic_role import check_all_can_run
 from tidelog.runtime.worker_role import open_worker
 from tidelog.util.clock import unless_stopped
+from tidelog_projections.postgres.embedded import embedded_folder
 
 MAX_HANGING: Final = 1_000
 """Such a process often has no supervisor to restart it, and the engine stops with the worker. So it tolerates
 many more hanging handlers than a worker."""
+
+
+def preparing(app: App) -> AbstractAsyncContextManager[object]:
+    """Enter this before creating the installation, and leave it when the roles have connected.
+
+    It refuses sources and sinks that cannot run. It also keeps an embedded Postgres running, which would
+    otherwise stop with its last user and start again.
+    """
+    check_all_can_run(app)
+    return nullcontext() if embedded_folder(app.settings.log) is None else open_log(app.settings, create=True)
 
 
 @asynccontextmanager

@@ -65,11 +65,20 @@ def hinted_class(function: Callable[..., object], parameter: inspect.Parameter, 
 
 def class_of(hint: Any) -> Any:
     """A hint without its type arguments, `Annotated` and `type` aliases."""
-    origin = get_origin(hint) or hint
+    hint = without_alias(hint)
+    return class_of(get_args(hint)[0]) if get_origin(hint) is Annotated else get_origin(hint) or hint
+
+
+def without_alias(hint: Any) -> Any:
+    """What a `type` alias stands for, with its type arguments. Any other hint is returned as it is."""
+    alias = get_origin(hint) or hint
     with suppress(Exception):  # the value of an alias is computed now, and may be any expression
-        if origin is Annotated or type(origin).__name__ == "TypeAliasType":
-            return class_of(get_args(hint)[0] if origin is Annotated else origin.__value__)
-    return origin
+        if type(alias).__name__ == "TypeAliasType":
+            value, given = alias.__value__, dict(zip(alias.__type_params__, get_args(hint), strict=False))
+            if given and (parameters := getattr(value, "__parameters__", ())):
+                value = value[tuple(given.get(each, each) for each in parameters)]
+            return without_alias(value)
+    return hint
 
 
 def _globals_of(function: Callable[..., object]) -> dict[str, Any]:

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
 from types import TracebackType
 from typing import Any, TypeAlias
 
@@ -72,33 +71,34 @@ class Chunks:
         self._executor, self._calls, self._hooks, self._stop = executor, calls, hooks, stop
         self._loop = loop
         self._filling: dict[_Kind, _Chunk] = {}
-        self._room: float = slots
-        """How many more attempts may wait for their chunk to fill. When all slots wait, no job can come."""
+        self._most_waiting = slots  # when all slots wait for their chunks to fill, no job can come
 
     def stop_filling(self) -> None:
         """Call the handlers now, and from now on without waiting."""
-        self._room = -inf
+        self._most_waiting = 0
         for chunk in list(self._filling.values()):
             self._begin(chunk)
 
     async def call(self, run: HandlerRun, chunking: Chunking, arguments: dict[str, object]) -> object:
         """Return the output for one job, or raise its error. It runs for each job, so it makes few calls."""
         grant, loop = run.grant, self._loop
-        may_be_last = grant.deadline or grant.charged >= grant.retry.max_attempts
+        may_be_last = grant.deadline or grant.retry.is_exhausted(grant.charged)  # saves reading the clock
         # Retries get ever smaller chunks, so a job that fails each call soon has no neighbours.
         size = 1 if may_be_last and run.context.is_last_attempt else chunking.size >> (grant.charged - 1) or 1
         kind = run.definition, size
-        if (chunk := self._filling.get(kind)) is None:
+        if (chunk := self._filling.get(kind)) is not None and run in chunk.members:
+            self._begin(chunk)  # middleware calls the handler twice at once
+            chunk = None
+        if chunk is None:
             chunk = self._filling[kind] = _Chunk(kind)
             wait = chunking.wait if self._executor.lets_chunks_wait else 0
             chunk.timer = loop.call_later(wait, self._begin, chunk)
         [chunk.members[run]] = arguments.values()
         chunk.waits[run] = loop.create_future()
         self._executor.idle(grant, is_idle=True)
-        self._room -= 1
         if len(chunk.members) >= size:
             self._begin(chunk)
-        elif self._room <= 0:
+        elif sum([len(each.members) for each in self._filling.values()]) >= self._most_waiting:
             self._begin(max(self._filling.values(), key=lambda each: len(each.members)))
         while chunk.waits:
             try:
@@ -120,13 +120,11 @@ class Chunks:
     def _leave(self, chunk: _Chunk, run: HandlerRun) -> None:
         del chunk.members[run], chunk.waits[run]
         self._executor.idle(run.grant, is_idle=False)
-        self._room += 1
         if not chunk.members:
             self._close(chunk)
 
     def _close(self, chunk: _Chunk) -> None:
         del self._filling[chunk.kind]
-        self._room += len(chunk.members)
         if chunk.timer is not None:
             chunk.timer.cancel()
 

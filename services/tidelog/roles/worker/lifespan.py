@@ -3,20 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
-from contextlib import AbstractAsyncContextManager
-from typing import Final, Self
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import Any, Final, Self, TypeVar
 
 from tidelog.handler.failure import failure_text
+from tidelog.handler.signature import DefinitionError
+from tidelog.util.annotations import signature_of
 from tidelog.util.clock import unless_stopped
 from tidelog.util.redaction import DEFAULT_REDACTOR, Redact
 from tidelog_events.errors import TidelogError
 
 _logger = logging.getLogger("tidelog.worker")
 
+AppT = TypeVar("AppT")
+
 _LEAVE_SECONDS: Final = 10.0
 """How long leaving may take. A pool of connections may wait for a handler that hangs."""
 _CANCEL_SECONDS: Final = 1.0
+
+
+def check_lifespan(
+    lifespan: Callable[[AppT], AbstractAsyncContextManager[object]] | None,
+) -> Callable[[AppT], AbstractAsyncContextManager[object]]:
+    """The `lifespan` of an `App`, ready to call. Raises `DefinitionError` if it takes no application."""
+    if not lifespan:
+        return without_lifespan
+    if not callable(lifespan):
+        raise DefinitionError("lifespan must be a function with @contextlib.asynccontextmanager.")
+    function: Any = lifespan
+    # Look only through contextlib's decorator, because other decorators may supply arguments.
+    if inspect.isfunction(function) and function.__code__ is asynccontextmanager(function).__code__:
+        function = vars(function).get("__wrapped__")
+    if inspect.isfunction(function):
+        try:
+            signature_of(function, follow_wrapped=False).bind(None)
+        except TypeError:
+            raise DefinitionError(
+                f"The lifespan must take the application: `async def {function.__name__}(app)`."
+            ) from None
+    return asynccontextmanager(lifespan) if inspect.isasyncgenfunction(lifespan) else lifespan
+
+
+def without_lifespan(_: object) -> AbstractAsyncContextManager[None]:
+    """The lifespan of an application that declares none."""
+    return nullcontext()
 
 
 class LifespanFailed(TidelogError):

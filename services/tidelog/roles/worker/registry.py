@@ -30,6 +30,13 @@ Middleware: TypeAlias = Callable[[JobContext[Any], CallNext], Awaitable[object]]
 """Runs around each attempt, on the event loop of async handlers. What it returns is ignored."""
 
 
+def check_middleware(given: object) -> tuple[Middleware, ...]:
+    """The `middleware` of an `App`. Raises `DefinitionError` unless it is a list of functions."""
+    if isinstance(given, Iterable) and all(map(callable, middleware := tuple(given))):
+        return middleware
+    raise DefinitionError("middleware must be a list of async functions: middleware=[function].")
+
+
 class UnroutableJob(TidelogError):
     """The application cannot run a job. The message becomes the job's terminal cause (docs/contract/jobs.md).
 
