@@ -13,6 +13,7 @@ from tests.core.playing import cancel, claim, enqueue, pause, report, success
 from tests.roles.engine.faults import Fault, FaultyLog
 from tests.roles.engine.house import FAST_PROCESSOR, eventually, on_every_log
 
+from tidelog import App, NewJob, Settings, running
 from tidelog.admin.doctor.engines import check_owners
 from tidelog.admin.doctor.findings import CheckContext, Health
 from tidelog.core.state.cold import ColdJob
@@ -86,6 +87,22 @@ async def test_by_default_a_cascade_is_cut_only_if_it_cannot_commit_whole(
     assert parts == 1 if obstacle is None else parts > 3
     assert sum(size > 1_000_000 for size in sizes) == (obstacle != "the memory")
     assert ("TIDELOG_SMALL_TRANSACTIONS" in caplog.text) == (obstacle == "the log")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_small", [False, True])
+async def test_only_the_setting_cuts_a_cascade_of_40_mb(postgres_dsn, tmp_path, is_small):
+    where = {"log": postgres_dsn, "postgres": postgres_dsn, "store": str(tmp_path)}
+    app = App(Settings(**where, partitions=1, small_transactions=is_small))
+    work = app.job("work")(lambda text: text)
+    async with running(app) as client:
+        parent = await client.enqueue(work.job(""), delay=3_600)
+        children = [NewJob("work", {"text": PAYLOAD * 3}, parents=[parent]) for _ in range(700)]
+        ids = await client.enqueue_many(children, timeout=100)
+        await client.cancel(parent, timeout=100)
+        first, last = [await client.wait(one, timeout=100) for one in (ids[0], ids[-1])]
+    assert (first.state, last.state) == ("Cancelled", "Cancelled")
+    assert (first.terminal_at != last.terminal_at) == is_small
 
 
 @pytest.mark.parametrize("lost_at", [None, 30])
